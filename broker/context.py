@@ -18,7 +18,6 @@ from broker.cluster.health import BrokerHealth
 from broker.cluster.registration import Registration
 from broker.cluster.subscriptions import SubscriptionExchange
 from broker.cluster.topics import ClusterTopics
-from broker.consume.expired import ExpiredMessages
 from broker.consume.group_drain import GroupDrain
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import LongPollTable
@@ -29,7 +28,6 @@ from broker.consume.pop_waits import PopWaits
 from broker.consume.pull import COLD_READERS, PullService
 from broker.consume.rates import ConsumeRates
 from broker.consume.sessions import SessionTable
-from broker.consume.topic_retention import TopicRetention
 from broker.consume.windows import WindowService
 from broker.counters import PathCounts, SendCounters
 from broker.jobs import Jobs
@@ -39,16 +37,16 @@ from broker.pop.batcher import PopBatcher
 from broker.pop.dead_letters import DeadLetterService
 from broker.pop.lease_service import LeaseService
 from broker.pop.migration import RetryMigration
-from broker.pop.mover import Mover
 from broker.pop.owners import OwnerPresence, OwnerService
 from broker.pop.revive import PopReviver
 from broker.pop.service import PopService
 from broker.produce.due_times import DueTimes
-from broker.produce.reappend import ReappendLimiter
 from broker.produce.recall import RecallService
 from broker.produce.replies import ReplyPush, ReplyRelay, ReplyService, Requesters
 from broker.produce.retries import SendBackService, count_dead_letter
 from broker.produce.service import SendService
+from broker.retention.expired import ExpiredMessages
+from broker.retention.limits import TopicRetention
 from broker.settings import OVERRIDES_FILE, BrokerSettings, read_overrides
 from broker.state.machine import BrokerState
 from broker.state.topics import one_queue_topic
@@ -159,7 +157,7 @@ class BrokerContext:
         self.long_poll = LongPollTable()
         self.pop_waits = PopWaits(state, loop)
         self.rates = ConsumeRates(state, loop)
-        self.topic_retention = TopicRetention(state, self.jobs)
+        self.topic_retention = state.live = TopicRetention(state, self.jobs)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients, self.subscribers = groups.clients, groups.subscribers
         self.subscriptions = SubscriptionExchange(state, self.subscribers.has_start, self.subscribers.subscribe)
@@ -184,13 +182,12 @@ class BrokerContext:
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends, relay)
         self.recalls = RecallService(state, due_times)
-        self._reappends = reappends = ReappendLimiter(state)
         self.delays = DelayService(state)
-        self.timers = TimerService(state, due_times, reappends)
+        self.timers = TimerService(state, due_times)
         self.transactions = TransactionService(state, due_times, self.jobs, access)
         resolver = self.transactions.resolver
         self.check_backs = CheckBackSender(state, loop, resolver, clients, access, push_check_back, self.grpc)
-        self.check_back_scheduler = CheckBackScheduler(state, resolver, self.check_backs, reappends)
+        self.check_back_scheduler = CheckBackScheduler(state, resolver, self.check_backs)
 
     def _build_popping(self) -> None:
         state, loop, waits, jobs, access = self.state, self.loop, self.pop_waits, self.jobs, self.access
@@ -206,12 +203,12 @@ class BrokerContext:
         self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)
         self.reviver = PopReviver(state, batcher, waits, self.stats)
         self.retry_migration = RetryMigration(state, batcher, self.pops, self.clients)
-        self.mover = Mover(state, batcher, self.offsets, self._reappends)
 
     def service_tasks(self) -> Iterator[Task]:
         """Yield the services' background tasks. Start them once the Raft group runs."""
         readers = self.delays, self.timers, self.check_back_scheduler, self.reviver, self.retry_migration, self.expired
-        yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention, self.mover))
+        yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention))
+        yield _stopping_on_disk_errors(self.topic_retention.measure)
         yield _stopping_on_disk_errors(self.expired.count_delayed)
         yield from (self.check_backs.run, self.leases.run, self.owners.run, self.rates.run, self.subscribers.run)
         yield from (self.forwarder.run, self.replies.relay.run, self.lost_pulls.run)

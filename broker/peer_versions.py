@@ -40,6 +40,7 @@ WORK_QUEUES_SINCE: Final = 6  # the tables of moves and of known subscribers
 
 # Release 0.6.0
 DEPARTURES_SINCE: Final = 7  # the table of the deleted groups of work queues
+COMPACTION_SINCE: Final = 7  # the table of pins, and retained files
 OWNER_USERS_SINCE: Final = 7  # the user in a lease's owner
 WINDOWS_SINCE: Final = 7  # the table of windows, and queue locks with an owner
 

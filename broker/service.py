@@ -129,6 +129,9 @@ TOO_LARGE: Final = Failure(
     ErrorCode.INVALID_MESSAGE,
     "the stored form is larger than an entry of the log may be; above 4 MiB, all nodes must run 0.5.0 or later",
 )
+LOG_UNAVAILABLE: Final = Failure(
+    ErrorCode.UNAVAILABLE, "the log of this node cannot be read now: it is being repaired or installed; retry later"
+)
 TOPIC_DELETED: Final = Failure(
     ErrorCode.TOPIC_NOT_FOUND, "the topic of the message no longer exists, nothing was stored"
 )

@@ -26,6 +26,7 @@ from dledger.lifecycle import LifeCycle
 from dledger.machine import EntryView, GroupStatistics, StateMachine
 from dledger.store.checkpoint import write_checkpoint
 from dledger.store.manifest import Manifest
+from dledger.store.retained import Range
 from dledger.transport.peers import Refused
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env, Listener
@@ -170,6 +171,12 @@ class RaftGroup:
 
     @property
     def first_position(self) -> int:
+        """The position before which nothing can be read."""
+        return self._driver.store.begin_position if self._driver is not None else 0
+
+    @property
+    def log_position(self) -> int:
+        """The position of the first segment. Before it, only live ranges can be read, and no read may span a gap."""
         return self._driver.store.first_position if self._driver is not None else 0
 
     @property
@@ -373,9 +380,22 @@ class RaftGroup:
             driver.damaged(error)
             return None
 
+    async def read_retained(self, position: int, end: int) -> tuple[list[Range], int] | None:
+        """Return the next ranges that compaction has kept in [position, end), and the position at which to continue.
+
+        `position` must lie before `log_position`. Returns None if they cannot be read now.
+        """
+        return None if self._driver is None else await self._driver.store.ranges_from(position, end)
+
+    def count_retained(self, start: int, end: int) -> int:
+        """Return an upper bound of the number of ranges that compaction has kept in [start, end)."""
+        retained = None if self._driver is None else self._driver.store.retained
+        return end - start if retained is None or retained.damaged else retained.count_between(start, end)
+
     def is_hot(self, physical_offset: int) -> bool:
         """Return whether the offset is recent enough that `read` can expect to find it in the page cache."""
-        cached_from = self._driver.store.cached_from if self._driver is not None else 0
+        store = self._driver.store if self._driver is not None else None
+        cached_from = 0 if store is None else max(store.cached_from, store.first_position)
         return physical_offset >= max(cached_from, self.end_position - self._hot_bytes)
 
     # Messaging and administration.
@@ -642,7 +662,10 @@ def _statistics_of(driver: Driver, config: GroupConfig, now: float) -> GroupStat
         durable_index=store.durable_index,
         commit_index=core.commit_index,
         applied_index=applier.applied_index,
-        first_position=store.first_position,
+        first_position=store.begin_position,
+        log_position=store.first_position,
+        retained_bytes=store.retained.nbytes,
+        retained_damaged=store.retained.damaged,
         committed_position=applier.committed_position,
         end_position=store.position_end,
         acknowledged={peer: each.written for peer, each in progress.items()},

@@ -421,7 +421,7 @@ class LifeCycle:
         log: OpenLog,
         client: FetchClient,
         own: LogStore | None = None,
-        needs_space: Callable[[int], None] = lambda _position: None,
+        needs_space: Callable[[int, int], Awaitable[None]] | None = None,
     ) -> Installer:
         return Installer(
             self._env,
@@ -431,6 +431,7 @@ class LifeCycle:
             self._log,
             own,
             failed_installs=self._failed_installs,
+            retained=lambda: log.store.retained.files,
             needs_space=needs_space,
         )
 
@@ -485,7 +486,8 @@ class LifeCycle:
             make_peers=lambda driver: self._new_peers(log, driver, FetchEndpoint(server, client), store.place_of),
             replay=replay,
             segment_bytes=segment_bytes,
-            need_segments=catch_up.need,
+            catch_up=catch_up,
+            fetch=client,
             leased_position=server.leased_position,
             note_last=self._lost_writes.note,
         )

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 from attrs import field, frozen
 
 from dledger.core.types import HEADER_BYTES, Entry, Role
 from dledger.metrics import Distribution
+from dledger.store.retained import Range
 from quorate.runtime.node_health import Health
 
 
@@ -111,7 +112,7 @@ class StateMachine(Protocol):
         delayed messages.
 
         Called on the leader when only those messages keep retention from deleting the log up to `position`. The copying
-        is best effort.
+        is best effort. A machine whose log is compacted (`Compacting`) is never asked.
         """
 
     def store_time_ms(self, entry: EntryView) -> int | None:
@@ -135,6 +136,60 @@ class Merging(Protocol):
         """
 
 
+class LiveData(Protocol):
+    """Tells compaction which bytes of the log are *live*, and hides messages for retention.
+
+    What is live depends on the applied entries alone, and a range that is no longer live never becomes live again.
+    """
+
+    @property
+    def may_compact(self) -> bool:
+        """Whether the group has agreed that its members compact. It then has none that would ignore retained files."""
+
+    @property
+    def applied_index(self) -> int:
+        """The index that a checkpoint would cover now."""
+
+    @property
+    def changes(self) -> object:
+        """A value that changes whenever a range stops being live, other than by a trim."""
+
+    @property
+    def recent_position(self) -> int:
+        """The position from which ranges are useful even if they are not live."""
+
+    async def live_bytes(self, bounds: Sequence[int]) -> list[int]:
+        """Estimate the live bytes between each two neighbours of the ascending positions `bounds`."""
+
+    async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
+        """Pass the live (position, size) ranges in [start, end) to `take`, in order and a few at a time.
+
+        Return an index at which no other range there was live. Raises OSError.
+        """
+
+    def is_transient(self, error: OSError) -> bool:
+        """Return whether compaction may succeed later, after `error`."""
+
+    def expire(self, position: int, before_ms: int, *, is_manual: bool) -> None:
+        """On the leader, hide the unneeded messages before `position` that were stored before `before_ms`, soon."""
+
+    async def hide(self, nbytes: int) -> bool:
+        """On the leader, hide about `nbytes` of old, unneeded messages. Return False if there certainly are none."""
+
+
+@runtime_checkable
+class Compacting(Protocol):
+    """The optional members of a `StateMachine` whose log can be compacted."""
+
+    live: LiveData | None
+
+    def restore_compacted(self, checkpoint: bytes | None, *, first_index: int, first_position: int) -> tuple[int, bool]:
+        """Like `restore`, for a log with retained files. Also return whether the machine must be shown their ranges."""
+
+    def show_retained(self, ranges: Sequence[Range] | None) -> None:
+        """Take the next ranges of the retained files, including some that are no longer live. None follows the last."""
+
+
 @frozen(kw_only=True)
 class GroupStatistics:
     """A consistent snapshot of a group's status. Indexes count entries; positions and lags are in bytes of the log."""
@@ -153,6 +208,12 @@ class GroupStatistics:
     commit_index: int = 0
     applied_index: int = 0
     first_position: int = 0
+    """The position before which nothing is stored."""
+    log_position: int = 0
+    """The position of the first segment. Retained files cover what lies between `first_position` and there."""
+    retained_bytes: int = 0
+    retained_damaged: int = 0
+    """The number of retained files that await repair."""
     committed_position: int = 0
     end_position: int = 0
     acknowledged: Mapping[str, int] = field(factory=dict)

@@ -13,6 +13,9 @@ leader, or no space to store a TRIM entry, the follower trims its own log. It re
 leader until the group has trimmed as far. Without `delete_when_full`, neither trim happens, and the leader rejects new
 client messages for as long as a follower asks.
 
+Where needed messages keep a limit from trimming, the state machine hides the others, and `dledger.compaction` frees
+their space. Garbage that compaction is about to free does not count towards a limit.
+
 Near the log's size limit, or on a nearly full disk, a node saves a checkpoint each time a segment fills up. Deletions
 then do not have to wait for the next periodic checkpoint.
 """
@@ -20,19 +23,21 @@ then do not have to wait for the next periodic checkpoint.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from zlib import crc32
 
-from attrs import evolve, frozen
+from attrs import evolve
 
 from dledger.ages import LogAges
+from dledger.compaction import Compactor, PeerNeeds
 from dledger.config import GroupConfig
 from dledger.core.types import Entry, EntryType
 from dledger.disk_health import DiskMonitor, Usage
 from dledger.driver.log_feed import read_entries
 from dledger.errors import StoreFailed
-from dledger.machine import EntryView, StateMachine
+from dledger.limits import AHEAD, HOUR_MS, KEPT_CLOSED, Closed, Plan, Situation, decide
+from dledger.machine import Compacting, EntryView, LiveData, StateMachine
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import SegmentSpan
 from dledger.store.rows import DISK_FULL
@@ -44,20 +49,15 @@ DECIDE_SECONDS = 10.0
 REMOVE_SECONDS = 0.25
 """How often to retry deleting old segments that must wait for a checkpoint, or for the deletion's log entry to be
 synced."""
-AHEAD = 2
-"""The number of empty, preallocated segments that count toward the log's size limit. One is the next segment, and a
-second may be created while old segments are being deleted."""
-KEPT_CLOSED = 2
-"""How many of the newest full segments are never deleted, so that a briefly absent peer can catch up by normal
-replication."""
 SCAN_BYTES = 256 * 1024
 """How many bytes at the start of a segment are searched for its first message. That message's timestamp is used to
 compute segment ages."""
 ALONE_AFTER_SECONDS = 10.0
 """How long a node must be without a leader, or without disk space, before it deletes old segments on its own."""
 PRESSURE_DECIDE_SECONDS = 2.0
-"""The shorter interval between retention checks that applies while the disk is nearly full. It also applies while
-undelivered delayed messages are being copied out of expired segments."""
+"""The shorter interval between retention checks that applies while the disk is nearly full."""
+ESTIMATE_SECONDS_MAX = 2.0
+"""How long a decision waits for a new estimate of the garbage. With very many queues, it uses an older one."""
 REFUSAL_SECONDS = 3 * PRESSURE_DECIDE_SECONDS
 """How long after a follower's last request for space the leader rejects client messages, if it may not delete."""
 ALONE_LEADS_AFTER_SECONDS = 30.0
@@ -65,7 +65,6 @@ ALONE_LEADS_AFTER_SECONDS = 30.0
 this limit, a group in which every node deleted segments on its own would never elect a leader."""
 FLAG_FORCED = 1
 _BODY = struct.Struct("<QB")
-_HOUR_MS = 3_600_000
 
 LONE_TRIM_FILE = "trimmed-alone"
 _MAGIC = 0x51524C54
@@ -96,101 +95,6 @@ def trim_base(entry: Entry, segment_bytes: int) -> int:
     return position - position % segment_bytes
 
 
-@frozen
-class Plan:
-    """A decision to delete the log before `position`. With `is_forced`, even data that the broker still needs, such as
-    undelivered delayed messages, is deleted."""
-
-    position: int
-    is_forced: bool
-    reason: str
-
-
-@frozen
-class Closed:
-    """A full segment that retention may delete. `closed_ms` estimates when it filled up, from the timestamp of the
-    first message after it."""
-
-    base: int
-    end: int
-    closed_ms: int | None
-
-
-@frozen(kw_only=True)
-class Situation:
-    """The inputs of a retention decision. Sizes are in bytes, times in wall-clock milliseconds."""
-
-    now_ms: int
-    hour: int
-    segments: Sequence[Closed]
-    """The segments that may be deleted, oldest first: those that are full and completely applied, except the newest
-    `KEPT_CLOSED`."""
-    first_position: int
-    """The start of the log, not counting segments that are trimmed but not yet deleted."""
-    files_end: int
-    """The position where the segment files end, including preallocated ones."""
-    floor: int
-    released: int = 0
-    """The position before which the state machine keeps nothing, so that the segments need not wait for a limit."""
-    disk: Usage
-    """The disk usage, not counting segments that are trimmed but not yet deleted."""
-    are_ages_certain: bool = True
-    """Whether the wall clock can be trusted to tell the segments' ages. If not, expired segments are deleted only when
-    an operator asks."""
-
-
-def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> Plan | None:
-    """Decide how much of the log to delete because of disk usage, age or log size, or because it is released. Returns
-    None if nothing should be deleted.
-
-    Expired segments are normally deleted at `config.delete_hour`. `is_manual` means that an operator asked to delete
-    them now.
-    """
-    segments = [segment for segment in now.segments if segment.end > now.first_position]
-    if not segments:
-        return None
-    early, forced, _ = config.disk_watermarks
-    usage, released = now.disk.share, min(now.released, now.floor)
-    if usage > forced and config.delete_when_full:
-        excess = now.disk.excess(forced)
-        position = segments[0].end
-        for segment in segments:
-            position = segment.end
-            if position - now.first_position >= excess and position + segment.end - segment.base > released:
-                break
-        return Plan(position, True, f"the disk is {usage:.0%} full")
-    position = now.first_position
-    reason = ""
-    if is_manual or (now.are_ages_certain and (config.delete_hour in (-1, now.hour) or usage > early)):
-        before = now.now_ms - config.retention_hours * _HOUR_MS
-        for segment in segments:
-            if segment.closed_ms is None or segment.closed_ms > before:
-                break
-            position = segment.end
-            reason = f"older than {config.retention_hours:g} hours"
-    if config.retention_bytes is not None:
-        for segment in segments:
-            if now.files_end - max(position, segment.base) <= config.retention_bytes:
-                break
-            if segment.end > position:
-                position = segment.end
-                reason = f"its files hold more than {config.retention_bytes} bytes"
-    if released > position:
-        position, reason = released, "no topic keeps any of its messages"
-    allowed = [segment.end for segment in segments if segment.end <= min(position, now.floor)]
-    return Plan(allowed[-1], False, reason) if allowed else None
-
-
-def retention_used(config: GroupConfig, age_ms: int, written_bytes: int) -> float:
-    """Return how near a message is to deletion by age or size, which is due at 1. `written_bytes` follow it."""
-    by_age = age_ms / (config.retention_hours * _HOUR_MS)
-    if config.retention_bytes is None:
-        return by_age
-    # The size limit includes the preallocated segments, and the active one however little it holds.
-    kept = config.retention_bytes - (AHEAD + 1) * config.segment_bytes
-    return max(by_age, written_bytes / max(kept, KEPT_CLOSED * config.segment_bytes))
-
-
 class Retention:
     """Deletes old log segments on one node.
 
@@ -214,6 +118,7 @@ class Retention:
         applied: Callable[[], int],
         leased: Callable[[], int | None],
         removed: Callable[[], None],
+        peers: PeerNeeds,
     ) -> None:
         """Store the settings and the callbacks.
 
@@ -247,6 +152,7 @@ class Retention:
         """The position before which the state machine has had time to copy its messages."""
         self._reappending_to = (0, 0.0)
         """The next such position, and the monotonic time at which it was requested."""
+        self._garbage = 0
         self._released = 0
         self.read_from: int | None = None
         """The first position that the state machine still reads. Its file stays, even if it is trimmed."""
@@ -274,16 +180,40 @@ class Retention:
         """Whether this node must not become leader, because it has deleted log segments that the rest of the group
         still keeps."""
         self.counters = {"trims": 0, "trimmed_bytes": 0, "lost_to_trim": 0, "trimmed_alone": 0}
+        self._compactor = self._new_compactor(peers)
 
-    def restored(self, trimmed_position: int) -> None:
+    def _new_compactor(self, peers: PeerNeeds) -> Compactor | None:
+        machine, store = self._machine, self._store
+        if not isinstance(machine, Compacting) or machine.live is None:
+            return None
+        return Compactor(
+            self._env,
+            self._config,
+            machine,
+            machine.live,
+            self._log,
+            store,
+            self._disk,
+            segment_bytes=self._segment_bytes,
+            limit=lambda: self.limit(store.position_end),
+            leased=self._first_in_use,
+            peers=peers,
+            covered=lambda: min(*self._checkpoints, store.durable_index),
+            trimmed=lambda: self.begin_position,
+            headroom=self._headroom,
+            removed=self._removed,
+            counters=self.counters,
+        )
+
+    def restored(self, trimmed_position: int, checkpoints: tuple[int, int] = (0, 0)) -> None:
         """Initialize after log replay. The Raft group has agreed to delete the log before `trimmed_position`.
 
         If this node has deleted its own log beyond that position, it is marked as ineligible for leadership.
         """
-        self._applied_trims = ((0, trimmed_position),)
+        self._applied_trims, self._checkpoints = ((0, trimmed_position),), checkpoints
         self.trimmed_position = trimmed_position
         owed = self._saved_local_trim = read_lone_trim(
-            self._env.files, self._config.data_dir, self._store.first_position
+            self._env.files, self._config.data_dir, self._store.begin_position
         )
         if owed is not None and owed > trimmed_position:
             self._local_trim = owed
@@ -292,7 +222,7 @@ class Retention:
     @property
     def begin_position(self) -> int:
         """The position where the retained log starts. Older segments may still be on disk, waiting to be deleted."""
-        return max(self._store.first_position, self.trimmed_position)
+        return max(self._store.begin_position, self.trimmed_position)
 
     # Called in driver iterations.
 
@@ -309,17 +239,21 @@ class Retention:
             return
         _, is_forced = decode_trim(entry.body)
         if is_forced:
-            self.counters["lost_to_trim"] += max(0, base - max(self.begin_position, self._machine.trim_floor()))
+            self.counters["lost_to_trim"] += self._stored(max(self.begin_position, self._machine.trim_floor()), base)
         self._advance_trim(base)
 
-    def free_space_for_segments(self, position: int) -> None:
-        """Trim this node's log before `position`, to free disk space for segments that it is fetching from a peer. The
-        peer's segments begin at `position`."""
+    async def free_space_for_segments(self, start: int, position: int) -> None:
+        """Delete this node's log before `position`, to free disk space for the files that it is fetching from a peer.
+
+        The peer's segments begin at `position`, and its retained files at `start`.
+        """
         end = self._store.position_end
-        base = min(position, end - end % self._segment_bytes)
+        base = min(start, end - end % self._segment_bytes)
         if base > self.trimmed_position:
             self._record_trim(self._applied(), base)
             self._advance_trim(base)
+        if start < position and self._compactor is not None:
+            await self._compactor.drop_before(position)
 
     def _record_trim(self, index: int, base: int) -> None:
         known = self._applied_trims
@@ -337,7 +271,7 @@ class Retention:
 
     def _advance_trim(self, base: int) -> None:
         self.trimmed_position = base
-        self._log.info("log trimmed", position=base, first=self._store.first_position)
+        self._log.info("log trimmed", position=base, first=self._store.begin_position)
         self._machine.trim(base)
         self._machine.checkpoint_soon()
         self._wake_up.notify()
@@ -359,7 +293,11 @@ class Retention:
         """Handle a segment filling up. If the log is near its size limit or the disk is nearly full, request a
         checkpoint and check at once what can be deleted."""
         limit = self._config.retention_bytes
-        is_large = limit is not None and self._files_end() + self._segment_bytes - self.begin_position > limit
+        is_large = (
+            limit is not None and self._stored(self.begin_position, self._files_end()) + self._segment_bytes > limit
+        )
+        if self._compactor is not None:
+            self._compactor.wake()
         if is_large or self._disk.is_under_pressure:
             self._machine.checkpoint_soon()
             if self.is_leader or self._disk.is_under_pressure:
@@ -381,7 +319,7 @@ class Retention:
     def time_ms(self, newest_ms: int | None) -> int | None:
         """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
         now_ms = self._ages.now_ms()
-        return now_ms if now_ms and self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS) else None
+        return now_ms if now_ms and self._ages.are_certain(newest_ms, self._config.retention_hours * HOUR_MS) else None
 
     def ask(self) -> None:
         """Start deleting all expired segments now, without waiting for the configured `delete_hour`."""
@@ -399,16 +337,19 @@ class Retention:
         self._wake_up.notify()
 
     def limit(self, position: int) -> int:
-        """Round `position` down to the nearest segment boundary before which the log may be deleted, or return 0 if
+        """Round `position` down to the nearest end of a file before which the log may be deleted, or return 0 if
         there is none. The two newest full segments are always kept."""
-        allowed = [segment.base + self._segment_bytes for segment in self._candidates(self._store.closed_segments())]
-        return max((end for end in allowed if end <= position), default=0)
+        return max((each.end for each in self._closed() if each.end <= position), default=0)
 
-    # The background task.
+    # The background tasks.
 
-    async def run(self) -> None:
-        """Periodically decide which old segments to give up, and delete their files once that is safe. Runs until
-        cancelled. Raises LogDamaged or StoreFailed."""
+    @property
+    def services(self) -> list[Callable[[], Awaitable[None]]]:
+        """The background tasks. They raise LogDamaged, StoreFailed or OSError."""
+        return [self._keep_trimmed, *([] if self._compactor is None else [self._compactor.run])]
+
+    async def _keep_trimmed(self) -> None:
+        """Periodically decide which old segments to give up, and delete their files once that is safe."""
         clock = self._env.clock
         decide_at = clock.monotonic() + DECIDE_SECONDS
         while True:
@@ -418,6 +359,8 @@ class Retention:
             if self._is_due or clock.monotonic() >= decide_at:
                 self._is_due = False
                 await self._decide()
+                if self._compactor is not None:
+                    self._compactor.wake()
                 is_soon = self._disk.is_under_pressure or self._is_reappending or self._disk.full_peer is not None
                 decide_at = clock.monotonic() + (PRESSURE_DECIDE_SECONDS if is_soon else DECIDE_SECONDS)
             await self._persist_local_trim()
@@ -426,7 +369,7 @@ class Retention:
 
     @property
     def _is_removal_due(self) -> bool:
-        return self.trimmed_position > self._store.first_position or self._local_trim != self._saved_local_trim
+        return self.trimmed_position > self._store.begin_position or self._local_trim != self._saved_local_trim
 
     def _files_end(self) -> int:
         """Return the position where the segment files end, including the preallocated ones."""
@@ -437,6 +380,27 @@ class Retention:
         applied = self._applied()
         return tuple(segment for segment in closed[:-KEPT_CLOSED] if segment.last_index <= applied)
 
+    def _closed(self) -> list[Closed]:
+        """Return the files that may be deleted, oldest first, without their ages."""
+        retained = [Closed(start, end, None, file.info.nbytes) for start, end, file in self._store.retained.spans()]
+        segments = self._candidates(self._store.closed_segments())
+        return retained + [Closed(each.base, each.base + self._segment_bytes, None) for each in segments]
+
+    def _stored(self, start: int, end: int) -> int:
+        """Return the bytes that deleting the positions [start, end) frees, once those before them are deleted."""
+        store = self._store
+        files = (file.info.nbytes for _low, high, file in store.retained.spans(start) if high <= end)
+        return sum(files) + max(0, end - max(start, store.first_position))
+
+    def _headroom(self) -> int:
+        """Return how many bytes may be added before the disk reaches its first watermark, or the log its limit."""
+        limit, free = self._config.retention_bytes, -self._disk.usage.excess(self._config.disk_watermarks[0])
+        used = self._stored(self.begin_position, self._files_end()) + self._segment_bytes
+        return free if limit is None else min(free, limit - used)
+
+    def _first_in_use(self) -> int | None:
+        return min((at for at in (self._leased(), self.read_from) if at is not None), default=None)
+
     async def _decide(self) -> None:
         is_manual, self._is_manual = self._is_manual, False
         wanted, self._wanted = self._wanted, {}
@@ -446,42 +410,63 @@ class Retention:
         now_ms = self._ages.now_ms()
         if not self.is_leader:
             await self._trim_locally()
-            self._ask_for_trim(now_ms)
+            await self._ask_for_trim(now_ms)
             return
         if self._local_trim is not None:
             # This node leads, but its log begins later than the group has agreed.
             self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
             return
+        garbage = await self._estimate_garbage()
         closed = self._store.closed_segments()
-        candidates = self._candidates(closed)
-        newest_ms = await self._time_of(closed[-1].last_index + 1) if candidates else None
-        times = await self._times_after(closed, newest_ms) if candidates else []
+        has_old = bool(closed and self._closed())
+        newest_ms = await self._time_of(closed[-1].last_index + 1) if has_old else None
+        times = await self._times_after(closed, newest_ms) if has_old else {}
         now_ms = self._ages.now_ms()  # `closed_ms` refers to the last reading, which may have changed meanwhile
+        first = self._store.first_position
         segments = [
-            Closed(segment.base, segment.base + self._segment_bytes, self._ages.closed_ms(segment.base, stored_ms))
-            for segment, stored_ms in zip(candidates, times, strict=False)
+            evolve(each, closed_ms=self._ages.closed_ms(max(each.end, first), times.get(max(each.end, first))))
+            for each in self._closed()
         ]
         first_index = self._store.first_index
         self._times = {index: stored_ms for index, stored_ms in self._times.items() if index >= first_index}
-        self._ages.forget_before(self._store.first_position)
-        is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS)
-        now = evolve(self._situation(segments, now_ms), are_ages_certain=is_certain)
+        self._ages.forget_before(first)
+        is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * HOUR_MS)
+        now = evolve(self._situation(segments, now_ms, garbage), are_ages_certain=is_certain)
         plan = decide(self._config, now, is_manual=is_manual)
-        reached = max(self.begin_position, plan.position if plan is not None else 0)
         for peer, position in wanted.items():
-            allowed = self.limit(position)
-            if allowed > reached:
-                reached = allowed
+            if (allowed := now.boundary(position)) > (now.first_position if plan is None else plan.position):
                 plan = Plan(allowed, True, f"the disk of {peer} is nearly full")
-        self._request_reappend(now, plan, is_manual=is_manual)
-        if plan is not None and plan.is_forced and not self._disk.is_full:
-            # Needed messages are deleted only after they have had the chance to be copied.
-            plan = evolve(plan, position=self.limit(min(plan.position, max(now.floor, self._reappended_to))))
+        if self._compactor is not None:
+            plan = await self._hide_unneeded(self._compactor.live, now, plan, is_manual=is_manual)
+        else:
+            plan = self._request_reappend(now, plan, is_manual=is_manual)
         if plan is not None and plan.position > self.begin_position:
             self._propose(plan)
 
-    def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> None:
-        """Have the state machine copy the needed messages out of the segments that a limit deletes, or soon will."""
+    async def _hide_unneeded(
+        self, live: LiveData, now: Situation, plan: Plan | None, *, is_manual: bool
+    ) -> Plan | None:
+        """Have the state machine hide what a limit cannot trim. Return `plan`, but force it only as the last resort."""
+        config, safe = self._config, now.boundary(min(now.floor, 0 if plan is None else plan.position))
+        before_ms = now.expired_before_ms(config, is_manual=is_manual)
+        # A retained file can span any length of time, so the ages of its messages are always examined.
+        if before_ms is not None and (position := max(now.position_at(before_ms), self._store.first_position)) > safe:
+            live.expire(position, before_ms, is_manual=is_manual)
+        excess = max(now.size_excess(config), now.disk_excess(config))
+        is_loss = plan is not None and plan.position > safe
+        if not is_loss and now.position_after(excess) <= safe:
+            return plan
+        excess -= self._stored(now.first_position, safe)
+        if plan is not None and is_loss and now.disk_excess(config) <= 0:  # a follower's files are not this node's
+            excess = max(excess, *await live.live_bytes([safe, plan.position]))
+        has_hidden = excess <= 0 or await live.hide(excess)
+        return evolve(plan, position=safe) if plan is not None and has_hidden else plan
+
+    def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> Plan | None:
+        """Have the state machine copy the needed messages out of the segments that a limit deletes, or soon will.
+
+        Return `plan`, but delete such messages only after they have had the chance to be copied.
+        """
         wanted = decide(self._config, evolve(now, floor=self._store.position_end), is_manual=is_manual)
         position = 0 if wanted is None else wanted.position
         if self._config.delete_when_full:
@@ -498,9 +483,21 @@ class Retention:
             requested, at = self._reappending_to
             if (now_s := self._env.clock.monotonic()) >= at + PRESSURE_DECIDE_SECONDS:
                 self._reappended_to, self._reappending_to = requested, (position, now_s)
+        if plan is None or not plan.is_forced or self._disk.is_full:
+            return plan
+        return evolve(plan, position=self.limit(min(plan.position, max(now.floor, self._reappended_to))))
 
-    def _situation(self, segments: Sequence[Closed], now_ms: int) -> Situation:
-        store, usage = self._store, self._disk.usage
+    async def _estimate_garbage(self) -> int:
+        """Return the bytes that compaction is about to free. They matter only near a limit of size."""
+        if self._compactor is None or self._headroom() > 0:
+            return 0
+        with self._env.clock.move_on_after(ESTIMATE_SECONDS_MAX):
+            self._garbage = await self._compactor.reclaimable()
+        await self._disk.refresh_usage()  # the garbage must not be counted again if it was freed meanwhile
+        return self._garbage
+
+    def _situation(self, segments: Sequence[Closed], now_ms: int, garbage: int) -> Situation:
+        usage = self._disk.usage
         return Situation(
             now_ms=now_ms,
             hour=datetime.fromtimestamp(self._env.clock.wall_ms() / 1000).hour,
@@ -509,10 +506,11 @@ class Retention:
             files_end=self._files_end(),
             floor=self._machine.trim_floor(),
             released=self._released,
-            disk=Usage(usage.free + self.begin_position - store.first_position, usage.total),
+            disk=Usage(usage.free + self._stored(self._store.begin_position, self.begin_position), usage.total),
+            garbage=garbage,
         )
 
-    def _ask_for_trim(self, now_ms: int) -> None:
+    async def _ask_for_trim(self, now_ms: int) -> None:
         """If this follower's disk is nearly full, ask the leader to delete old segments.
 
         The leader would not notice otherwise, because it monitors only its own disk.
@@ -523,27 +521,23 @@ class Retention:
             if self._disk.is_refusing or self._disk.is_full:
                 self._request_trim(0)  # not even a leader with the other setting deletes anything for this
             return
-        segments = [
-            Closed(segment.base, segment.base + self._segment_bytes, None)
-            for segment in self._candidates(self._store.closed_segments())
-        ]
-        plan = decide(self._config, self._situation(segments, now_ms))
+        garbage = await self._estimate_garbage()
+        plan = decide(self._config, self._situation(self._closed(), now_ms, garbage))
         if plan is not None and plan.is_forced:
             if plan.position != self._asked_for:
                 self._asked_for = plan.position
                 self._log.info("asking the leader for a trim", position=plan.position, reason=plan.reason)
             self._request_trim(plan.position)
 
-    async def _times_after(self, closed: Sequence[SegmentSpan], newest_ms: int | None) -> list[int | None]:
-        """Estimate when each segment in `closed` filled up, in wall-clock milliseconds.
+    async def _times_after(self, closed: Sequence[SegmentSpan], newest_ms: int | None) -> dict[int, int | None]:
+        """Estimate when the log reached the start of each segment in `closed`, in wall-clock milliseconds.
 
-        The estimate is the timestamp of the first message in the following segment. For the last segment, the caller
-        supplies that timestamp as `newest_ms`.
+        The estimate is the timestamp of the first message there. `newest_ms` is that of the segment after the last.
         """
-        times = [newest_ms]
-        for follower in reversed(closed[1:]):
-            times.append(await self._time_of(follower.first_index, times[-1]))
-        return times[::-1]
+        times: dict[int, int | None] = {}
+        for segment in reversed(closed):
+            newest_ms = times[segment.base] = await self._time_of(segment.first_index, newest_ms)
+        return times
 
     async def _time_of(self, first_index: int, later_ms: int | None = None) -> int | None:
         """Return the timestamp of the first message at or after entry `first_index`. The result is cached.
@@ -574,10 +568,10 @@ class Retention:
         store = self._store
         position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
         covered = min(self._checkpoints)
-        position = min(at for at in (position, self._leased(), self.read_from) if at is not None)
-        target = store.first_position
-        if position <= target:
+        position = min(at for at in (position, self._first_in_use()) if at is not None)
+        if position <= store.begin_position:
             return
+        target = min(position, store.first_position)
         is_waiting = False
         for segment in self._store.closed_segments():
             end = segment.base + self._segment_bytes
@@ -587,10 +581,10 @@ class Retention:
                 is_waiting = True
                 break
             target = end
-        if target > store.first_position:
-            before = store.first_position
+        if target > store.begin_position:
+            nbytes = self._stored(store.begin_position, target)
             await store.trim(target)
-            self.counters["trimmed_bytes"] += store.first_position - before
+            self.counters["trimmed_bytes"] += nbytes if store.begin_position >= target else 0
             self._removed()
         if is_waiting:
             self._machine.checkpoint_soon()
@@ -614,18 +608,15 @@ class Retention:
         alone = max(leaderless, disk_full_for)
         if alone < ALONE_AFTER_SECONDS or not self._config.delete_when_full:
             return
-        usage = self._disk.usage
-        forced = self._config.disk_watermarks[1]
-        if usage.share <= forced:
+        garbage = await self._estimate_garbage()
+        situation, usage = self._situation(self._closed(), 0, garbage), self._disk.usage
+        if (excess := situation.disk_excess(self._config)) <= 0:
             return
-        store = self._store
-        excess = usage.excess(forced)
         covered = min(self._checkpoints)
-        base = store.first_position
-        for segment in self._candidates(self._store.closed_segments()):
-            if segment.last_index > covered or base - store.first_position >= excess:
-                break
-            base = segment.base + self._segment_bytes
+        uncovered = (each.base for each in self._store.closed_segments() if each.last_index > covered)
+        base = min([situation.position_after(excess), *uncovered])
+        if not self._disk.is_full:  # a leader would first hide what is not needed
+            base = situation.boundary(min(base, situation.floor))
         if base <= self.begin_position:
             self._machine.checkpoint_soon()
             return

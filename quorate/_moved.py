@@ -10,6 +10,8 @@ from types import ModuleType
 MOVED = {
     "broker.cluster.group_drain": "broker.consume.group_drain",
     "broker.cluster.peer_messages": "broker.peer_messages",
+    "broker.consume.expired": "broker.retention.expired",
+    "broker.consume.topic_retention": "broker.retention.limits",
     "broker.grpc.loader": "broker.cluster.grpc_loader",
     "broker.monitoring.health": "broker.cluster.health",
     "broker.monitoring.offset_history": "broker.consume.offset_history",

@@ -64,17 +64,26 @@ class PropertyScan:
     """
 
     def __init__(
-        self, wanted: Filter, units: bytes, offset: int, messages_max: int, bytes_max: int, segment_bytes: int
+        self,
+        wanted: Filter,
+        units: bytes,
+        offset: int,
+        messages_max: int,
+        bytes_max: int,
+        segment_bytes: int,
+        log_position: int = 0,
     ) -> None:
         """Prepare a scan with the filter `wanted`.
 
         `units` holds the ConsumeQueue entries of the messages to scan. The first entry has queue offset `offset`.
+        Before `log_position`, the bytes between two messages may be gone.
         """
         self._filter = wanted
         self._units = list(UNIT.iter_unpack(units))
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._segment_bytes = segment_bytes
+        self._log_position = log_position
         self._done = 0
         """Number of messages evaluated so far."""
         self._range_end = 0
@@ -101,10 +110,11 @@ class PropertyScan:
         end = first + size
         segment_end = first - first % self._segment_bytes + self._segment_bytes
         limit = min(first + _READ_MAX, segment_end)
+        gap = _GAP_MAX if first >= self._log_position else 0
         self._range_end = self._done + 1
         while self._range_end < len(units):
             position, size, _code = units[self._range_end]
-            if not end <= position <= end + _GAP_MAX or position + size > limit:
+            if not end <= position <= end + gap or position + size > limit:
                 break
             end = position + size
             self._range_end += 1

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from broker.state.pop_batches import QueueKey, bit_of
+from broker.state.pop_batches import QueueKey, bit_of, offsets_of
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import retry_topic
 
@@ -128,4 +128,6 @@ def _in_flight(state: BrokerState, group: str, topic: str) -> Counter[int]:
         low, resume, _high = bounds[key.queue_id]
         from_low, from_resume = batch.bits >> max(0, low - key.start), batch.bits >> max(0, resume - key.start)
         counts[key.queue_id] += from_low.bit_count() - from_resume.bit_count()
+        if key.start < low and (pinned := state.queues.pinned(topic, key.queue_id)):
+            counts[key.queue_id] += sum(offset in pinned for offset in offsets_of(key.start, batch.bits))
     return counts

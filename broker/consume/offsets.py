@@ -13,7 +13,7 @@ from broker.consume.long_poll import LongPollTable
 from broker.consume.pop_waits import PopWaits
 from broker.consume.recreated_topics import RecreatedTopics
 from broker.jobs import TOO_MANY_READS, Jobs
-from broker.service import BUSY, DISK_FULL, Callback, Caller, Done, ErrorCode, Failure
+from broker.service import BUSY, DISK_FULL, LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
@@ -27,9 +27,6 @@ RESETS_MAX: Final = 100_000
 PULLED_MAX: Final = 200_000
 COMMITS_WITHIN_S: Final = 15.0
 """A running pull consumer commits at least this often, even if its offsets have not changed."""
-LOG_UNAVAILABLE: Final = Failure(
-    ErrorCode.UNAVAILABLE, "the log of this node cannot be read now: it is being repaired or installed; retry later"
-)
 
 _Result = TypeVar("_Result")
 

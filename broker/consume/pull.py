@@ -21,11 +21,11 @@ from broker.consume.filters import UNITS_SCANNED_MAX, PropertyScan, pick_units, 
 from broker.consume.groups import GroupService
 from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Position
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
-from broker.consume.offsets import LOG_UNAVAILABLE, OffsetService
+from broker.consume.offsets import OffsetService
 from broker.consume.rates import ConsumeRates
 from broker.consume.subscriptions import ALL, Subscription, is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.loop import NodeLoop
-from broker.service import Callback, Caller, ErrorCode, Failure
+from broker.service import LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
@@ -527,7 +527,9 @@ class PullService:
         if self._is_far_behind(UNIT.unpack_from(units)[0]):
             messages_max, bytes_max = min(messages_max, COLD_MESSAGES_MAX), COLD_BYTES_MAX
         segment_bytes = self._state.config.group.segment_bytes
-        return PropertyScan(sql92, units, request.offset, messages_max, bytes_max, segment_bytes)
+        return PropertyScan(
+            sql92, units, request.offset, messages_max, bytes_max, segment_bytes, self._raft.log_position
+        )
 
     def _has_match(self, request: PullRequest, sql92: Filter, parked: Parked) -> bool:
         """Return whether a waiting pull should resume, because a new message may match its filter `sql92`.

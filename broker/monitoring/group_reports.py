@@ -17,7 +17,7 @@ from broker.monitoring.ages import MessageAges
 from broker.monitoring.unfinished import unfinished_messages
 from broker.state.holds import QUEUES_PER_STEP
 from broker.stats import TOPIC_PUT_NUMS
-from dledger.retention import retention_used
+from dledger.limits import retention_used
 from quorate.remoting.attributes import RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, TAG
 from quorate.remoting.group_reports import (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from broker.state.topics import dlq_topic
-from dledger.retention import retention_used
+from dledger.limits import retention_used
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, VERSION, version_name
 
 if TYPE_CHECKING:
@@ -181,10 +181,10 @@ def held_by(broker: BrokerContext) -> dict[str, Any] | None:
     holds = broker.state.holds
     if holds.oldest is None:
         return None
-    (position, topic, group, queue_id, _offset), store_ms = holds.oldest
-    obstacle = holds.obstacles.get((topic, queue_id)) if broker.state.is_ready_leader else None
-    if obstacle is not None and group is None and not holds.are_subscribers_known(topic):
-        obstacle += ", and count as unread until all Raft groups have reported the topic's consumer groups"
+    (position, topic, group, _queue_id, _offset), store_ms = holds.oldest
+    obstacle = None
+    if group is None and not holds.are_subscribers_known(topic):
+        obstacle = "they count as unread until all Raft groups have reported the topic's consumer groups"
     nbytes = max(0, broker.raft.end_position - position)
     age_ms = None if store_ms is None else max(0, broker.env.clock.wall_ms() - store_ms)
     used = retention_used(broker.config.group, age_ms or 0, nbytes)

@@ -248,7 +248,8 @@ class AckService:
         is_readable = 0 <= key.queue_id < topic.read_queue_nums
         # An ordered message blocks its queue until it is finished, even if retention has deleted it meanwhile, and
         # even if the queue was removed, because it may be added again.
-        if (is_readable and low <= offset <= high) or self.is_in_flight(Receipt(key, offset, is_ordered=True)):
+        is_stored = offset <= high and not self._state.queues.is_removed(key.topic, key.queue_id, offset)
+        if (is_readable and is_stored) or self.is_in_flight(Receipt(key, offset, is_ordered=True)):
             return None
         if not is_readable:
             message = (

@@ -38,7 +38,7 @@ class DeadLetterService:
 
         if not self._acks.is_in_flight(receipt):
             done(None)
-        elif offset < queues.min_offset(key.topic, key.queue_id):
+        elif queues.is_removed(key.topic, key.queue_id, offset):
             copied(None)  # retention has deleted the message
         else:
             # The position comes from the queue, so that no receipt can name a message of another topic.

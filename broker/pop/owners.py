@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
@@ -231,8 +232,8 @@ class OwnerService:
         for topic, queue_id, offsets in confirmation.messages:
             unlisted.get((topic, queue_id), set()).difference_update(offsets)
             kept = in_flight.get((topic, queue_id), ())
-            floor = self._state.queues.floor(topic, queue_id) if kept else 0  # a purge hides the messages below it
-            if gone := [offset for offset in offsets if offset not in kept or offset < floor]:
+            is_hidden = partial(self._state.queues.is_hidden, topic, queue_id)  # by a purge
+            if gone := [offset for offset in offsets if offset not in kept or is_hidden(offset)]:
                 lost.append((topic, queue_id, gone))
         for key, is_ordered, offsets in owned:
             if released := unlisted[key.topic, key.queue_id].intersection(offsets):

@@ -235,7 +235,9 @@ class Selector:
     def _select_by_sql92(self, selection: Selection, wanted: Filter, messages_max: int, bytes_max: int) -> None:
         units = self._queues.units(selection.topic, selection.queue_id, selection.next_offset, units_scanned(wanted))
         segment_bytes = self._state.config.group.segment_bytes
-        scan = PropertyScan(wanted, units, selection.next_offset, messages_max, bytes_max, segment_bytes)
+        scan = PropertyScan(
+            wanted, units, selection.next_offset, messages_max, bytes_max, segment_bytes, self._state.raft.log_position
+        )
         if not scan.run(self._state.raft.read_cached) and not scan.found:
             raise DiskNeeded(scan, selection, self._batcher.next_offset(*selection.queue))
         self._add_matches(selection, scan)

@@ -24,12 +24,6 @@ if TYPE_CHECKING:
 
 _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 _BATCH_BYTES: Final = 1024 * 1024
-AMPLIFICATION_MAX: Final = 4
-"""How many bytes of old messages may be copied to the end of the log for each byte of other writes.
-
-The inverse applies while no limit demands the copies, which then only free space early.
-"""
-WARN_EVERY_S: Final = 600.0
 
 
 class Reappend(NamedTuple):
@@ -180,53 +174,3 @@ def propose_reappends(
     """
     store_ms = state.staging.next_store_ms()
     state.proposer.propose_drafts([message.draft(store_ms, state.store_host) for message in messages], ops, done)
-
-
-class ReappendLimiter:
-    """Limits how often timer, half and held messages are copied out of log segments that are to be deleted.
-
-    If they exceed the retention size, the copies would soon have to be copied too, without end. So each message is
-    copied at most once per round, and a new round begins only after enough new data has been written to the log.
-    All services must share one instance, so that no copy is mistaken for new data.
-    """
-
-    def __init__(self, state: BrokerState) -> None:
-        self._state = state
-        self._round_start = 0
-        """The log's end position when the current round of copying began. Messages before it may be copied."""
-        self._round_bytes = 0
-        """The bytes that copied messages have added to the log in the current round of copying."""
-        self._warn_at = 0.0
-
-    def allow(self, position: int, *, is_urgent: bool = True) -> bool:
-        """Return whether the message at log `position` may be copied now, so that its segment can be deleted."""
-        end = self._state.raft.end_position
-        if position < self._round_start:
-            return True
-        amplification = AMPLIFICATION_MAX if is_urgent else 1 / AMPLIFICATION_MAX
-        if (end - self._round_start - self._round_bytes) * amplification >= self._round_bytes:
-            self._round_start, self._round_bytes = end, 0
-            return True
-        now_s = self._state.env.clock.monotonic()
-        if is_urgent and now_s >= self._warn_at:
-            self._warn_at = now_s + WARN_EVERY_S
-            self._state.log.warning(
-                "waiting messages or open transactions keep old segments from being deleted: "
-                "the log may exceed retention_bytes and retention_hours until they are delivered",
-                position=position,
-                reappended_bytes=self._round_bytes,
-            )
-        return False
-
-    def propose(self, messages: Sequence[Reappend], ops: Sequence[tuple[Any, ...]], done: Done) -> None:
-        """Like `propose_reappends`, for copies that `allow` has permitted."""
-        store_ms = self._state.staging.next_store_ms()
-        self.propose_drafts([message.draft(store_ms, self._state.store_host) for message in messages], ops, done)
-
-    def propose_drafts(self, drafts: Sequence[Draft], ops: Sequence[tuple[Any, ...]], done: Done) -> None:
-        """Propose encoded copies that `allow` has permitted, and count their bytes towards the limit."""
-        state = self._state
-        nbytes = sum(len(record) for _queue, record in drafts)
-        gap_bytes = state.raft.position_for(nbytes) - state.raft.position_for(0)
-        state.proposer.propose_drafts(drafts, ops, done)
-        self._round_bytes += gap_bytes + nbytes

@@ -13,7 +13,7 @@ import msgspec
 
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
-from broker.peer_versions import upgrade_problem
+from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
 from broker.service import Failure
@@ -26,7 +26,6 @@ from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BY
 from quorate.access.describe import describe_access
 from quorate.remoting.attributes import (
     GROUP_ATTRIBUTES,
-    HOLD_UNREAD,
     RESERVE_TIME,
     TOPIC_ATTRIBUTES,
     Declared,
@@ -269,14 +268,9 @@ class AdminProcessor:
         for each in declared:
             if each.of(config.attributes) in (each.default, each.of(before)):
                 continue
-            hours = self._broker.config.group.retention_hours
-            if each is RESERVE_TIME and RESERVE_TIME.of(config.attributes) > hours:
-                return (
-                    f"{each.name}={config.attributes[each.name]} is not supported: use at most {hours:g} hours, or -1. "
-                    "All topics of a Raft group share one log. To keep messages longer, raise retention_hours and give "
-                    f"the other topics a {each.name}, use another Raft group, or set {HOLD_UNREAD.name}"
-                )
-            problem = problem or upgrade_problem(self._broker.raft, each.since, f"honour {each.name}")
+            is_long = each is RESERVE_TIME and each.of(config.attributes) > self._broker.config.group.retention_hours
+            since = COMPACTION_SINCE if is_long else each.since
+            problem = problem or upgrade_problem(self._broker.raft, since, f"honour {each.name}")
         return problem
 
     def purge_topic(self, request: Command, conn: Client) -> bytes | None:

@@ -246,7 +246,9 @@ class RaftProcessor:
                 "group_uuid": self._raft.group_uuid,
                 "node_id": self._raft.node_id,
                 "segment_bytes": manifest.segment_bytes,
-                "base": attrs.asdict(manifest.base),
+                "base": attrs.asdict(
+                    manifest.base, filter=lambda field, value: bool(value) or field.name != "retained_span"
+                ),
                 "segments": [attrs.asdict(segment) for segment in manifest.segments],
                 **{name: getattr(statistics, name) for name in names},
                 "checkpoint": None

@@ -11,9 +11,9 @@ from the retained log at startup.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from io import BytesIO
-from itertools import islice
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 import cbor2
@@ -21,17 +21,20 @@ import msgspec
 import trio
 
 from broker.errors import TRANSIENT_ERRNOS
+from broker.state.staging import Staged
 from broker.state.table import LazyRows
 from broker.storage.dedup import SavedGeneration
 from broker.storage.queue_files import QueueFilesShort
+from broker.storage.records import decode_record
 from dledger.errors import LogDamaged
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from broker.state.replicated import ReplicatedTables
-    from broker.state.staging import Staged, Staging
+    from broker.state.staging import Staging
     from broker.storage.indexes import Indexes
     from dledger.group import RaftGroup
+    from dledger.store.retained import Range
     from quorate.runtime.env import Env
     from quorate.runtime.logs import Logger
 
@@ -173,6 +176,10 @@ class Checkpoints:
 
         None unless such a rebuild is in progress.
         """
+        self._rebuild_starts: list[int] = []
+        self._rebuild_first_index = 0
+        self._visible_from: dict[tuple[bytes, int], tuple[int, int]] = {}
+        """While retained files are read, the minimum offset and start position of each queue in the checkpoint."""
         self._lock = trio.Lock()
         self._position = 0
         self._at = 0.0
@@ -202,9 +209,10 @@ class Checkpoints:
         }
 
     def _queue_extras(self) -> dict[str, Any]:
-        """Return the checkpoint fields "queue_tails" and "queues_trimmed_to", omitting any that is empty or zero."""
+        """Return the optional checkpoint fields about the queues, omitting any that is empty or zero."""
         queues = self._indexes.queues
         found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to}
+        found["queue_starts"] = queues.start_positions() if self._tables.pins.is_enabled else []
         return {name: value for name, value in found.items() if value}
 
     def _load(self, contents: dict[str, Any]) -> None:
@@ -230,6 +238,7 @@ class Checkpoints:
         if window is None:
             raise CheckpointUnusable("a file of the dedup window is missing or short")
         indexes.queues.restore(contents["queues"], contents.get("queue_tails"), contents.get("queues_trimmed_to", 0))
+        indexes.queues.restore_start_positions(contents["queues"], contents.get("queue_starts", []))
         if not indexes.keys.restore(contents["key_index"]):
             raise CheckpointUnusable("a key index file is missing or damaged")
         indexes.dedup.take_up(window)
@@ -330,6 +339,11 @@ class Checkpoints:
         self.runs += 1
         self.covered_index = 0
         self._rebuild_bounds = None
+        self._visible_from = {}
+
+    @property
+    def is_rebuilding(self) -> bool:
+        return self._rebuild_bounds is not None
 
     def restore(self, checkpoint: bytes | None, first_index: int) -> int:
         """Restore the tables and files from a checkpoint. Return the index of the log entry after which replay starts.
@@ -350,9 +364,9 @@ class Checkpoints:
             self._log.warning("rebuilding queues and indexes from the log", reason=str(error), first=first_index)
             self._indexes.remove_all()
             self._rebuild_bounds = contents["queues"]
+            self._rebuild_starts = contents.get("queue_starts", [])
+            self._rebuild_first_index = first_index
             self.soon()
-            if first_index - 1 == self.covered_index:
-                self._finish()
             return first_index - 1
         self._indexes.queues.floors_changed(self._indexes.queues.floors)
         return self.covered_index
@@ -380,16 +394,50 @@ class Checkpoints:
             raise LogDamaged(f"the log begins with entry {first_index}, and {reason}")
         return None
 
-    def apply_covered(self, index: int, term: int, staged: Staged) -> None:
-        """Replay a log entry that the restored checkpoint already includes, to rebuild lost index files.
+    def show_retained(self, ranges: Sequence[Range] | None) -> None:
+        """Rebuild the index entries of the next messages in retained files. None ends that part of a rebuild.
 
-        Only the ConsumeQueues and the key index are updated, not the replicated tables.
+        The files also have messages that were hidden or deleted later. Those may be followed by gaps, and are skipped.
         """
+        assert self._rebuild_bounds is not None
+        if ranges is None:
+            self._visible_from = {}
+            if self._rebuild_first_index - 1 == self.covered_index:
+                self._finish()
+            return
+        self._visible_from = self._visible_from or {
+            (topic.encode(), queue_id): (minimum, start)
+            for (topic, queue_id, minimum, *_rest), start in zip(
+                self._rebuild_bounds, chain(self._rebuild_starts, repeat(0)), strict=False
+            )
+        }
+        queues, staging = self._indexes.queues, self._staging
+        for position, data in ranges:
+            record = decode_record(bytes(data))
+            minimum, start = self._visible_from.get((record.topic, record.queue_id), (0, position + 1))
+            staged = Staged(position)
+            if position < start:
+                continue
+            if record.queue_offset >= minimum:
+                staging.stage_retained(staged, record)
+            elif not queues.is_hidden(record.topic.decode(), record.queue_id, record.queue_offset):
+                staging.stage_keys(staged, record.topic, record.properties, position)
+            staged.store_ms = max(record.store_timestamp, self._indexes.keys.last_store_timestamp)
+            self._add_rebuilt(staged)
+
+    def _add_rebuilt(self, staged: Staged) -> None:
         for queue, parts in staged.by_queue.items():
             self._indexes.queues.append(queue, b"".join(parts))
             queue.settled_to = -1  # the new messages may lie below the checkpoint's floor
         if staged.hashes:
             self._indexes.keys.extend(staged.hashes, staged.positions, staged.store_ms)
+
+    def apply_covered(self, index: int, term: int, staged: Staged) -> None:
+        """Replay a log entry that the restored checkpoint already includes, to rebuild lost index files.
+
+        Only the ConsumeQueues and the key index are updated, not the replicated tables.
+        """
+        self._add_rebuilt(staged)
         self._tables.apply_covered(staged, term)
         if index == self.covered_index:
             self._finish()
@@ -397,6 +445,7 @@ class Checkpoints:
     def _finish(self) -> None:
         assert self._rebuild_bounds is not None
         self._indexes.queues.finish_rebuild(self._rebuild_bounds)
+        self._indexes.queues.restore_start_positions(self._rebuild_bounds, self._rebuild_starts)
         self._indexes.queues.floors_changed(self._indexes.queues.floors)
         self._rebuild_bounds = None
         self._log.info("queues, key index and dedup window rebuilt from the log", up_to=self.covered_index)

@@ -1,7 +1,9 @@
-"""The replicated table of floors. A queue's floor is the offset below which its messages are hidden.
+"""The replicated tables of floors and pins. A queue's floor is the offset below which its messages are hidden.
 
-Purges, moves, a topic's own retention time and the progress of a work queue raise floors. The messages may stay in the
-log, from which a new node rebuilds its queues, so the floors must be replicated.
+Purges, limits and the progress of a work queue raise floors (`broker.retention`). The messages may stay in the log,
+from which a new node rebuilds its queues, so floors are replicated. A hidden message never becomes visible again.
+
+A *pinned* message stays visible below the floor. Its pin holds its ConsumeQueue entry, so the queue has no holes.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ class TopicFloors:
         return self._purged[topic].get(queue_id, 0) if topic in self._purged else 0
 
     def operations(self) -> dict[str, Operation]:
-        """["topic_floor", topic, [[queue id, offset]], whether it is a purge] raises floors. It never lowers one."""
+        """["topic_floor", topic, [[queue id, offset]], whether it is a purge, pins] raises floors.
+
+        It never lowers one. The pins are optional (see `Pins`).
+        """
         return {
             "topic_floor": Operation(
                 lambda topic, *_: self._pending.update([topic]), self._raise, self._end, self._raised
@@ -48,7 +53,7 @@ class TopicFloors:
         if self._pending[topic] <= 0:
             del self._pending[topic]
 
-    def _raise(self, _term: int, topic: str, rows: list[list[int]], is_purge: bool) -> None:
+    def _raise(self, _term: int, topic: str, rows: list[list[int]], is_purge: bool, *_pins: Any) -> None:
         self._end(topic)
         for listener in self.on_rising:
             listener(topic)
@@ -76,3 +81,50 @@ class TopicFloors:
         self._pending.clear()
         self._queues.floors = {topic: dict(floors) for topic, floors, _purged in snapshot or ()}
         self._purged = {topic: dict(purged) for topic, _floors, purged in snapshot or () if purged}
+
+
+class Pins:
+    """Keeps `QueueTable.pins`, and knows whether compaction is enabled. It must apply a floor before `TopicFloors`."""
+
+    def __init__(self, queues: QueueTable) -> None:
+        self._queues = queues
+        self.is_enabled = False
+        self.count = 0
+
+    def operations(self) -> dict[str, Operation]:
+        """Return the handlers of this table's log operations.
+
+        - ["compaction"] allows pins, and lets each member compact. It is logged once no member is too old for both.
+        - "topic_floor" replaces the pins below its offsets with its own, each [queue id, offset, ConsumeQueue entry].
+        """
+        return {
+            "compaction": Operation(apply=lambda _term: setattr(self, "is_enabled", True)),
+            "topic_floor": Operation(apply=self._replace),
+            "topic_del": Operation(apply=lambda _term, topic, _wall_ms: self._put(topic, [])),
+        }
+
+    def _replace(self, _term: int, topic: str, rows: list[list[int]], _is_purge: bool, pins: Any = ()) -> None:
+        old, floor = self._queues.pins.get(topic, {}), self._queues.floor
+        floors = {row[0]: row[1] for row in rows}
+        kept = [pin for pin in self._rows(topic) if pin[1] >= floors.get(pin[0], 0)]
+        # A purge may have come between the leader's choice and this entry.
+        kept += [pin for pin in pins if pin[1] >= floor(topic, pin[0]) or pin[1] in old.get(pin[0], ())]
+        self._put(topic, kept)
+
+    def _rows(self, topic: str) -> list[list[Any]]:
+        queues = self._queues.pins.get(topic, {})
+        return [[queue_id, offset, unit] for queue_id, pins in queues.items() for offset, unit in pins.items()]
+
+    def _put(self, topic: str, rows: list[list[Any]]) -> None:
+        self.count -= sum(map(len, self._queues.pins.pop(topic, {}).values()))
+        for queue_id, offset, unit in sorted(rows):
+            self._queues.pins.setdefault(topic, {}).setdefault(queue_id, {})[offset] = unit
+        self.count += sum(map(len, self._queues.pins.get(topic, {}).values()))
+
+    def snapshot(self) -> list[list[Any]] | None:
+        return [[topic, self._rows(topic)] for topic in sorted(self._queues.pins)] if self.is_enabled else None
+
+    def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self._queues.pins, self.count, self.is_enabled = {}, 0, snapshot is not None
+        for topic, rows in snapshot or ():
+            self._put(topic, rows)

@@ -1,25 +1,28 @@
-"""Defines which messages are still needed, for trims, per-topic retention, moves, lag and the expiry count.
+"""Defines which messages are still needed, for trims, floors, lag and the expiry count.
 
 A consumer group *subscribes* to a topic if it exists and has offsets in it (`broker.consume.subscribers`). A message
 is *unfinished* for the group from the group's offset on, and while it is in flight. In-flight messages are always
-needed. In a *held* topic, so are all unfinished ones, and the subscribers' retries and dead letters.
+needed. In a *held* topic, so are all unfinished ones, and the subscribers' retries and dead letters. Delayed
+messages are needed until they are delivered, and half messages while their transaction is open.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import trio
 
+from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import WORK_QUEUES_SINCE
-from broker.state.pop_batches import lower_to_first
+from broker.state.pop_batches import QueueKey, lower_to_first
 from broker.state.retry_topics import retry_topics_of
-from broker.state.topics import dlq_topic, retry_topic
+from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
+from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
-from quorate.remoting.attributes import HOLD_UNREAD, WORK_QUEUE
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
+from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -57,7 +60,10 @@ class Holds:
     its start lowers its result, through `note_needed`.
     """
 
-    def __init__(self, tables: ReplicatedTables, queues: QueueTable, raft: RaftGroup) -> None:
+    def __init__(
+        self, tables: ReplicatedTables, queues: QueueTable, raft: RaftGroup, monotonic: Callable[[], float]
+    ) -> None:
+        self._monotonic = monotonic
         self._tables = tables
         self._queues = queues
         self._raft = raft
@@ -68,16 +74,14 @@ class Holds:
         """The holds at the last `refresh`, by topic and queue id."""
         self.oldest: tuple[Hold, int | None] | None = None
         """The oldest of them, and its store time if that could be read."""
-        self.short_lived: list[Hold] = []
-        """On the leader, the queues that are not held, but are moved too if that frees the log early."""
-        self.obstacles: dict[tuple[str, int], str] = {}
-        """On the leader, why the messages of a queue were not moved at the last attempt."""
+        self.long_lived: set[str] = set()
+        """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
         self.started: set[str] = set()
         """The work queues in which a start was chosen lately, whose offsets may not be committed yet."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
-        self._noted = 0
-        """The lowest position that has become needed since the running `refresh` began."""
+        self.needed_since = 0
+        """The lowest position that has become needed since the latest `refresh` began."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.groups.on_changed.append(self._groups_changed)
         tables.offsets.on_moving.append(self._offset_moving)
@@ -91,18 +95,23 @@ class Holds:
     def reload(self) -> None:
         """Find the held topics, after the tables have been loaded."""
         self._loads += 1
-        self.topics, self.found, self.oldest = {}, {}, None
+        self.topics, self.found, self.oldest, self.long_lived = {}, {}, None, set()
         self.note_needed(0)
         self._topics_changed(list(self._tables.topics.committed))
 
     def note_needed(self, position: int) -> None:
         """Keep the log from `position` on, until a search that begins later has finished."""
-        self._known, self._noted = min(self._known, position), min(self._noted, position)
+        self._known, self.needed_since = min(self._known, position), min(self.needed_since, position)
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
             config = self._tables.topics.get(name)
             attributes = {} if config is None else config.attributes
+            if RESERVE_TIME.of(attributes) <= self._tables.config.group.retention_hours:
+                self.long_lived.discard(name)
+            elif name not in self.long_lived:
+                self.long_lived.add(name)
+                self.note_needed(0)
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
             if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
                 self.topics.pop(name, None)
@@ -205,19 +214,29 @@ class Holds:
             found.append(min(high, max(low, min(received, default=0))))
         return found
 
-    def first_needed(self, topic: str) -> Steps[dict[int, tuple[int, str | None]]]:
+    def first_needed(self, topic: str, *, can_pin: bool = False) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find the first needed offset in each queue of a topic that has one, and the group that needs it.
 
-        This leaves out what is needed only as a retry or as a dead letter.
+        This leaves out what is needed only as a retry or as a dead letter, and with `can_pin` what a pin can keep.
         """
         if topic in self.topics:
-            return (yield from self._unfinished(topic, self._holders(topic)))
+            return (yield from self._unfinished(topic, self._holders(topic), can_pin=can_pin))
         first: dict[int, tuple[int, str | None]] = {}
-        for group in self._tables.offsets.groups_of(topic):
+        for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
             yield
+        for (group, _topic, queue_id), offset in (each for each in self._ordered() if each[0][1] == topic):
+            first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
         return first
+
+    def _ordered(self) -> list[tuple[QueueKey, int]]:
+        """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps.
+
+        A pop that nobody repeats within the retention time is abandoned.
+        """
+        seconds = self._tables.config.group.retention_hours * 3600
+        return self._tables.pop_order.first_offsets(self._monotonic() - seconds)
 
     def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
         first: dict[int, int] = {}
@@ -229,7 +248,9 @@ class Holds:
     def _holders(self, topic: str) -> Iterator[str]:
         return self.subscribers(topic) if self.are_subscribers_known(topic) else iter(())
 
-    def _unfinished(self, topic: str, groups: Iterator[str]) -> Steps[dict[int, tuple[int, str | None]]]:
+    def _unfinished(
+        self, topic: str, groups: Iterator[str], *, can_pin: bool = False
+    ) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find each queue's first offset that one of `groups` has yet to finish. Without a group, all are unread."""
         queue_ids, is_read = self._queues.queues_of(topic), False
         first: dict[int, tuple[int, str | None]] = {}
@@ -237,14 +258,14 @@ class Holds:
             is_read = True
             # The offsets are read first, because a pop takes messages from there into flight.
             offsets = [self.offset_of(group, topic, queue_id) for queue_id in queue_ids]
-            in_flight = yield from self._first_in_flight(group, topic)
+            in_flight = {} if can_pin else (yield from self._first_in_flight(group, topic))
             for queue_id, offset in zip(queue_ids, offsets, strict=True):
                 if offset is not None:
                     offset = min(offset, in_flight.get(queue_id, offset))
                     if queue_id not in first or offset < first[queue_id][0]:
                         first[queue_id] = offset, group
             yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
-        for group in self.departed(topic):
+        for group in () if can_pin else self.departed(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 if queue_id in first and offset < first[queue_id][0]:
                     first[queue_id] = offset, None
@@ -286,17 +307,29 @@ class Holds:
         for group, topic in tables.pop.readers():
             in_flight = yield from self._first_in_flight(group, topic)
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
+        for (group, topic, queue_id), offset in self._ordered():
+            yield from add(topic, {queue_id: (offset, group)}, is_held=False)
+        for topic in sorted(self.long_lived):
+            yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
         return floor
 
     def floor(self) -> int:
-        """Return the log position before which no held or in-flight message lies. Raises OSError."""
-        search = self._search({})
+        """Return the log position before which no message is needed, or 0 if a ConsumeQueue cannot be read now."""
+        tables, queues, search = self._tables, self._queues, self._search({})
         try:
+            waiting = [(SCHEDULE_TOPIC, level - 1, tables.delay.get(level) or 0) for level in range(1, MAX_LEVEL + 1)]
+            waiting.append((HALF_TOPIC, 0, tables.transactions.oldest_copy()))
+            waiting.append((TIMER_TOPIC, 0, tables.timers.oldest_offset(queues)))
+            positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
             for _ in range(STEPS_AT_ONCE):
                 next(search)
         except StopIteration as end:
-            return int(end.value)
-        return self._known
+            return min([int(end.value), *positions])
+        except OSError as error:
+            if is_transient(error):
+                return 0
+            raise
+        return min([self._known, *positions])
 
     async def run_steps(self, steps: Steps[T]) -> T | None:
         """Return the result of `steps`, or None if the tables are loaded again meanwhile. Other tasks can run."""
@@ -314,10 +347,10 @@ class Holds:
     async def refresh(self) -> None:
         """Update `found` and `oldest`, and let other tasks run meanwhile. Raises OSError."""
         found: dict[tuple[str, int], Hold] = {}
-        self._noted = self._raft.committed_position
+        self.needed_since = self._raft.committed_position
         if (floor := await self.run_steps(self._search(found))) is None:
             return
-        self._known, self.found = min(floor, self._noted), found
+        self._known, self.found = min(floor, self.needed_since), found
         oldest = min(found.values(), default=None)
         head = None if oldest is None else await self._raft.read_cold(oldest.position, STORE_TIMESTAMP_END)
         self.oldest = None if oldest is None else (oldest, None if head is None else store_timestamp_of(head))

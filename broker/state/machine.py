@@ -13,7 +13,7 @@ their operations, and `checkpoints` saves and loads the state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from broker.errors import InvariantBroken
@@ -25,7 +25,6 @@ from broker.state.locks import LockRow
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
 from broker.state.replicated import ReplicatedTables
-from broker.state.retention import delayed_before, retention_floor
 from broker.state.staging import PendingEntries, Staged, Staging
 from broker.storage.consume_queue import QueueTable
 from broker.storage.dedup import DedupFiles, DedupWindow
@@ -48,6 +47,8 @@ if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from broker.loop import NodeLoop
     from dledger.core.types import Entry
+    from dledger.machine import LiveData
+    from dledger.store.retained import Range
 
 DispatchListener = Callable[[str, int, int, bytes], None]
 RoleListener = Callable[[Role, int, str | None, bool], None]
@@ -119,10 +120,10 @@ class BrokerState:
         self.changes = Changes()
         self.on_dispatch: list[DispatchListener] = []
         self.on_role: list[RoleListener] = []
-        self.on_loss: list[Callable[[Iterator[int | None]], None]] = []
-        """Called when a trim may have deleted needed messages, with the result of `delayed_before`."""
-        self.on_reappend: list[Callable[[int, bool], None]] = []
-        """Called with the arguments of `reappend_before`."""
+        self.on_loss: list[Callable[[int], Callable[[], None]]] = []
+        """Called with the position of a trim that may delete needed messages. The result is called after the trim."""
+        self.live: LiveData | None = None
+        """What compaction asks. Without it, the log is only trimmed."""
         self.on_reset: list[Callable[[], None]] = []
         """Called when the tables have been emptied, before they are loaded again."""
         self.on_topics_changed = self.topics.on_changed
@@ -134,7 +135,7 @@ class BrokerState:
         """
         self.on_topics_changed.append(self._warn_of_unread)
         self.on_topics_changed.append(self._forget_files)
-        self.holds = Holds(self.tables, self.queues, raft)
+        self.holds = Holds(self.tables, self.queues, raft, env.clock.monotonic)
 
     # ------------------------------------------------------------------------------------------------------ status
 
@@ -327,12 +328,24 @@ class BrokerState:
         Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if the
         checkpoint contradicts the log.
         """
+        replay_from, is_rebuilding = self.restore_compacted(
+            checkpoint, first_index=first_index, first_position=first_position
+        )
+        if is_rebuilding:
+            self.show_retained(None)
+        return replay_from
+
+    def restore_compacted(self, checkpoint: bytes | None, *, first_index: int, first_position: int) -> tuple[int, bool]:
+        """Like `restore`. Also return whether the indexes are being rebuilt, which begins with `show_retained`."""
         self._reset()
         self.store_files.opened()
         replay_from = self.checkpoints.restore(checkpoint, first_index)
         self.holds.reload()
         self.trim(first_position)
-        return replay_from
+        return replay_from, self.checkpoints.is_rebuilding
+
+    def show_retained(self, ranges: Sequence[Range] | None) -> None:
+        self.checkpoints.show_retained(ranges)
 
     def change_permission(self, permission: int) -> None:
         """Set whether the broker allows reads and writes, and invalidate every cached topic."""
@@ -363,26 +376,20 @@ class BrokerState:
         """Make the messages before log position `first_position` unreadable, because retention is deleting them."""
         is_further = self.raft.is_serving and first_position > self.queues.trimmed_to
         is_loss = is_further and first_position > self.trim_floor()
-        delayed = delayed_before(self.tables, self.queues, first_position) if is_loss else None
+        counts = [listener(first_position) for listener in self.on_loss] if is_loss else []
         self.indexes.trim(first_position)
-        if delayed is not None:
-            self._callback_boundary.call_each(self.on_loss, delayed)
+        self._callback_boundary.call_each(counts)
 
     def is_hidden(self, record: Record) -> bool:
-        """Return whether a stored message lies below its queue's floor."""
-        return record.queue_offset < self.queues.floor(record.topic.decode(errors="replace"), record.queue_id)
+        """Return whether a stored message lies below its queue's floor, and is not pinned."""
+        return self.queues.is_hidden(record.topic.decode(errors="replace"), record.queue_id, record.queue_offset)
 
     def trim_floor(self) -> int:
-        """Return the log position of the oldest message that retention must keep."""
-        return retention_floor(self.tables, self.queues, self.holds)
+        """Return the log position of the oldest message that no trim may delete, unless it is forced."""
+        return self.holds.floor()
 
-    def reappend_before(self, position: int, is_urgent: bool = True) -> None:
-        """Request that the timer messages and held messages before `position` be copied to the end of the log.
-
-        Retention can then delete the log up to there. It `is_urgent` if a limit of age, size or disk usage demands it.
-        """
-        for listener in self.on_reappend:
-            listener(position, is_urgent)
+    def reappend_before(self, position: int) -> None:
+        """Copy nothing. A message keeps its position, and compaction frees the space around it."""
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         """Return the store time of the entry's first record, or None if it has no records."""

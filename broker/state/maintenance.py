@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from broker.errors import TRANSIENT_ERRNOS
-from broker.state.key_repair import repair_keys
+from broker.state.key_repair import repair_keys, shrink_keys
 from broker.state.offsets import DELTA_LIMIT
 from dledger.wake_up import WakeUp
 from quorate.runtime.clock import next_tick
@@ -25,6 +25,7 @@ class Maintenance:
     def __init__(self, state: BrokerState) -> None:
         self._state = state
         self._buffered = WakeUp()
+        self._keys_shrunk_for = 0, 0
         state.offsets.on_buffered.append(self._buffered.notify)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -85,6 +86,9 @@ class Maintenance:
         await state.index.persist(state.env.run_in_thread)
         if state.index.lost and state.raft.is_serving:
             await repair_keys(state.index, state.staging, state.raft, state.env.run_in_thread)
+        retained = state.raft.log_position, state.raft.count_retained(0, state.raft.log_position)
+        if retained != self._keys_shrunk_for and await shrink_keys(state.index, state.raft, state.env.run_in_thread):
+            self._keys_shrunk_for = retained
 
     async def _empty_trash(self) -> None:
         state = self._state

@@ -1,8 +1,8 @@
 """The replicated history of moves, with which an offset from before a move is translated to the offset of its copy.
 
-A move copies the last messages of a queue to its end, so that retention can delete the originals
-(`broker.pop.mover`). It leaves one offset unused between the originals and the copies. The old end of the queue
-thus differs from the first copy's offset, and any consumer's offset shows by itself whether it predates the move.
+Release 0.5.0 copied the last messages of a queue to its end, so that retention could delete the originals. No move is
+proposed any more, but logs and consumers may still have its offsets. A move left one offset unused between the
+originals and the copies, so any consumer's offset shows by itself whether it predates the move.
 """
 
 from __future__ import annotations

@@ -78,7 +78,7 @@ class MessageReader:
 
     async def read_queued(self, queues: QueueTable, topic: str, queue_id: int, offset: int) -> bytes | None:
         """Return the message at a queue offset, b"" if retention has removed it, or None if it cannot be read now."""
-        if offset < queues.min_offset(topic, queue_id):
+        if queues.is_removed(topic, queue_id, offset):
             return b""
         try:
             units = queues.units(topic, queue_id, offset, 1)
@@ -91,9 +91,8 @@ class MessageReader:
         if cached is not None:
             return bytes(cached)
         data = await self.read_message_cold(position)
-        if data is None and position < self._raft.first_position:
-            return b""
-        return data
+        is_gone = position < self._raft.first_position or queues.is_removed(topic, queue_id, offset)
+        return b"" if data is None and is_gone else data
 
     async def with_store_times(
         self, attempt: Callable[[dict[int, int]], None], missing: NotCached | None = None

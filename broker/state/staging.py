@@ -31,6 +31,7 @@ from broker.storage.records import (
     UNIT_BYTES,
     Facts,
     PropertyFacts,
+    Record,
     decode_record,
     find_property,
     keys_of,
@@ -296,6 +297,19 @@ class Staging:
             for word in keys_of(words):
                 staged.hashes.append(_crc32(word, seed))
                 staged.positions.append(physical_offset)
+
+    def stage_retained(self, staged: Staged, record: Record) -> None:
+        """Add the index entries of a visible message from a retained file to `staged`. Raises InvariantBroken."""
+        topic, queue_id, position = record.topic, record.queue_id, record.physical_offset
+        queue = self._queues.pending_queue(topic, queue_id)
+        if record.queue_offset != queue.next_offset and not self._queues.adopt(queue, record.queue_offset):
+            raise InvariantBroken(
+                f"the retained record at {position} has offset {record.queue_offset}, after {queue!r}"
+            )
+        queue.next_offset += 1
+        code = self._facts.tags_code_of(topic, queue_id, record.properties, record.store_timestamp)
+        staged.by_queue[queue] = [_pack_unit(position, record.size, code)]
+        self.stage_keys(staged, topic, record.properties, position)
 
     def stage_dedup(self, staged: Staged, topic: bytes, unique: bytes, body_crc: int, physical_offset: int) -> None:
         """Remember a message that a client sent, so that a retry of the same send is recognized as a duplicate."""

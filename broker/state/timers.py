@@ -107,16 +107,19 @@ class TimerTable:
             count += 1
         return count
 
-    def oldest_position(self, queues: QueueTable) -> int | None:
-        """Return the log position of the oldest undelivered timer message, or None. Raises OSError."""
+    def oldest_offset(self, queues: QueueTable) -> int:
+        """Return the offset of the oldest undelivered timer message, or the end of their queue. Raises OSError."""
         offset = max(self.begin[0], queues.min_offset(TIMER_TOPIC, 0))
         while units := queues.units(TIMER_TOPIC, 0, offset, _SCAN_UNITS):
             count = self.count_delivered(units)
-            if count * UNIT_BYTES < len(units):
-                position: int = UNIT.unpack_from(units, count * UNIT_BYTES)[0]
-                return position
             offset += count
-        return None
+            if count * UNIT_BYTES < len(units):
+                break
+        return offset
+
+    def oldest_position(self, queues: QueueTable) -> int | None:
+        """Return the log position of the oldest undelivered timer message, or None. Raises OSError."""
+        return queues.first_position(TIMER_TOPIC, 0, self.oldest_offset(queues))
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.

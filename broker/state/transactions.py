@@ -34,7 +34,7 @@ class TransactionTable:
         self.moved: dict[int, int] = {}
         """Maps a transaction id to the queue offset of its half message's newest copy.
 
-        A half message is copied to the end of the log so that retention can delete the old segment.
+        Releases up to 0.5.0 copied half messages to the end of the log, so that retention could delete the old segment.
         """
         self._settling: set[int] = set()
         self.ends: dict[int, bool] = {}

@@ -9,9 +9,9 @@ Startup: the files are truncated to the last checkpoint, and the log is replayed
 units than the checkpoint says, all units are rebuilt from the log. With thousands of queues, startup verifies only the
 most recently written files. The other files are verified on first use.
 
-Retention: trimming only records the new start of the log. Each queue updates its minimum offset when it is next
-accessed. Files below the minimum are deleted only after a checkpoint records the new minimum, so a restart finds every
-file that it needs.
+Retention: a trim or a floor is only recorded, and each queue updates its minimum offset when it is next accessed. Files
+below the minimum are deleted only after a checkpoint records the new minimum, so a restart finds every file that it
+needs.
 """
 
 from __future__ import annotations
@@ -83,6 +83,7 @@ class QueueTable:
         log: LogReader | None = None,
     ) -> None:
         self.files = QueueFiles(files, data_dir, file_units, open_files)
+        self.files.lost.floor_of = self.floor
         self._flush_bytes = flush_bytes
         self.ahead: dict[QueueState, tuple[int, bytes]] = {}
         """Read-ahead cache: maps each recently read queue to (first cached queue offset, encoded index entries)."""
@@ -110,7 +111,10 @@ class QueueTable:
         """The log position up to which retention has trimmed. Messages before it can no longer be read."""
         self.floors: dict[str, dict[int, int]] = {}
         """By topic and queue id, the offset below which messages are hidden (`broker.state.floors`)."""
+        self.pins: dict[str, dict[int, dict[int, bytes]]] = {}
+        """By topic, queue id and ascending offset, the entries of the messages that stay visible below the floor."""
         self.floor_changes = 0
+        self.deletions = 0
         self.all_settled_to = 0
         """The last value of `trimmed_to` for which every queue has updated its minimum offset."""
         self._shrunk: dict[QueueState, None] = {}
@@ -137,6 +141,7 @@ class QueueTable:
             queue.dirty = True
             self._dirty[queue] = None
             if not queue.visible:
+                queue.start_position = int.from_bytes(units[:8])
                 self._show(queue)
         if len(tail) > LONG_TAIL_BYTES:
             self._long[queue] = None
@@ -167,6 +172,7 @@ class QueueTable:
     def apply_delete(self, topic: str) -> None:
         """Delete a topic's queues, and move their files to the trash directory, which is emptied in the background."""
         _topic, removed = self._deleting.popleft()
+        self.deletions += 1
         for queue in removed.values():
             queue.gone = True
             self._shrunk.pop(queue, None)
@@ -220,6 +226,25 @@ class QueueTable:
                     self._settle(queue)
                 yield queue
 
+    def all(self) -> list[QueueState]:
+        """Return all queues, without bringing their minimum offsets up to date."""
+        return [queue for queues in self._topics.values() for queue in queues.values()]
+
+    def pinned(self, topic: str, queue_id: int) -> dict[int, bytes]:
+        """Return the entries of a queue's pinned messages that no trim has deleted, by ascending offset."""
+        pins = self.pins[topic].get(queue_id, {}) if topic in self.pins else {}
+        if pins and int.from_bytes(next(iter(pins.values()))[:8]) < self.trimmed_to:
+            return {offset: unit for offset, unit in pins.items() if int.from_bytes(unit[:8]) >= self.trimmed_to}
+        return pins
+
+    def is_hidden(self, topic: str, queue_id: int, offset: int) -> bool:
+        """Return whether the message at an offset lies below the floor, and is not pinned."""
+        return offset < self.floor(topic, queue_id) and offset not in self.pins.get(topic, {}).get(queue_id, ())
+
+    def is_removed(self, topic: str, queue_id: int, offset: int) -> bool:
+        """Return whether a trim or a floor has removed the message at an offset. A pinned message is still there."""
+        return offset < self.min_offset(topic, queue_id) and offset not in self.pinned(topic, queue_id)
+
     def some(self, topics: int) -> Iterator[QueueState]:
         """Yield the queues of an evenly spaced sample of at most `topics` topics."""
         names = sorted(self._topics)
@@ -233,11 +258,11 @@ class QueueTable:
         """Return up to `max_units` of a queue's 20-byte index entries, starting at `from_offset`, as one `bytes`.
 
         Returns b"" if there are none. Raises UnitsLost if a file is unreadable, and OSError if no file descriptor is
-        available.
+        available. A pinned message is found only by a request for one entry.
         """
         queue = self.get(topic, queue_id)
         if queue is None or from_offset < queue.min_offset:
-            return b""
+            return self.pinned(topic, queue_id).get(from_offset, b"") if max_units == 1 else b""
         end = min(from_offset + max_units, queue.max_offset)
         if end <= from_offset:
             return b""
@@ -250,6 +275,9 @@ class QueueTable:
 
     def first_position(self, topic: str, queue_id: int, from_offset: int) -> int | None:
         """Return the log position of a queue's first visible message from an offset on, or None. Raises OSError."""
+        for offset, unit in self.pinned(topic, queue_id).items():
+            if offset >= from_offset:
+                return int.from_bytes(unit[:8])
         queue = self.get(topic, queue_id)
         if queue is None or max(from_offset, queue.min_offset) >= queue.max_offset:
             return None
@@ -278,7 +306,7 @@ class QueueTable:
         """Return whether the message at queue offset `offset` is stored at `physical_offset`. Raises OSError."""
         queue = self.get(topic, queue_id)
         if queue is None or not queue.min_offset <= offset < queue.max_offset:
-            return False
+            return self.pinned(topic, queue_id).get(offset, b"")[:8] == physical_offset.to_bytes(8)
         return self.files.unit(queue, offset)[0] == physical_offset
 
     # ----------------------------------------------------------------------------------------------------- flushing
@@ -355,6 +383,14 @@ class QueueTable:
         return [
             (queue.topic, queue.queue_id, queue.min_offset, queue.max_offset, queue.last_position) for queue in self
         ]
+
+    def start_positions(self) -> list[int]:
+        """Return each queue's `start_position`, in the order of `bounds`."""
+        return [queue.start_position for queue in self]
+
+    def restore_start_positions(self, bounds: list[list[Any]], positions: list[int]) -> None:
+        for (topic, queue_id, *_rest), position in zip(bounds, positions, strict=False):
+            self._topics[topic][queue_id].start_position = position
 
     def tails(self) -> list[tuple[str, int, bytes]]:
         """Return the index entries that are not written to files yet, so that a checkpoint can store them.
@@ -514,9 +550,7 @@ class QueueTable:
         Returns `first_position`, or 0 if some queue could not be updated.
         """
         is_whole = True
-        late = [
-            queue for queues in self._topics.values() for queue in queues.values() if queue.settled_to < self.trimmed_to
-        ]
+        late = [queue for queue in self.all() if queue.settled_to < self.trimmed_to]
         for start in range(0, len(late), SETTLED_AT_ONCE):
             some = late[start : start + SETTLED_AT_ONCE]
             await run_in_thread(self.files.warm_up, some, first_position)

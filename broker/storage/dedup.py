@@ -218,6 +218,10 @@ class DedupWindow:
         while len(noted) > 1 and (now_s - noted[1][0]) * 1000 >= self.window_ms:
             noted.popleft()
 
+    def first_young_position(self, committed_position: int) -> int:
+        """Return the log position from which messages may be within the window."""
+        return self._noted[0][1] if self.enabled and self._noted else committed_position
+
     def is_young(self, position: int, age_ms: int) -> bool:
         """Return whether the committed message at log `position` is recent enough for its retries to be deduplicated.
 

@@ -100,6 +100,11 @@ class Rows:
         self.positions = array("Q")
         self.seconds = array("I")
 
+    def extend(self, other: Rows, start: int = 0, end: int | None = None) -> None:
+        self.hashes += other.hashes[start:end]
+        self.positions += other.positions[start:end]
+        self.seconds += other.seconds[start:end]
+
     def find(self, hash_: int, begin_s: int, end_s: int, limit: int) -> list[int]:
         """Return the log positions of up to `limit` messages with this key hash, newest first.
 
@@ -158,13 +163,17 @@ def _read_exactly(file: File, nbytes: int, offset: int) -> bytes:
 
 def _rows_if_any(file: File, count: int, hashes: Set[int]) -> Rows:
     """Return the rows of a key index file of `count` entries, or no rows if none has one of the hashes."""
-    rows = Rows()
     packed = _read_exactly(file, 4 * count, _HEADER.size)
-    column = array("I", packed)
-    if any(next(rows_of(packed, hash_), None) is not None for hash_ in _candidates(hashes, column)):
-        rows.hashes = column
-        rows.positions.frombytes(_read_exactly(file, 8 * count, _HEADER.size + 4 * count))
-        rows.seconds.frombytes(_read_exactly(file, 4 * count, _HEADER.size + 12 * count))
+    candidates = _candidates(hashes, array("I", packed))
+    has_any = any(next(rows_of(packed, hash_), None) is not None for hash_ in candidates)
+    return _all_rows(file, count) if has_any else Rows()
+
+
+def _all_rows(file: File, count: int) -> Rows:
+    rows, columns = Rows(), memoryview(_read_exactly(file, 16 * count, _HEADER.size))
+    rows.hashes.frombytes(columns[: 4 * count])
+    rows.positions.frombytes(columns[4 * count : 12 * count])
+    rows.seconds.frombytes(columns[12 * count :])
     return rows
 
 
@@ -202,6 +211,8 @@ class KeyIndex:
         self._dropped: list[str] = []
         self._persisting = trio.Lock()
         self._writing = thread_lock()
+        self.checked: dict[str, int] = {}
+        """By path, how many messages compaction had kept when a segment was last compared with them."""
         self.lost: list[KeySegment] = []
         """Segments that cannot be read and wait to be rebuilt (`broker.state.key_repair`)."""
         self.last_store_timestamp = 0
@@ -398,17 +409,42 @@ class KeyIndex:
                 self._files.unlink(segment.path)
         raise KeysLost(segment.path)
 
-    async def replace(self, segment: KeySegment, rows: Rows, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
-        """Replace an unreadable segment with `rows`, its index entries as rebuilt from the log. Raises OSError.
+    def segments_before(self, position: int) -> list[KeySegment]:
+        """Return the segments whose messages all lie before a log position."""
+        self.checked = {each.path: self.checked[each.path] for each in self._segments if each.path in self.checked}
+        return [segment for segment in self._segments if segment.last_position < position]
 
-        It is harmless if `rows` also repeats some entries of the neighboring segments.
+    def rows_of(self, segment: KeySegment) -> Rows | None:
+        """Read a segment. Return None if it has been dropped, or awaits repair. Raises OSError."""
+        try:
+            return self._search(segment, _all_rows)
+        except KeysLost:
+            return None
+
+    async def replace(
+        self, segment: KeySegment, rows: Rows, run_in_thread: Callable[..., Awaitable[Any]], *, may_merge: bool = False
+    ) -> None:
+        """Replace a segment with `rows`, which may repeat some entries of its neighbours. Raises OSError.
+
+        With `may_merge`, a small segment before it becomes part of the new one.
         """
-        written = await run_in_thread(self._write, rows) if segment in self._segments else None
-        if segment in self.lost:  # unless a `restore` came in between
+        if segment in self._segments:
+            number = self._segments.index(segment)
+            old = self._segments[max(0, number - may_merge) : number + 1]
+            is_small = len(old) > 1 and 0 < len(rows.hashes) <= self._segment_keys // 2 - old[0].count
+            if is_small and (both := self.rows_of(old[0])) is not None:
+                both.extend(rows)
+                rows = both
+            else:
+                old = [segment]
+            written = [await run_in_thread(self._write, rows)] if rows.hashes else []
+            if any(each is old[0] for each in self._segments):  # unless a trim or a `restore` came in between
+                number = self._segments.index(old[0])
+                self._segments[number : number + len(old)] = written
+                self._unsynced += [each.path for each in written]
+                self._dropped += sorted({each.path for each in old} - {each.path for each in written})
+        if segment in self.lost:
             self.lost.remove(segment)
-            if written is not None and segment in self._segments:
-                self._segments[self._segments.index(segment)] = written
-                self._unsynced.append(written.path)
 
     # ------------------------------------------------------------------------------------------- checkpoint, restart
 

@@ -135,6 +135,12 @@ class QueueFiles:
             found = UNIT.unpack(self.read(queue, offset, offset + 1))
         return found
 
+    def units(self, queue: QueueState, start: int, end: int) -> bytes:
+        """Return the entries for the queue offsets [start, end), which must exist, without reading ahead."""
+        first = queue.tail_offset
+        in_files = self.read(queue, start, min(end, first)) if start < min(end, first) else b""
+        return in_files + queue.tail[max(0, start - first) * UNIT_BYTES : max(0, end - first) * UNIT_BYTES]
+
     def read(self, queue: QueueState, start: int, end: int) -> bytes:
         """Read the ConsumeQueue entries for the queue offsets [start, end) from disk.
 

@@ -27,6 +27,7 @@ from broker.storage.records import (
     RecordError,
     decode_record,
 )
+from dledger.store.retained import Range
 from quorate.runtime.env import Files
 from quorate.runtime.fd_cache import UNREADABLE
 
@@ -49,10 +50,18 @@ class Log(Protocol):
     def first_position(self) -> int: ...
 
     @property
+    def log_position(self) -> int: ...
+
+    @property
     def committed_position(self) -> int: ...
 
     async def read_cold(self, physical_offset: int, nbytes: int) -> bytes | None:
         """Read from the log in a thread. Return None if the bytes are unavailable."""
+
+    async def read_retained(self, position: int, end: int) -> tuple[list[Range], int] | None:
+        """Return the next messages that compaction has kept, and the position at which to continue."""
+
+    def count_retained(self, start: int, end: int) -> int: ...
 
 
 class UnitsLost(OSError):
@@ -79,6 +88,12 @@ Visitor = Callable[[bytes, int, int, int], None]
 async def read_records(log: Log, start: int, end: int, visit: Visitor) -> bool:
     """Call `visit` for every message between the log positions `start` and `end`. Return False if part of that range
     cannot be read right now."""
+    while start < min(end, log.log_position):
+        if (found := await log.read_retained(start, end)) is None:
+            return False
+        ranges, start = found
+        for position, record in ranges:
+            _visit_records(bytes(record), position, visit)
     held, base, position = b"", start, start
     while position < end:
         for block in BLOCKS:
@@ -120,6 +135,7 @@ class LostFiles:
     """Tracks damaged ConsumeQueue files, and rebuilds them from the log."""
 
     def __init__(self, files: Files, file_bytes: int) -> None:
+        self.floor_of: Callable[[str, int], int] = lambda _topic, _queue_id: 0
         self._files = files
         self._file_bytes = file_bytes
         self._lost: dict[str, tuple[QueueState, int]] = {}
@@ -210,6 +226,7 @@ class LostFiles:
             # The minimum offset may not reflect the latest trim yet. Zeroed units sort before any position.
             is_trimmed = 0 < start == log.first_position
             first_kept = min(units, default=wanted[-1] + 1) if is_trimmed else wanted[0]
+            first_kept = max(first_kept, self.floor_of(queue.topic, queue.queue_id))  # hidden ones may be gone
             for offset in [offset for offset in wanted if offset >= first_kept]:
                 if offset not in units:
                     raise InvariantBroken(f"{queue!r} lost the unit at {offset}, and the log has no such message")

@@ -22,10 +22,13 @@ class QueueState:
         "is_unread",
         "last_position",
         "max_offset",
+        "mean_bytes",
         "min_offset",
         "next_offset",
         "queue_id",
+        "sampled_at",
         "settled_to",
+        "start_position",
         "tail",
         "tail_offset",
         "topic",
@@ -55,6 +58,11 @@ class QueueState:
 
         If retention has trimmed the log further since then, `min_offset` is out of date.
         """
+        self.start_position = 0
+        """A log position before all of the queue's messages, and after those of a deleted topic of the same name."""
+        self.mean_bytes = 0.0
+        self.sampled_at = 0
+        """The sum of the minimum and maximum offset when the mean size of a message was last measured."""
         self.last_position = -1
         """Physical offset of the last message in the queue's files, or -1 if there is none."""
         self.tail = b""

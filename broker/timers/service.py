@@ -11,8 +11,8 @@ The progress is the due time and log position of the last delivered message. Mes
 again. So the leader records progress only after loading all earlier messages into the wheel. It also ensures that every
 new message is due after the last delivered one.
 
-Before retention would delete undelivered messages, the leader copies all of them to the end of the log, keeping their
-order. The code calls this a "rotation". `ReappendLimiter` limits how often it happens.
+An undelivered message keeps all later ones in the timer queue visible. Once most of those are delivered, the leader
+copies the undelivered ones to the end of the queue, keeping their order. The code calls this a "rotation".
 """
 
 from __future__ import annotations
@@ -29,15 +29,8 @@ import trio
 from broker.cluster.group_clock import BROADCAST_S
 from broker.peer_versions import TIMER_CLOCK_SINCE
 from broker.produce.due_times import DueTimes
-from broker.produce.reappend import (
-    AMPLIFICATION_MAX,
-    Reappend,
-    ReappendLimiter,
-    as_sent,
-    count_fitting,
-    is_fenced,
-    release_due,
-)
+from broker.produce.reappend import Reappend, as_sent, count_fitting, is_fenced, propose_reappends, release_due
+from broker.retention.visible import sample
 from broker.service import Done, Failure
 from broker.state.changes import IdleWait
 from broker.storage.queue_repair import is_transient
@@ -67,19 +60,16 @@ _SKIPPED_AT_ONCE: Final = 16
 _SKIP_UNITS: Final = 256
 _COLD_READERS: Final = 16
 _SOON_MS: Final = 2_000
-"""A timer message that is due within this time is delivered from where it is, not copied to the log's end.
-
-Such copying otherwise protects undelivered messages from retention.
-"""
+"""A timer message that is due within this time is delivered from where it is, not copied by a rotation."""
 _RELOAD_AHEAD_MS: Final = 1_800_000
 """Timer messages that were dropped from memory to save space are reloaded this long before they are due."""
 _BEGIN_UNITS: Final = 10_000
 """The offset of the first undelivered timer message is written to the log whenever it has advanced by this much."""
 _SPAN_FREE: Final = 1_000_000
 _SPAN_SHARE: Final = 4
-"""The timer queue is compacted once its length exceeds `_SPAN_SHARE * undelivered messages + _SPAN_FREE`.
+"""The timer queue is rotated once its length exceeds `_SPAN_SHARE * undelivered messages + _SPAN_FREE`.
 
-Compaction copies the undelivered messages to the end of the queue, so that the earlier part can be ignored. This bounds
+A rotation copies the undelivered messages to the end of the queue, so that the earlier part can be ignored. This bounds
 startup time, because each start reads the whole queue.
 """
 _CAPACITY_INTERVAL_S: Final = 1.0
@@ -94,12 +84,11 @@ A step takes about 1 ms, so this work uses about 5 % of the CPU.
 class TimerService:
     """Keeps the timer wheel up to date on every node, and delivers due timer messages on the leader."""
 
-    def __init__(self, state: BrokerState, due_times: DueTimes, reappends: ReappendLimiter) -> None:
+    def __init__(self, state: BrokerState, due_times: DueTimes) -> None:
         self._state = state
         self._poll_s = state.config.timer_poll_ms / 1000
         self._timers = state.timers
         self._due_times = due_times
-        self._reappends = reappends
         self._runs = -1
         self._wheel = TimerWheel(state.config.timers_in_memory)
         self._read_to = 0
@@ -110,8 +99,8 @@ class TimerService:
         """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
         self._rotate_to = 0
         """Undelivered messages before this queue offset are being copied to the end of the log."""
-        self._wanted: dict[bool, int] = {}
-        """The log position before which retention wants no undelivered message, by whether that is urgent."""
+        self._measured_at = 0
+        """The committed position at which the delivered bytes in the timer queue were last estimated."""
         self._term = 0
         """The Raft term in which this node is the leader, or 0 while it is not the leader."""
         self._taken: list[Unit] = []
@@ -131,7 +120,6 @@ class TimerService:
         self._was_delivery = False
         self._wake = trio.Event()
         state.on_role.append(self._role_changed)
-        state.on_reappend.append(lambda position, is_urgent: self._wanted.update({is_urgent: position}))
 
     @property
     def waiting(self) -> int:
@@ -300,8 +288,7 @@ class TimerService:
     async def _act(self) -> float:
         """Do the leader's next step of timer work. Return the monotonic time at which to call this again.
 
-        A step either delivers a batch of due messages, or copies waiting messages to the end of the log so that
-        retention can delete the originals.
+        A step either delivers a batch of due messages, or copies waiting messages to the end of their queue.
         """
         now_s = self._state.env.clock.monotonic()
         now_ms = self._due_times.now_ms() - CLOCK_MARGIN_MS
@@ -441,30 +428,29 @@ class TimerService:
             and self._read_to - self._begin > _SPAN_SHARE * self.waiting + _SPAN_FREE
         )
 
-    def _must_rotate(self) -> bool:
-        """Return whether the undelivered timer messages must be copied to the end of the log.
+    def _is_sparse(self) -> bool:
+        """Return whether the timer queue keeps half a segment of delivered messages, and more than undelivered ones."""
+        state, nbytes = self._state, self._state.config.group.segment_bytes // 2
+        if state.committed_position < self._measured_at + nbytes or (queue := state.queues.get(TIMER_TOPIC, 0)) is None:
+            return False
+        self._measured_at, low, delivered = (
+            state.committed_position,
+            max(self._begin, queue.min_offset),
+            self._timers.delivered,
+        )
+        units = list(UNIT.iter_unpack(sample(state.queues, queue, low, max(low, self._read_to))))
+        done: int = sum(size for position, size, due_ms in units if (due_ms, position) <= delivered)
+        total: int = sum(map(itemgetter(1), units))
+        return 2 * done > total and done * (self._read_to - low) >= nbytes * len(units)
 
-        They must be copied if retention is waiting to delete their part of the log, or if most messages in the timer
-        queue are already delivered.
-        """
-        if self._begin < self._rotate_to:
-            return True
-        wanted, self._wanted = self._wanted, {}
-        units = list(UNIT.iter_unpack(self._units(self._begin, _SKIP_UNITS))) if wanted else []
-        if self._is_long or (units and any(self._is_worth_rotating(units, *each) for each in wanted.items())):
+    def _must_rotate(self) -> bool:
+        """Return whether the undelivered timer messages must be copied, because most others are delivered."""
+        if self._begin >= self._rotate_to and (self._is_long or self._is_sparse()):
             self._rotate_to = self._read_to
         return self._begin < self._rotate_to
 
-    def _is_worth_rotating(self, oldest: Sequence[Unit], is_urgent: bool, wanted_to: int) -> bool:
-        """Return whether to free the log up to `wanted_to`. Unless that is urgent, it must free more than it copies."""
-        position, mean_bytes = oldest[0][0], sum(map(itemgetter(1), oldest)) / len(oldest)
-        is_sparse = self.waiting * mean_bytes * AMPLIFICATION_MAX <= wanted_to - position
-        is_wanted = position < wanted_to if is_urgent else is_sparse and self._wheel.complete_to == NEVER_MS
-        return is_wanted and self._reappends.allow(position, is_urgent=is_urgent)
-
     async def _reappend(self, now_ms: int) -> None:
-        """Copy up to 256 KiB of the oldest undelivered messages to the end of the log, so that they survive
-        retention."""
+        """Copy up to 256 KiB of the oldest undelivered messages to the end of the timer queue."""
         begin = self._begin
         units: list[Unit] = []
         total = 0
@@ -490,7 +476,7 @@ class TimerService:
                 return  # the record is corrupt or the log is unavailable; retry later
         # A full disk may have taken these units from the queue meanwhile.
         ops: list[tuple[object, ...]] = [("timer_begin", begin + len(units), units[-1][0] + 1)]
-        self._log(partial(self._reappends.propose, messages), len(messages), ops)
+        self._log(partial(propose_reappends, self._state, messages), len(messages), ops)
 
 
 def _properties_of(record: bytearray) -> bytes:

@@ -11,8 +11,6 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.produce.destinations import HALF
-from broker.produce.reappend import Reappend, ReappendLimiter
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
@@ -36,11 +34,6 @@ SHARE_OF_ROUND: Final = 0.5
 This keeps producers from being flooded.
 """
 PAUSE_MAX_S: Final = 0.1
-NEAR_SEGMENTS: Final = 2
-"""A half message more than this many log segments behind the end of the log is copied to the end.
-
-Otherwise a transaction that stays open would keep retention from deleting old segments.
-"""
 ROWS_MAX: Final = 4_096
 """Maximum number of arrival times that `TransactionAges` keeps. Beyond it, the older ones are merged in pairs."""
 
@@ -115,19 +108,15 @@ def _end_of(row: _Row) -> int:
 class CheckBackScheduler:
     """Runs periodic transaction check-backs on the leader. On every node, tracks the ages of half messages."""
 
-    def __init__(
-        self, state: BrokerState, resolver: TransactionResolver, sender: CheckBackSender, reappends: ReappendLimiter
-    ) -> None:
+    def __init__(self, state: BrokerState, resolver: TransactionResolver, sender: CheckBackSender) -> None:
         self._state = state
         self._table = state.transactions
         self._resolver = resolver
-        self._reappends = reappends
         self._sender = sender
         config = state.config
         self._interval_s = config.transaction_check_interval_ms / 1000
         self._timeout_s = config.transaction_timeout_ms / 1000
         self._times_max = config.transaction_check_max
-        self._near_bytes = NEAR_SEGMENTS * config.group.segment_bytes
         self._ages = TransactionAges()
         self._runs = self._state.runs
         self._rounds = self._table.rounds
@@ -171,7 +160,7 @@ class CheckBackScheduler:
         reported = self._sender.take_reported()
         for at in range(0, len(reported), REPORTED_AT_ONCE):
             new = [row for row in reported[at : at + REPORTED_AT_ONCE] if row[1] > table.times_checked(row[0])]
-            if new and await self._is_logged(new, []):
+            if new and await self._is_logged(new):
                 self._rounds = table.rounds
 
     async def _check_all(self, now: float) -> None:
@@ -194,7 +183,6 @@ class CheckBackScheduler:
         transactions.
         """
         due: list[tuple[CheckBack, Record]] = []
-        far: list[tuple[int, Record]] = []
         rest: Sequence[int] = ()
         nbytes = 0
         for at, transaction in enumerate(transactions):
@@ -211,12 +199,8 @@ class CheckBackScheduler:
                     await self._give_up(transaction)
                     continue
                 due.append(((transaction, times + 1), half))
-            position, end = half.physical_offset, self._state.raft.end_position
-            if end - position > self._near_bytes and self._reappends.allow(position):
-                far.append((transaction, half))
-        sent = self._send(due) if self._state.is_ready_leader else []
-        if sent or far:
-            await self._is_logged(sent, far)
+        if self._state.is_ready_leader and (sent := self._send(due)):
+            await self._is_logged(sent)
         return rest
 
     async def _half(self, transaction: int) -> Record | None:
@@ -248,28 +232,9 @@ class CheckBackScheduler:
         ):
             self._resolver.settle(transaction, half, Decision.GIVE_UP, ignore_result)
 
-    async def _is_logged(self, checks: list[CheckBack], far: list[tuple[int, Record]]) -> bool:
-        """Write check-back counts to the log, and return whether the log entry was committed.
-
-        `checks` holds (transaction id, check-back count) pairs. The same entry stores copies of old half messages, so
-        that retention can delete the originals. `far` lists these as (transaction id, half message).
-        """
-        state = self._state
-        ops: list[tuple[str, list[tuple[int, int]]]] = [("half_checked", checks)] if checks else []
-        if not far:
-            return await is_committed(lambda done: state.proposer.propose_ops(ops, done))
-        # Seal the open batch, so that the queue's next record is the first of the copies.
-        state.raft.seal()
-        first = state.queues.pending_queue(HALF, 0).next_offset
-        copies = range(first, first + len(far))
-        ops.append(
-            ("half_moved", [(transaction, copy) for (transaction, _half), copy in zip(far, copies, strict=True)])
-        )
-        messages = [
-            Reappend(half, HALF, 0, half.properties, half.sys_flag, half.prepared_offset or half.physical_offset)
-            for _transaction, half in far
-        ]
-        return await is_committed(lambda done: self._reappends.propose(messages, ops, done))
+    async def _is_logged(self, checks: list[CheckBack]) -> bool:
+        """Log (transaction id, check-back count) pairs, and return whether they were committed."""
+        return await is_committed(lambda done: self._state.proposer.propose_op(("half_checked", checks), done))
 
     def _send(self, due: list[tuple[CheckBack, Record]]) -> list[CheckBack]:
         """Send the check-backs in `due` to producers connected to this node, and return the ones that were sent.

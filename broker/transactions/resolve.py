@@ -79,7 +79,7 @@ class TransactionResolver:
     def position_of(self, transaction: int) -> int | None:
         """Return the log position of a transaction's half message, or None if it cannot be looked up right now.
 
-        If the message was copied to the end of the log to escape retention, this is the position of the newest copy.
+        If an earlier release copied the message to the end of the log, this is the position of the newest copy.
         """
         units = self._units(self._state.transactions.copy_of(transaction), 1)
         return UNIT.unpack(units)[0] if units else None
@@ -95,7 +95,7 @@ class TransactionResolver:
     def is_lost(self, transaction: int) -> bool:
         """Return whether the transaction's half message was deleted to free space on a full disk."""
         state = self._state
-        return state.transactions.copy_of(transaction) < state.queues.min_offset(HALF_TOPIC, 0)
+        return state.queues.is_removed(HALF_TOPIC, 0, state.transactions.copy_of(transaction))
 
     def read_cached(self, transactions: Sequence[int]) -> list[bytes | None]:
         """Return the half message of each transaction, or None for one that cannot be read along with the others.

@@ -28,6 +28,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
+from dledger.compaction import PeerNeeds
 from dledger.config import GroupConfig
 from dledger.core import effects as fx
 from dledger.core.errors import RemoteError
@@ -63,11 +64,14 @@ from dledger.driver.role_log import RoleLog
 from dledger.driver.roster import Roster
 from dledger.driver.steady import SteadyFollower
 from dledger.errors import CoreStopped, LedgerError, LogDamaged, NotLeader, Reopen
+from dledger.limits import Plan
 from dledger.machine import StateMachine
 from dledger.metrics import GroupMetrics, LagHistory, Saturation
 from dledger.recovery.catch_up_lease import CatchUpLease
+from dledger.recovery.fetch import FetchClient
+from dledger.recovery.install import SegmentCatchUp
 from dledger.recovery.replay import Replay
-from dledger.retention import Plan, Retention, encode_trim
+from dledger.retention import Retention, encode_trim
 from dledger.store.log_store import LogStore
 from dledger.store.meta import MetaFile
 from dledger.transport.peers import Peers
@@ -98,8 +102,8 @@ class Driver:
 
     The constructor takes these callbacks:
 
-    - `need_segments(first_index)` is called when this node is so far behind that it must fetch the entries before
-      `first_index` as whole segment files.
+    - `catch_up` fetches whole segments when this node is so far behind that the leader will not send it entries.
+    - `fetch` gets the bytes with which a retained file is repaired.
     - `leased_position` returns the first log position that a peer is still fetching. Retention deletes nothing at
       or after that position.
     - `note_last(store, index)` remembers how far the log has been written, so that lost writes can be detected
@@ -120,7 +124,8 @@ class Driver:
         make_peers: Callable[[Driver], Peers],
         replay: Replay,
         segment_bytes: int,
-        need_segments: Callable[[int], None],
+        catch_up: SegmentCatchUp,
+        fetch: FetchClient,
         leased_position: Callable[[], int | None],
         note_last: Callable[[LogStore, int], None],
     ) -> None:
@@ -136,7 +141,7 @@ class Driver:
         self.feed = LogFeed(store, segment_bytes, self.schedule_iteration)
         self.core = make_core(self._monotonic(), self.feed)
         self.peers = make_peers(self)
-        self._need_segments = need_segments
+        self._need_segments = catch_up.need
         self._note_last = note_last
         self.roster = Roster(config, self.core.members, self.core.config_index)
         if self.roster.members_index:
@@ -145,10 +150,8 @@ class Driver:
         self.counters = self.metrics.counters
         self.disk = DiskMonitor(env, config, log)
         self._catch_up_lease = CatchUpLease(self.core, store, log)
-        self.retention = self._new_retention(segment_bytes, leased_position)
-        self.retention.restored(replay.trimmed_position)
-        for covered in replay.checkpoints:
-            self.retention.checkpoint_saved(covered)
+        self.retention = self._new_retention(segment_bytes, leased_position, catch_up, fetch)
+        self.retention.restored(replay.trimmed_position, replay.checkpoints)
         self.applier = self._new_applier(replay)
         self._flusher = self._new_flusher()
         self._steady = SteadyFollower(self.core, store, self._flusher, self.peers, self._monotonic, note_last)
@@ -187,7 +190,13 @@ class Driver:
         self.saturation = Saturation(self._monotonic())
         self.lag = LagHistory()
 
-    def _new_retention(self, segment_bytes: int, fetched_position: Callable[[], int | None]) -> Retention:
+    def _new_retention(
+        self,
+        segment_bytes: int,
+        fetched_position: Callable[[], int | None],
+        catch_up: SegmentCatchUp,
+        fetch: FetchClient,
+    ) -> Retention:
         self.peers.ages.voters = lambda: self.roster.members.voters
         return Retention(
             self._env,
@@ -203,6 +212,7 @@ class Driver:
             applied=lambda: self.applier.applied_index,
             leased=lambda: self._leased_position(fetched_position()),
             removed=self._segments_removed,
+            peers=PeerNeeds(self._position_for_peers, fetch.block_with, lambda: catch_up.installer is not None),
         )
 
     def _new_applier(self, replay: Replay) -> Applier:
@@ -746,7 +756,7 @@ class Driver:
                 self.leadership.pacer.run,
                 self._run_ticker,
                 self.feed.run,
-                self.retention.run,
+                *self.retention.services,
                 self.disk.run,
                 self._health.run,
             ):
@@ -874,6 +884,11 @@ class Driver:
         if not self.disk.is_under_pressure:  # otherwise a slow peer would make the leader reject sends
             positions.append(self._catch_up_lease.position(self._monotonic()))
         return min((position for position in positions if position is not None), default=None)
+
+    def _position_for_peers(self) -> int:
+        """Return the first log position that a member lacks, as far as this node knows. Raises LogDamaged."""
+        written = [each.written for each in self.core.progress.values()] if self.core.is_leader else []
+        return self.store.end_of(min([self.store.last_index, *written]))
 
     def _segments_removed(self) -> None:
         """Drop cached entries of deleted segments, and resume any writes that were waiting for space."""

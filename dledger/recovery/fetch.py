@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Protocol
 from zlib import crc32
 
 import trio
-from attrs import define, frozen
+from attrs import define, evolve, frozen
 
 from dledger.core.types import Buffer
 from dledger.driver.log_feed import read_entries
@@ -30,6 +31,7 @@ from dledger.store.faults import FaultyRange
 from dledger.store.incoming import encode_manifest
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import Manifest, SegmentInfo
+from dledger.store.retained import BLOCK_BYTES, Block, Range, RetainedFiles, pack_block
 from dledger.transport.link import BULK_PIECE_BYTES_MAX, Link
 from dledger.transport.peers import Peers
 from dledger.transport.wire import Fetch, Fetched, FetchKind, FetchStatus
@@ -111,7 +113,7 @@ class LogSource:
 
         `committed()` returns the index up to which segments may be served. `is_sure()` returns whether this node
         certainly still has every entry that it acknowledged. `faults` lists the log's damaged ranges. A damaged log
-        serves its intact entries, but no segments or checkpoints.
+        serves its intact entries and retained data, but no segments or checkpoints.
         """
         self._env = env
         self._folder = folder
@@ -127,6 +129,10 @@ class LogSource:
     async def respond(self, peer: str, fetch: Fetch) -> FetchResponse:
         if fetch.kind is FetchKind.ENTRIES:
             return await self._entries(fetch.first, fetch.last, fetch.number)
+        if fetch.kind is FetchKind.RETAINED:
+            return await self._retained(fetch.first, fetch.last, min(fetch.number, CHUNK_BYTES_MAX))
+        if fetch.kind is FetchKind.RANGES:
+            return await self._ranges(fetch.first, fetch.number)
         if self._faults:
             await trio.lowlevel.checkpoint()
             return FetchResponse(FetchStatus.DAMAGED, reason="this node repairs its own log first")
@@ -173,7 +179,31 @@ class LogSource:
         manifest = committed_manifest(self._store, self._segment_bytes, self._committed())
         if manifest is None:
             return FetchResponse(FetchStatus.BUSY, reason="nothing is committed yet")
-        return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=manifest.segments[0].base)
+        return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=manifest.retained_range[0])
+
+    async def _retained(self, file_id: int, offset: int, nbytes: int) -> FetchResponse:
+        def read(retained: RetainedFiles) -> bytes | None:
+            file = next((each for each in retained.files if each.info.id == file_id and not each.is_damaged), None)
+            return None if file is None or offset + nbytes > file.info.nbytes else file.read_verified(nbytes, offset)
+
+        data = await self._store.in_retained(read)
+        if data is None:
+            return FetchResponse(FetchStatus.GONE, reason="no such retained file")
+        return FetchResponse(FetchStatus.OK, data)
+
+    async def _ranges(self, position: int, nbytes: int) -> FetchResponse:
+        store = self._store
+        ranges: list[Range] = []
+        end = min(position - position % self._segment_bytes + self._segment_bytes, store.end_of(self._committed()))
+        await trio.lowlevel.checkpoint()
+        if position < store.first_position:
+            ranges = (await store.ranges_from(position, store.first_position, BLOCK_BYTES) or (ranges, 0))[0]
+        elif position + nbytes <= end and nbytes < RESPONSE_BYTES_MAX:
+            (data,) = await store.read_for_copy([(position, min(max(nbytes, BLOCK_BYTES), end - position))])
+            ranges = [] if data is None else [(position, data)]
+        if not ranges:
+            return FetchResponse(FetchStatus.GONE, reason=f"position {position} cannot be read here")
+        return FetchResponse(FetchStatus.OK, pack_block(ranges))
 
     async def _chunk(self, base: int, offset: int, nbytes: int) -> FetchResponse:
         store = self._store
@@ -247,7 +277,7 @@ def committed_manifest(store: LogStore, segment_bytes: int, committed: int) -> M
             return None
         base = position - position % segment_bytes
         segments.append(SegmentInfo(base, next_index, committed, store.end_of(committed), crc))
-    return Manifest(manifest.base, manifest.segment_bytes, tuple(segments)) if segments else None
+    return evolve(manifest, segments=tuple(segments)) if segments else None
 
 
 @define
@@ -353,6 +383,8 @@ class FetchServer:
         peer = link.peer
         if response.leased_position is not None:
             self.lease(peer, response.leased_position, LEASE_SECONDS, link)
+        elif fetch.kind is FetchKind.RETAINED and peer in self._leases:
+            self.lease(peer, self._leases[peer].position, LEASE_SECONDS, link)
         elif fetch.kind is FetchKind.CHUNK and peer in self._leases:
             if fetch.number:
                 self.lease(peer, fetch.first, LEASE_SECONDS, link)
@@ -460,6 +492,15 @@ class FetchClient:
             return pending.response
         finally:
             del self._pending[key]
+
+    async def block_with(self, position: int, nbytes: int) -> Block | None:
+        """Return a block that has the `nbytes` at `position`, from any peer, or None if none has them."""
+        for peer in self.sources():
+            response = await self.ask(peer, FetchKind.RANGES, position, 0, nbytes)
+            with suppress(ValueError):
+                if len((block := Block(response.data)).read(position, nbytes)) == nbytes:
+                    return block
+        return None
 
     def receive(self, peer: str, fetched: Fetched, raw: bytes) -> None:
         """Handle one piece of a response. It is dropped if the request is no longer pending."""

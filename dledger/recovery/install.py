@@ -7,6 +7,9 @@ Segments are downloaded in chunks into `incoming/`. Committed data is identical 
 supply a chunk. Segments that the local log already has are copied instead. An interrupted transfer resumes with its
 original manifest and checkpoint, as long as some peer still has the missing chunks.
 
+Retained files differ between replicas, but any that are no newer than the checkpoint will do. So the node keeps its own
+intact ones, and fetches the source's only for the positions that those leave open.
+
 When the transfer is complete, the node stops Raft by raising `Reopen`. It then verifies every entry, replaces the log
 with the segments, and restarts Raft. Term and vote are kept.
 """
@@ -14,11 +17,11 @@ with the segments, and restarts Raft. Term and vote are kept.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from zlib import crc32
 
 import trio
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger.errors import LogDamaged
 from dledger.recovery.fetch import CHUNK_BYTES_MAX, PER_PEER_MAX, FetchClient, FetchResponse
@@ -29,11 +32,13 @@ from dledger.store.incoming import (
     IncomingLog,
     complete_install,
     decode_manifest,
+    retained_problem,
     staged_manifest,
 )
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import Manifest
 from dledger.store.meta import MetaFile
+from dledger.store.retained import RetainedFile, cover
 from dledger.store.rows import DISK_FULL
 from dledger.transport.wire import FetchKind, FetchStatus
 from dledger.wake_up import WakeUp
@@ -117,15 +122,17 @@ class Installer:
         own: LogStore | None = None,
         *,
         failed_installs: int = 0,
-        needs_space: Callable[[int], None] = lambda _position: None,
+        retained: Callable[[], Sequence[RetainedFile]] = tuple,
+        needs_space: Callable[[int, int], Awaitable[None]] | None = None,
     ) -> None:
         """Prepare to fetch segments into `folder`.
 
         - `own` is this node's log, if it is readable.
         - `failed_installs` is the number of consecutive downloads that have failed verification. After each failure,
           the next peer is tried. After two or more, the data downloaded so far is discarded.
-        - `needs_space(position)` is called if the disk fills up. It should delete the local log before `position`,
-          where the peer's segments begin.
+        - `retained()` returns this node's retained files.
+        - `needs_space(start, end)` is awaited if the disk fills up. It should delete the local log before `end`, where
+          the peer's segments begin. The peer's retained files begin at `start`.
         """
         self._env = env
         self._folder = folder
@@ -135,7 +142,8 @@ class Installer:
         self._own = own
         self._failed_installs = failed_installs
         self._needs_space = needs_space
-        self._first_position = 0
+        self._retained = retained
+        self._retained_range = 0, 0
         self._putting = trio.Lock()
         self.total_bytes = 0
         self.missing_bytes = 0
@@ -168,7 +176,8 @@ class Installer:
                         raise
                     self.waits_for = f"the disk has no space for segments: {error}"
                     self._log.warning("no disk space for segments", error=str(error))
-                    self._needs_space(self._first_position)
+                    if self._needs_space is not None:
+                        await self._needs_space(*self._retained_range)
                 except _Outdated as error:
                     self._log.info("beginning a new transfer of segments", reason=str(error))
                     await self._env.run_in_thread(self._discard)
@@ -189,11 +198,12 @@ class Installer:
         self._lease_holders.add(source)
         offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
-        self._first_position = pulled.manifest.segments[0].base
+        self._retained_range = pulled.manifest.retained_range
         incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None)
         try:
             missing = incoming.missing()
             self.total_bytes = sum(segment.used_bytes for segment in pulled.manifest.segments)
+            self.total_bytes += sum(info.nbytes for info in pulled.manifest.retained)
             self.missing_bytes = sum(nbytes for _, _, nbytes in missing)
             self._log.info(
                 "fetching segments",
@@ -226,10 +236,10 @@ class Installer:
         return pulled
 
     def _validate_offer(self, pulled: FetchedLog, wanted_index: int) -> FetchedLog:
-        """Check the segment list and checkpoint that a peer offered in `pulled`, and return `pulled`.
+        """Check the segment list and checkpoint that a peer offered in `pulled`, and return what to install.
 
-        Raises _Failed if the segments end before entry `wanted_index`, or if the checkpoint is damaged or its index
-        lies outside the segments.
+        Raises _Failed if the segments end before entry `wanted_index`, or if the checkpoint is damaged or does not fit
+        the files.
         """
         covers = 0
         if pulled.checkpoint is not None:
@@ -242,7 +252,15 @@ class Installer:
             raise _Failed(f"its committed log ends at entry {last_index}, {wanted_index} are needed")
         if not base_index <= covers <= last_index:
             raise _Failed(f"its checkpoint covers {covers} entries, its log has {base_index + 1} to {last_index}")
-        return pulled
+        own = [file.info for file in self._retained() if not file.is_damaged and file.info.index <= covers]
+        chosen = own.copy()
+        for gap in cover(own, *pulled.manifest.retained_range):
+            if not gap.nbytes:
+                chosen += cover(pulled.manifest.retained, gap.start, gap.end)
+        manifest = evolve(pulled.manifest, retained=tuple(cover(chosen, *pulled.manifest.retained_range)))
+        if problem := retained_problem(manifest, covers):
+            raise _Failed(problem)
+        return evolve(pulled, manifest=manifest)
 
     def _begun(self) -> FetchedLog | None:
         """Return the segment list and checkpoint of an interrupted download in `incoming/`, so that it can be resumed.
@@ -327,7 +345,7 @@ class Installer:
             try:
                 for (base, offset, nbytes), parts, start, step in planned:
                     request_bytes, started = pacer.request_bytes, monotonic()
-                    parts[start] = await self._pull_part(source, base, start, step)
+                    parts[start] = await self._pull_part(source, incoming, base, start, step)
                     pacer.record(request_bytes, monotonic() - started)
                     if sum(map(len, parts.values())) == nbytes:
                         await self._put(incoming, base, offset, b"".join([parts[at] for at in sorted(parts)]))
@@ -341,14 +359,17 @@ class Installer:
         if failures:
             raise failures[0]
 
-    async def _pull_part(self, source: str, base: int, offset: int, nbytes: int) -> bytes:
+    async def _pull_part(self, source: str, incoming: IncomingLog, base: int, offset: int, nbytes: int) -> bytes:
+        info = incoming.retained.get(base)
+        kind, name = (FetchKind.CHUNK, base) if info is None else (FetchKind.RETAINED, info.id)
         reasons = []
         is_gone = True
         for peer in [source, *(other for other in self._client.sources() if other != source)]:
-            response = await self._client.ask(peer, FetchKind.CHUNK, base, offset, nbytes)
+            response = await self._client.ask(peer, kind, name, offset, nbytes)
             if response.is_ok and len(response.data) == nbytes:
                 return response.data
-            is_gone = is_gone and response.status is FetchStatus.GONE
+            # Other replicas rarely have the same retained file, so their silence is no reason to wait.
+            is_gone = is_gone and (response.status is FetchStatus.GONE or (info is not None and peer != source))
             reasons.append(f"{peer}: {response.reason}")
         failure = _Outdated if is_gone else _Failed
         raise failure(f"segment {base} from {offset}: {'; '.join(reasons)}")

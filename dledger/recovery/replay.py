@@ -9,7 +9,7 @@ import trio
 from dledger.core.types import Entry, EntryType
 from dledger.driver.applier import APPLY_SECONDS_MAX, InFlight
 from dledger.errors import LogDamaged
-from dledger.machine import EntryView, StateMachine
+from dledger.machine import Compacting, EntryView, StateMachine
 from dledger.retention import trim_base
 from dledger.store.checkpoint import Checkpoint, scan_checkpoints
 from dledger.store.log_store import LogStore
@@ -17,6 +17,7 @@ from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
 REPLAY_BYTES = 1024 * 1024
+RETAINED_BYTES = 256 * 1024
 
 
 class TablesLost(LogDamaged):
@@ -72,6 +73,21 @@ class Replay:
             self._machine.trim(position)
 
 
+async def _restore_compacted(machine: Compacting, store: LogStore, blob: bytes | None) -> int:
+    """Restore the machine, and show it the retained files if it has to rebuild its indexes. Raises LogDamaged."""
+    position, end = store.begin_position, store.first_position
+    covered, is_rebuilding = machine.restore_compacted(blob, first_index=store.first_index, first_position=position)
+    while is_rebuilding and position < end:
+        found = await store.ranges_from(position, end, RETAINED_BYTES)
+        if found is None:
+            raise LogDamaged(f"the indexes must be rebuilt, and the retained file at position {position} is damaged")
+        machine.show_retained(found[0])
+        position = found[1]
+    if is_rebuilding:
+        machine.show_retained(None)
+    return covered
+
+
 async def replay_log(
     env: Env,
     folder: str,
@@ -96,9 +112,14 @@ async def replay_log(
     covers, blob = (checkpoint.index, checkpoint.blob) if checkpoint is not None else (0, None)
     if covers + 1 < store.first_index:
         raise TablesLost(f"the log begins at entry {store.first_index}, but tables are known only up to {covers}")
+    if (needed := max((file.info.index for file in store.retained.files), default=0)) > covers:
+        raise TablesLost(f"a retained file needs the tables of entry {needed}, but they are known only up to {covers}")
     # The machine may ask to replay from before the checkpoint, to rebuild its deduplication window.
     try:
-        covered = machine.restore(blob, first_index=store.first_index, first_position=store.first_position)
+        if store.retained.files and isinstance(machine, Compacting):
+            covered = await _restore_compacted(machine, store, blob)
+        else:
+            covered = machine.restore(blob, first_index=store.first_index, first_position=store.begin_position)
     except LogDamaged as error:
         raise TablesLost(str(error)) from error
     covered = max(covered, store.first_index - 1)

@@ -3,7 +3,11 @@
 Recovery uses the record to verify that the remaining log starts with the right entry. Without the record, the deleted
 segments would look like damage, so it is kept in two files. Both files are written before any segment is deleted.
 
-Record, little endian: magic u32 | version u32 | index u64 | term u64 | position u64 | head_crc u32 | crc u32.
+The record also says where the retained files begin, because a missing one would otherwise look like a trim.
+
+Version 1, little endian: magic u32 | version u32 | index u64 | term u64 | position u64 | head_crc u32 | crc u32.
+Version 2, which only a log with retained files has, continues: retained span u64 | crc u32 of all that precedes it.
+Releases that would ignore those files reject that version.
 """
 
 from __future__ import annotations
@@ -18,9 +22,10 @@ from quorate.runtime.env import Files
 
 BASE_FILES = ("base", "base.1")
 BASE_MAGIC = 0x51524241
-BASE_VERSION = 1
+BASE_VERSION = 2
 
 _RECORD = struct.Struct("<IIQQQII")
+_SPAN_BYTES = 8
 
 
 @frozen
@@ -33,15 +38,26 @@ class BaseRecord:
     head_crc: int = 0
     position: int = 0
     """The position where the last trimmed entry ended. The log continues at the next segment."""
+    retained_span: int = 0
+    """How many positions before the first segment are covered by retained files."""
 
     def first_base(self, segment_bytes: int) -> int:
-        """Return the start position of the first retained segment."""
+        """Return the start position of the first segment."""
         return -(-self.position // segment_bytes) * segment_bytes
+
+    def retained_range(self, segment_bytes: int) -> tuple[int, int]:
+        end = self.first_base(segment_bytes)
+        return end - self.retained_span, end
+
+
+def _with_crc(covered: bytes) -> bytes:
+    return covered + crc32(covered).to_bytes(4, "little")
 
 
 def pack_base(base: BaseRecord) -> bytes:
-    covered = _RECORD.pack(BASE_MAGIC, BASE_VERSION, base.index, base.term, base.position, base.head_crc, 0)[:-4]
-    return covered + crc32(covered).to_bytes(4, "little")
+    version = BASE_VERSION if base.retained_span else 1
+    record = _with_crc(_RECORD.pack(BASE_MAGIC, version, base.index, base.term, base.position, base.head_crc, 0)[:-4])
+    return _with_crc(record + base.retained_span.to_bytes(_SPAN_BYTES, "little")) if base.retained_span else record
 
 
 def unpack_base(data: bytes) -> BaseRecord | None:
@@ -54,7 +70,10 @@ def unpack_base(data: bytes) -> BaseRecord | None:
         return None
     if version > BASE_VERSION:
         raise LogDamaged(f"the log's base record has version {version}, newer than this program knows ({BASE_VERSION})")
-    return BaseRecord(index, term, head_crc, position)
+    span = data[_RECORD.size : _RECORD.size + _SPAN_BYTES] if version > 1 else b""
+    if version > 1 and data != _with_crc(data[: _RECORD.size] + span.ljust(_SPAN_BYTES)):
+        return None
+    return BaseRecord(index, term, head_crc, position, int.from_bytes(span, "little"))
 
 
 def write_base(files: Files, folder: str, base: BaseRecord) -> None:
@@ -73,6 +92,6 @@ def read_base(files: Files, folder: str) -> BaseRecord | None:
             record = unpack_base(files.read_bytes(f"{folder}/{name}"))
         except OSError:
             continue
-        if record is not None and record.position > found.position:
+        if record is not None and (record.position, -record.retained_span) > (found.position, -found.retained_span):
             found = record
     return found if found.index else None

@@ -16,6 +16,7 @@ FORMAT_FILE = "format.json"
 META_FILE = "meta"
 LOG_FOLDER = "log"
 ROWS_FOLDER = "rows"
+RETAINED_FOLDER = "retained"
 CHECKPOINT_FILE = "checkpoint"
 
 

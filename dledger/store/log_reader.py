@@ -1,10 +1,16 @@
-"""Reads an open log. Raft reads entries by index, and the broker reads bytes by log position."""
+"""Reads an open log. Raft reads entries by index, and the broker reads bytes by log position.
+
+Positions before the first segment are read from the retained files, which have only some of them.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import accumulate, groupby, pairwise
+from typing import TypeVar
 
 import trio
 
@@ -14,12 +20,15 @@ from dledger.store.faults import EntryDamaged, FaultyRange, add_suspects
 from dledger.store.manifest import Manifest, SegmentInfo, SegmentSpan
 from dledger.store.options import StoreOptions
 from dledger.store.recovery import RecoveredLog
+from dledger.store.retained import BLOCK_BYTES, Range, RetainedDamaged, RetainedFiles
 from dledger.store.rows import ROW_BYTES, Row, marked_rows, row_of, suppress_disk_full, unpack_row
 from dledger.store.segments import Segment, read_around
 from dledger.store.verify import CHUNK_BYTES, chunks_of, is_verified, verify_chunks
-from quorate.runtime.env import Env, File
+from quorate.runtime.env import Buffer, Env, File
 from quorate.runtime.fd_cache import UNREADABLE, Replaced, view_of
 from quorate.runtime.files import join_parts
+
+T = TypeVar("T")
 
 SCRUB_EVERY_SECONDS = 24 * 3600.0
 WATCH_EVERY_SECONDS = 60.0
@@ -55,6 +64,9 @@ class LogReader:
         self._by_base = {segment.base: segment for segment in self._segments}
         self.first_index = recovered.base.index + 1
         self.first_position = self._segments[0].base
+        """The position of the first segment."""
+        self.retained = recovered.retained
+        self.on_retained_damage: Callable[[], None] = lambda: None
         self.last_index = recovered.last.index
         self.last_term = recovered.last.term
         """The term of the log's last entry. Elections must compare this term, not the node's current term, or a node
@@ -66,6 +78,11 @@ class LogReader:
         self._configs: dict[int, bytes] = {}  # CONFIG entries accepted since the start
         self._recent: dict[int, Entry] = {}
         self._rows: dict[int, bytes] = {}  # rows of entries that are not known to be durable yet, by index, ascending
+
+    @property
+    def begin_position(self) -> int:
+        """The position before which nothing is stored."""
+        return self.retained.start if self.retained.files else self.first_position
 
     # Reading by index (dledger.core.log.LogView).
 
@@ -232,7 +249,8 @@ class LogReader:
             assert crc is not None
             end = self.end_of(span.last_index)
             segments.append(SegmentInfo(span.base, span.first_index, span.last_index, end, crc))
-        return Manifest(self._base, self._segment_bytes, tuple(segments))
+        retained = tuple(file.info for file in self.retained.files if not file.is_damaged)
+        return Manifest(self._base, self._segment_bytes, tuple(segments), retained)
 
     def closed_segments(self) -> tuple[SegmentSpan, ...]:
         """Return the start position and index range of each full segment, oldest first. Does not read from the disk."""
@@ -255,9 +273,12 @@ class LogReader:
     def read(self, position: int, nbytes: int) -> memoryview | None:
         """Return `nbytes` of the log at `position`, blocking if they are not in the page cache. Raises EntryDamaged.
 
-        Returns None if the range is not within one segment. Also returns None if too much of the range still needs its
-        checksums verified; use `read_in_thread` for such a range.
+        Returns None if the range is not within one segment, or if compaction has dropped any of it. Also returns None
+        if too much of the range still needs its checksums verified; use `read_in_thread` for such a range.
         """
+        if position < self.first_position:
+            kept = self._read_retained([(position, nbytes)])
+            return None if kept is None else memoryview(kept)
         offset = position % self._segment_bytes
         segment = self._by_base.get(position - offset)
         if segment is None or offset + nbytes > self._segment_bytes:
@@ -319,6 +340,8 @@ class LogReader:
     def read_cached(self, position: int, nbytes: int) -> bytes | None:
         """Like `read`, but return None if the bytes are not in the page cache or their checksums have not been verified
         yet. Raises EntryDamaged."""
+        if position < self.first_position:
+            return self._read_retained([(position, nbytes)], may_wait=False)
         offset = position % self._segment_bytes
         segment = self._by_base.get(position - offset)
         if segment is None or offset + nbytes > self._segment_bytes:
@@ -336,32 +359,92 @@ class LogReader:
 
     async def read_in_thread(self, position: int, nbytes: int) -> bytes | None:
         """Like `read`, but in a thread. Raises EntryDamaged."""
-        offset = position % self._segment_bytes
-        segment = self._by_base.get(position - offset)
-        if segment is None or offset + nbytes > self._segment_bytes:
-            await trio.lowlevel.checkpoint()
-            return None
-        return await self._read_verified(
-            segment, offset, nbytes, nbytes, lambda: segment.file.pread_in_thread(nbytes, offset)
-        )
+        return await self.read_parts_in_thread([(position, nbytes)], reads_ahead=False)
 
-    async def read_parts_in_thread(self, parts: Sequence[tuple[int, int]]) -> bytes | None:
+    async def read_parts_in_thread(self, parts: Sequence[tuple[int, int]], *, reads_ahead: bool = True) -> bytes | None:
         """Like `read_parts`, but in a thread, and with read-ahead into the page cache. Raises EntryDamaged."""
         first, last = parts[0][0], sum(parts[-1])
+        if last <= self.first_position:
+            return await self.in_retained(lambda retained: retained.read(parts))
         base = first - first % self._segment_bytes
         segment = self._by_base.get(base)
         if segment is None or last > segment.end:
-            found = [await self.read_in_thread(*part) for part in parts]
+            await trio.lowlevel.checkpoint()
+            found = [await self.read_in_thread(*part) for part in parts] if len(parts) > 1 else [None]
             return None if None in found else b"".join(part for part in found if part is not None)
         span = last - first
-        ahead = span + AHEAD_BYTES if self._options.advise else 0
-        return await self._read_verified(
-            segment,
-            first - base,
-            span,
-            sum(size for _position, size in parts),
-            lambda: self._env.run_in_thread(_read_ahead, segment.file, parts, base, ahead),
-        )
+
+        def read() -> Awaitable[bytes]:
+            if not reads_ahead:
+                return segment.file.pread_in_thread(span, first - base)
+            ahead = span + AHEAD_BYTES if self._options.advise else 0
+            return self._env.run_in_thread(_read_ahead, segment.file, parts, base, ahead)  # type: ignore[no-any-return]
+
+        data = await self._read_verified(segment, first - base, span, sum(size for _position, size in parts), read)
+        is_compacted = data is None and last <= self.first_position
+        return await self.read_parts_in_thread(parts) if is_compacted else data
+
+    def _read_retained(self, parts: Sequence[tuple[int, int]], *, may_wait: bool = True) -> bytes | None:
+        try:
+            return self.retained.read(parts, may_wait=may_wait) if self._by_base else None
+        except RetainedDamaged:
+            self.on_retained_damage()
+            return None
+
+    async def in_retained(self, read: Callable[[RetainedFiles], T]) -> T | None:
+        """Call `read` in a thread. Return None if it finds damage, or if the log is closed. Raises OSError."""
+        while self._by_base:
+            retained = self.retained
+            try:
+                found: T = await self._env.run_in_thread(read, retained)
+                return found
+            except OSError as error:
+                if retained is not self.retained or not self._by_base:
+                    continue  # compaction has replaced the file meanwhile
+                if not isinstance(error, RetainedDamaged):
+                    raise
+                self.on_retained_damage()
+                return None
+        await trio.lowlevel.checkpoint()
+        return None
+
+    async def ranges_from(self, position: int, end: int, nbytes: int = CHUNK_BYTES) -> tuple[list[Range], int] | None:
+        """Like `RetainedFiles.ranges_from`, but in a thread. Return None if they cannot be read."""
+        return await self.in_retained(lambda retained: retained.ranges_from(position, end, nbytes))
+
+    async def read_for_copy(self, parts: Sequence[tuple[int, int]]) -> list[Buffer | None]:
+        """Read each of the ascending (position, size) ranges, or None for one that is missing. Raises EntryDamaged.
+
+        Their entries are always verified, because a copy gets a new checksum, which would hide any damage.
+        """
+        found: list[Buffer | None] = []
+        nbytes = self._segment_bytes
+        for base, group in groupby(parts, lambda part: max(part[0] - part[0] % nbytes, self.first_position - 1)):
+            some, segment = list(group), self._by_base.get(base)
+            if segment is None:
+                found += await self.in_retained(partial(RetainedFiles.read_each, parts=some)) or [None] * len(some)
+            elif (data := await self._copy_from(segment, some)) is None:
+                found += [None] * len(some)
+            else:
+                view, ends = memoryview(data), accumulate((size for _position, size in some), initial=0)
+                found += [view[start:end] for start, end in pairwise(ends)]
+        return found
+
+    async def _copy_from(self, segment: Segment, parts: Sequence[tuple[int, int]]) -> bytes | None:
+        end, chunks = self._end_in(segment), [-2, -2]
+        for position, size in parts:
+            first, last = chunks_of(position - segment.base, size)
+            if first > chunks[-1] + 1:
+                chunks += first, last
+            chunks[-1] = last
+        nbytes, offset = sum(size for _position, size in parts), parts[0][0] - segment.base
+
+        def read() -> bytes:
+            for first, last in zip(chunks[2::2], chunks[3::2], strict=True):
+                self._verify(segment, first, last, end)
+            return segment.file.pread_parts(parts, segment.base, nbytes)
+
+        return await self._read_verified(segment, offset, 0, nbytes, lambda: self._env.run_in_thread(read))
 
     async def _read_verified(
         self, segment: Segment, offset: int, span: int, nbytes: int, read: Callable[[], Awaitable[bytes]]
@@ -405,8 +488,8 @@ class LogReader:
                     segment.leave()
 
     async def scrub(self, bytes_per_second: int) -> None:
-        """Once a day, verify the checksums of the closed segments and check that their files still exist. Runs until
-        cancelled. Raises EntryDamaged."""
+        """Once a day, verify the checksums of the closed segments and the retained files, and check that they still
+        exist. Runs until cancelled. Raises EntryDamaged."""
         clock = self._env.clock
         while True:
             started = clock.monotonic()
@@ -425,6 +508,11 @@ class LogReader:
                         segment.leave()
                     self.scrubbed_chunks += 1
                     await clock.sleep(CHUNK_BYTES / bytes_per_second)
+            position = 0
+            while (position := max(position, self.retained.start)) < self.retained.end:
+                _start, end, _file = next(self.retained.spans(position))
+                ranges, position = await self.ranges_from(position, end) or ((), end)
+                await clock.sleep(max(BLOCK_BYTES, sum(len(data) for _at, data in ranges)) / bytes_per_second)
             await clock.sleep_until(started + SCRUB_EVERY_SECONDS)
 
     async def watch_files(self) -> None:
@@ -438,6 +526,8 @@ class LogReader:
         Raises EntryDamaged if a file was removed, replaced or truncated. Losing the preallocated next segment is no
         error, since it is recreated.
         """
+        if self.retained.files:
+            await self.in_retained(RetainedFiles.check_names)
         segments = [*self._segments, *([self._spare] if self._spare is not None else [])]
         for segment in segments:
             segment.enter()

@@ -12,17 +12,20 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 
 import trio
+from attrs import evolve
 
 from dledger.core.types import Buffer, Entry, EntryType
 from dledger.errors import LogDamaged, StoreFailed
 from dledger.store.base import BaseRecord, write_base
 from dledger.store.failure import NOT_OPENED, clear_failed, forget_cached_pages, mark_failed
-from dledger.store.format import LOG_FOLDER, ROWS_FOLDER, Format, read_format, write_format
+from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER, ROWS_FOLDER, Format, read_format, write_format
 from dledger.store.incoming import complete_install
 from dledger.store.log_reader import LogReader
+from dledger.store.manifest import RetainedInfo
 from dledger.store.meta import MetaFile, format_meta
 from dledger.store.options import StoreOptions
 from dledger.store.recovery import RecoveredLog, recover_log
+from dledger.store.retained import RetainedFile, RetainedFiles
 from dledger.store.rows import DISK_FULL, ROW_BYTES, row_of
 from dledger.store.segments import (
     Segment,
@@ -46,6 +49,9 @@ back from disk.
 """
 RECENT_ENTRIES_MAX = 4096
 RESERVED_BYTES_MIN = 16 * 1024 * 1024
+
+_Unused = tuple[list[int], list[str]]
+"""The start positions of segments and the paths of retained files that are to be deleted."""
 
 
 def _reservation(log_bytes: int, segment_bytes: int) -> int:
@@ -553,30 +559,78 @@ class LogStore(LogReader):
         active.file.sync_now()
 
     async def trim(self, position: int) -> None:
-        """Delete the segments that end at or before `position`. Appends continue meanwhile. Raises StoreFailed (fatal).
+        """Delete what is stored before `position`. Appends continue meanwhile. Raises StoreFailed (fatal).
 
         The newest two segments are always kept, because a new leader may still overwrite entries in them. The checksum
         of the last deleted entry is saved beforehand, because it is needed to verify the first remaining entry.
         """
         async with self._creating:
-            count = sum(1 for segment in self._segments[:-2] if segment.end <= position)
-            if not count:
-                return
-            last = self._segments[count].first_index - 1
-            try:
-                base = await self._env.run_in_thread(self._base_at, last)
-                await self._write_base(base)
-            except OSError as error:
-                if error.errno in DISK_FULL:
-                    return  # no space for the base record; nothing has changed, and a later trim may succeed
-                raise self._trim_failed(error) from error
-            async with self._disk:
-                removed = self._forget_before(count, base)
+            unused = await self._replace(max(position, self.begin_position), position, self.retained.files)
+        await self._delete(unused)
+
+    async def replace(self, start: int, end: int, written: tuple[str, RetainedInfo] | None) -> bool:
+        """Replace what is stored for the positions [start, end) with a retained file, and return whether that was done.
+
+        `written` is the synced file's temporary path and description. Without it, the range is left as a gap, which
+        counts as damage. Raises StoreFailed (fatal).
+        """
+        async with self._creating:
+            if not self.begin_position <= start <= self.first_position:
+                return False
+            files = [file for low, high, file in self.retained.spans() if high <= start or low >= end]
+            if written is not None:
+                try:
+                    files.append(await self._env.run_in_thread(self._name_retained, *written))
+                except OSError as error:
+                    if error.errno in DISK_FULL | NOT_OPENED:
+                        return False
+                    raise self._trim_failed(error) from error
+            unused = await self._replace(self.begin_position, end, files)
+        await self._delete(unused)
+        return unused is not None
+
+    def _name_retained(self, temporary: str, info: RetainedInfo) -> RetainedFile:
+        files, folder = self._env.files, f"{self._folder}/{RETAINED_FOLDER}"
+        files.rename(temporary, f"{folder}/{info.name}")
+        files.sync_dir(folder)
+        files.sync_dir(self._folder)
+        return RetainedFile.open(self._shared, f"{folder}/{info.name}")
+
+    async def _replace(self, begin: int, first_position: int, files: Sequence[RetainedFile]) -> _Unused | None:
+        """Let the segments begin at `first_position`, and let `files` cover the positions from `begin` to there."""
+        count = sum(1 for segment in self._segments[:-2] if segment.end <= first_position)
+        first_position = self._segments[count].base
+        begin = min(begin, first_position)
         try:
-            # If this is cancelled, the next recovery removes the files.
-            await self._env.run_in_thread(
-                remove_segments, self._env.files, self._folder, [segment.base for segment in removed]
-            )
+            base = self._base
+            if count:
+                base = await self._env.run_in_thread(self._base_at, self._segments[count].first_index - 1)
+            base = evolve(base, retained_span=first_position - begin)
+            if base != self._base:
+                await self._write_base(base)
+        except OSError as error:
+            if error.errno in DISK_FULL:
+                return None  # no space for the base record; nothing has changed, and a later call may succeed
+            raise self._trim_failed(error) from error
+        async with self._disk:
+            removed = self._forget_before(count, base)
+            before, self.retained = self.retained, RetainedFiles(files, begin, first_position)
+        for file in set(before.files).difference(self.retained.files):
+            file.close()
+        paths = {file.path for file in before.files} - {"", *(file.path for file in self.retained.files)}
+        return [segment.base for segment in removed], sorted(paths)
+
+    async def _delete(self, unused: _Unused | None) -> None:
+        def delete(bases: list[int], paths: list[str]) -> None:
+            if bases:
+                remove_segments(self._env.files, self._folder, bases)
+            for path in paths:
+                with suppress(FileNotFoundError):
+                    self._env.files.unlink(path)
+
+        try:
+            if unused is not None and any(unused):
+                await self._env.run_in_thread(delete, *unused)  # if this is cancelled, the next recovery does it
         except OSError as error:
             raise self._trim_failed(error) from error
 
@@ -635,4 +689,5 @@ class LogStore(LogReader):
         read ends."""
         self._by_base.clear()  # readers that are in flight then find their segments gone, not a closed descriptor
         retire_all([*self._segments, *([self._spare] if self._spare is not None else [])])
+        self.retained.close()
         self._shared.close()

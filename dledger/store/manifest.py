@@ -31,9 +31,31 @@ class SegmentInfo(SegmentSpan):
 
 
 @frozen
+class RetainedInfo:
+    """Describes a retained file (`dledger.store.retained`). Without `nbytes`, the file is missing or unreadable."""
+
+    start: int
+    end: int
+    index: int = 0
+    """The file is valid with any checkpoint at or after this index."""
+    nbytes: int = 0
+    id: int = 0
+
+    @property
+    def name(self) -> str:
+        return f"{self.start:020d}-{self.end:020d}-{self.id:016x}"
+
+
+@frozen
 class Manifest:
     """A list of consecutive segments in log order. It also identifies the entry just before the first segment."""
 
     base: BaseRecord
     segment_bytes: int
     segments: tuple[SegmentInfo, ...]
+    retained: tuple[RetainedInfo, ...] = ()
+    """The retained files before the first segment, in order. A damaged replica's list can have gaps."""
+
+    @property
+    def retained_range(self) -> tuple[int, int]:
+        return self.base.retained_range(self.segment_bytes)

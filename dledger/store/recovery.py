@@ -23,6 +23,7 @@ from dledger.errors import LogDamaged
 from dledger.store.base import BaseRecord, read_base
 from dledger.store.faults import FaultyRange, clear_suspects, read_suspects
 from dledger.store.format import LOG_FOLDER, ROWS_FOLDER
+from dledger.store.retained import RetainedFiles
 from dledger.store.rows import ROW_BYTES, last_row, read_row
 from dledger.store.segments import (
     Segment,
@@ -58,6 +59,7 @@ class RecoveredLog:
     """The damaged or missing ranges, ascending. The log may be served only if there are none."""
     base: BaseRecord = field(factory=BaseRecord)
     """The last entry that retention deleted. The log begins right after it."""
+    retained: RetainedFiles
 
 
 def recover_log(
@@ -134,6 +136,9 @@ def _recover(
         discarded = _truncate_tail(files, folder, segments, end, has_faults=bool(faults))
     if not faults and suspects:
         clear_suspects(files, folder)
+    retained = RetainedFiles.open(files, folder, *base.retained_range(segment_bytes))
+    if not faults:  # otherwise the base record may be what is damaged
+        retained.remove_others(files, folder)
     return RecoveredLog(
         segments=segments,
         last=end if end.index != start.index or start.index else LastEntry(end=first_base),
@@ -142,6 +147,7 @@ def _recover(
         bytes_cut=discarded,
         faults=faults,
         base=base,
+        retained=retained,
     )
 
 

@@ -26,8 +26,10 @@ from dledger.transport.wire import (
     KIND_TRIM_WANTED,
     LARGE_BYTES,
     PROTOCOL_VERSION,
+    RETAINED_SINCE,
     Fetch,
     Fetched,
+    FetchKind,
     MessageReader,
     Received,
     WireError,
@@ -136,7 +138,8 @@ class Link:
     def send_fetch(self, fetch: Fetch) -> bool:
         """Send a request for part of the peer's log. Returns False if the connection is closed or the peer's protocol
         version is too old."""
-        return self._send_of_version_2(encode_fetch(fetch))
+        is_known = fetch.kind < FetchKind.RETAINED or self.version >= RETAINED_SINCE
+        return is_known and self._send_of_version_2(encode_fetch(fetch))
 
     def send_trim_wanted(self, position: int) -> bool:
         """Ask the peer, which is the leader, to delete the log before `position`. Returns False if the connection is

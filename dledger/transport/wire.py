@@ -17,6 +17,7 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 3: Append and AppendReply have fixed-length headers (`append_header`).
 - 4 to 6: no new messages.
 - 7: a Ping carries its sender's `Health`. A Proof with the raw bytes `FOR_PROBES` opens a connection for `probes.py`.
+  Adds the fetches of retained data.
 
 In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
 
@@ -58,6 +59,7 @@ from quorate.runtime.node_health import Health
 
 PROTOCOL_VERSION = 7
 PROTOCOL_VERSION_MIN = 1
+RETAINED_SINCE = 7
 FIXED_HEADERS_VERSION = 3
 HEALTH_VERSION = 7
 FOR_PROBES = b"probes"
@@ -178,6 +180,11 @@ class FetchKind(IntEnum):
     `number` is 0 in the first request. Later requests set it to the `identity` field of the first response, so that all
     parts come from the same checkpoint.
     """
+    RETAINED = 5
+    """Fetch `number` bytes at offset `last` of the retained file whose id is `first`."""
+    RANGES = 6
+    """Fetch a block (`dledger.store.retained`) that begins with the `number` bytes at position `first`, whether they
+    lie in a segment or in a retained file. The responder may add what follows them."""
 
 
 class FetchStatus(IntEnum):

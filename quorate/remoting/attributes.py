@@ -117,9 +117,17 @@ RESERVE_TIME: Final = Hours(
     "reserve.time",
     -1,
     (),
-    "The hours after which messages are hidden, up to the Raft group's retention_hours, which alone applies with -1.",
+    "The hours after which messages are deleted. With -1, the Raft group's retention_hours applies.",
     "--retention-hours",
     since=5,
+)
+RESERVE_BYTES: Final = Attribute(
+    "reserve.bytes",
+    0,
+    range(1 << 62),
+    "The size above which each Raft group deletes the topic's oldest messages. 0 means no limit.",
+    "--retention-bytes",
+    since=7,
 )
 CONSUME_RATE: Final = Attribute(
     "consume.rate",
@@ -138,6 +146,7 @@ TOPIC_ATTRIBUTES: Final = (
     HOLD_UNREAD,
     WORK_QUEUE,
     RESERVE_TIME,
+    RESERVE_BYTES,
     CELERY_QUEUE,
     Attribute(
         TYPE_ATTRIBUTE,

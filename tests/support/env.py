@@ -53,7 +53,7 @@ test_env.__test__ = False  # type: ignore[attr-defined]
 
 
 async def wait_until(
-    condition: Callable[[], object], *, limit: float | None = None, what: str = "the condition"
+    condition: Callable[[], object], *, limit: float | None = None, what: str = "the condition", every: float = 0.002
 ) -> None:
     """Wait until `condition()` is true. Raises TimeoutError, which names `what`, after `limit` seconds.
 
@@ -63,6 +63,6 @@ async def wait_until(
         limit = HANG_S if virtual_machine is None else VIRTUAL_LIMIT_S
     with trio.move_on_after(limit):
         while not condition():  # noqa: ASYNC110 - any condition, so there is no event to wait for
-            await trio.sleep(0.002)
+            await trio.sleep(every)
         return
     raise TimeoutError(f"{what} did not come true within {limit} s")

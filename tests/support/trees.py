@@ -64,6 +64,7 @@ BROKER_LAYERS: tuple[tuple[str, ...], ...] = (
     ("jobs", "storage"),
     ("state", "sql92"),
     ("access", "cluster", "importing"),
+    ("retention",),
     ("consume",),
     ("produce",),
     ("pop", "timers", "transactions"),

@@ -77,7 +77,7 @@ class MemoryGroup:
         self.term = 1
         self.is_ready_leader = leading
         self.is_serving = True
-        self.first_position = 0
+        self.first_position = self.log_position = 0
         self.agreed_trim_position = 0
         self.committed_position = 0
         self.full = False
@@ -268,6 +268,9 @@ class MemoryGroup:
         self.machine.role_changed(Role.FOLLOWER, self.term, leader_id, False)
 
     # ---------------------------------------------------------------------------------------------------------- reading
+
+    def count_retained(self, start: int, end: int) -> int:
+        return 0
 
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None:
         if physical_offset < self.first_position or physical_offset + nbytes > self.committed_position:

@@ -38,11 +38,17 @@ async def delete_all(node: BrokerNode) -> None:
     await wait_until(lambda: node.state.queues.trimmed_to >= end)
 
 
+def stored_bytes(node: BrokerNode) -> int:
+    """Return the size of the log's entries and of the retained files, without what awaits deletion after a trim."""
+    now = node.group.statistics()
+    return now.end_position - max(now.log_position, now.trimmed_position) + now.retained_bytes
+
+
 async def pass_traffic(node: BrokerNode, segments: int = 15) -> int:
-    """Write steadily for long enough that retention acts. Return the largest size of the untrimmed log, in segments."""
+    """Write steadily for long enough that retention acts. Return the largest size of its files, in segments."""
     largest = 0
     for _ in range(segments):
         await store(node, "filler", 1, nbytes=SEGMENT_BYTES * 3 // 4)
         await trio.sleep(2)
-        largest = max(largest, node.group.end_position - node.state.queues.trimmed_to)
+        largest = max(largest, stored_bytes(node))
     return -(-largest // SEGMENT_BYTES)

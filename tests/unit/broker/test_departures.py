@@ -2,8 +2,8 @@
 
 import pytest
 import trio
-
 from broker.consume.expired import SCAN_INTERVAL_S
+
 from broker.pop import migration
 from broker.state.topics import retry_topic
 from quorate.remoting.codes import RequestCode

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 import quorate
-from broker.consume.expired import SCAN_INTERVAL_S
 from broker.monitoring.message_metrics import MessageMetrics
 from broker.node import BrokerNode
+from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._admin.group_progress import _totals_of
 from quorate.cluster.checkup import retention_findings
 from quorate.console.pages.group_diagnosis import diagnose

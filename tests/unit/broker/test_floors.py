@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import quorate
-from broker.consume.expired import SCAN_INTERVAL_S
+from broker.retention.expired import SCAN_INTERVAL_S
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 import quorate
-from broker.consume.expired import SCAN_INTERVAL_S
 from broker.pop import mover
+from broker.retention.expired import SCAN_INTERVAL_S
 from dledger.retention import DECIDE_SECONDS, REFUSAL_SECONDS
 from quorate.cluster.doctor import check_group
 from quorate.cluster.layout import RunningNode

@@ -7,7 +7,7 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S
-from broker.consume.expired import SCAN_INTERVAL_S
+from broker.retention.expired import SCAN_INTERVAL_S
 from broker.state.holds import READERS_SAMPLED
 from quorate._admin.drain import DrainAdmin
 from quorate.cluster.checkup import retention_findings

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 import quorate
-from broker.consume.expired import SCAN_INTERVAL_S
+from broker.retention.expired import SCAN_INTERVAL_S
 from broker.state.holds import STEPS_AT_ONCE
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, fill_segments, log, pass_traffic, store

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from broker.consume.expired import SCAN_INTERVAL_S
+from broker.retention.expired import SCAN_INTERVAL_S
 from tests.support.broker.clocks import HOUR_MS, with_wrong_clock
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until

@@ -15,12 +15,9 @@ from dledger import retention
 from dledger.core.types import EntryType, frame_entry
 from dledger.disk_health import Usage
 from dledger.errors import LedgerError, NotLeader
+from dledger.limits import Closed, Plan, Situation, decide
 from dledger.retention import (
     LONE_TRIM_FILE,
-    Closed,
-    Plan,
-    Situation,
-    decide,
     decode_trim,
     drop_lone_trim,
     encode_trim,

@@ -10,15 +10,21 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterator
+from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from broker.access.service import real_topic
+from broker.delay_levels import MAX_LEVEL
 from broker.state.pop_batches import QueueKey, offsets_of
 from broker.state.retry_topics import owner_of
-from broker.storage.records import decode_record
+from broker.storage.queue_files import first_untrimmed
+from broker.storage.queue_repair import is_transient
+from broker.storage.records import UNIT, decode_record
 from dledger.wake_up import WakeUp
+from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -32,6 +38,30 @@ OFFSETS_AT_ONCE: Final = 500
 LOGGED_MAX: Final = 20
 """The number of (group, topic) pairs that one scan names in the log."""
 NO_GROUP: Final = ""
+
+
+def delayed_before(state: BrokerState, position: int) -> Iterator[int | None]:
+    """Return the positions of the undelivered delayed messages before `position`, with None for a delivered one.
+
+    The queues are read at once, so the result stays valid after a trim. A queue that cannot be read now is left out.
+    """
+    tables, queues = state.tables, state.queues
+
+    def units_of(topic: str, queue_id: int, offset: int) -> bytes:
+        low, high = queues.offsets_of(topic, queue_id)
+        low = max(low, offset)
+        try:
+            end = first_untrimmed(position, low, high, lambda at: queues.first_position(topic, queue_id, at) or 0)
+            return queues.units(topic, queue_id, low, end - low)
+        except OSError as error:
+            if is_transient(error):
+                return b""
+            raise
+
+    levels = b"".join([units_of(SCHEDULE_TOPIC, at, tables.delay.get(at + 1) or 0) for at in range(MAX_LEVEL)])
+    timers, delivered = units_of(TIMER_TOPIC, 0, tables.timers.begin[0]), tables.timers.delivered
+    waiting = (at if (due_ms, at) > delivered else None for at, _size, due_ms in UNIT.iter_unpack(timers))
+    return chain((unit[0] for unit in UNIT.iter_unpack(levels)), waiting)
 
 
 class ExpiredMessages:
@@ -48,7 +78,7 @@ class ExpiredMessages:
         self._delayed: deque[Iterator[int | None]] = deque()
         """The positions of the delayed messages that each trim has deleted. Their files stay until they are counted."""
         self._has_delayed = WakeUp()
-        state.on_loss.append(self._needed_deleted)
+        state.on_loss.append(lambda position: partial(self._needed_deleted, delayed_before(state, position)))
         state.tables.floors.on_rising.append(self._floor_rising)
         state.on_reset.append(self._clear)
         state.on_topics_changed.append(self._topics_changed)
@@ -146,14 +176,15 @@ class ExpiredMessages:
         state, table = self._state, self._state.tables.pop
         for group, topic in table.readers():
             for queue_id, first in table.first_in_flight(group, topic).items():
-                queue, low = (group, topic, queue_id), state.queues.min_offset(topic, queue_id)
+                queue, pins = (group, topic, queue_id), state.queues.pins.get(topic, {}).get(queue_id, ())
+                low = next(iter(state.queues.pinned(topic, queue_id)), state.queues.min_offset(topic, queue_id))
                 if first < low:
                     # After a reset, the messages from the group's offset on are counted as waiting.
-                    start = max(self._in_flight.get(queue, 0), state.tables.floors.purged_to(topic, queue_id))
-                    deleted = range(start, min(low, state.offsets.query(*queue) or 0))
+                    deleted = range(self._in_flight.get(queue, 0), min(low, state.offsets.query(*queue) or 0))
+                    purged = state.tables.floors.purged_to(topic, queue_id)
                     batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
                     offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
-                    self._add(group, topic, sum(offset in deleted for offset in offsets))
+                    self._add(group, topic, sum(at in deleted and (at >= purged or at in pins) for at in offsets))
                     self._in_flight[queue] = low
             yield
 

@@ -1,0 +1,148 @@
+"""Raises floors on the leader, without hiding a message that is needed.
+
+A floor stops at the first message that waits for a holder. It passes messages in flight and open transactions, and pins
+them in the same operation, so that a long task does not keep the finished ones behind it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from broker.retention.visible import Floors, offset_at
+from broker.state.holds import NOTHING_NEEDED
+from broker.state.pop_batches import offsets_of
+from broker.state.proposer import is_committed
+from broker.state.retry_topics import owner_of
+from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
+from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
+
+if TYPE_CHECKING:
+    from broker.state.holds import Steps
+    from broker.state.machine import BrokerState
+    from broker.storage.queue_state import QueueState
+
+PINS_PER_TOPIC_MAX: Final = 4_096
+PINS_MAX: Final = 65_536
+"""A floor waits at a message that cannot be pinned within these limits."""
+SYSTEM_TOPICS: Final = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC)
+"""These need only what has yet to be delivered."""
+
+Operation = tuple[Any, ...]
+
+
+class Hider:
+    """Turns the floors that a limit wants into log operations."""
+
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+
+    def ends(self, topic: str) -> Floors:
+        """Return the ends of a topic's queues, including the uncommitted messages."""
+        return {queue: queue.next_offset for queue in self._state.queues.pending.get(topic.encode(), {}).values()}
+
+    async def before(self, topic: str, position: int) -> Floors:
+        """Return the floors that hide a topic's messages before a log position, if they hide any. Raises OSError."""
+        queues, floors = self._state.queues, {}
+        for queue_id in queues.queues_of(topic):
+            if (queue := queues.get(topic, queue_id)) is not None and queue.min_offset < queue.max_offset:
+                if (offset := offset_at(queues, queue, position)) > queue.min_offset:
+                    floors[queue] = offset
+                await trio.lowlevel.checkpoint()
+        return floors
+
+    async def unneeded(self, topic: str, floors: Floors) -> Floors:
+        """Lower `floors` to the first message of each queue that waits for a holder. Raises OSError."""
+        state, holds = self._state, self._state.holds
+        needed = (
+            await holds.run_steps(holds.first_needed(topic, can_pin=state.tables.pins.is_enabled)) if floors else None
+        )
+        if needed is None:
+            return {}
+        return {
+            queue: min(offset, needed.get(queue.queue_id, (offset,))[0], self._first_undelivered(queue))
+            for queue, offset in floors.items()
+            if not queue.gone
+            and (queue.queue_id in needed or topic not in holds)  # otherwise the queue is newer than the search
+        }
+
+    def _first_undelivered(self, queue: QueueState) -> int:
+        """Return the first offset that is needed as a delayed message, a half message, a retry or a dead letter."""
+        state, topic, queue_id, holds = self._state, queue.topic, queue.queue_id, self._state.holds
+        if topic == SCHEDULE_TOPIC:
+            return state.delay.get(queue_id + 1) or 0
+        if topic == TIMER_TOPIC:
+            return state.timers.oldest_offset(state.queues)
+        if topic == HALF_TOPIC:
+            return state.transactions.frontier
+        hold, owner = holds.found.get((topic, queue_id)), owner_of(topic)
+        if owner is None:
+            return 0 if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
+        # What the last search did not find became needed later, and lies behind `needed_since`.
+        position = holds.needed_since
+        if topic == retry_topic(owner) and (letter := holds.found.get((dlq_topic(owner), 0))) is not None:
+            position = min(position, letter.position)  # a resent dead letter is recognized by its copy in this topic
+        groups = () if hold is None else {owner if hold.group is None else hold.group, *holds.subscribers(topic)}
+        offsets = (holds.offset_of(group, topic, queue_id) for group in groups)
+        return min([offset_at(state.queues, queue, position), *(each for each in offsets if each is not None)])
+
+    def _in_flight(self, topic: str, floors: Mapping[int, int]) -> Steps[dict[int, set[int]]]:
+        """Find the offsets below `floors` that are in flight, or that belong to open transactions."""
+        state, found = self._state, {queue_id: set[int]() for queue_id in floors}
+        if topic == HALF_TOPIC and 0 in floors:
+            found[0].update(
+                copy for copy in map(state.transactions.copy_of, state.transactions.checks) if copy < floors[0]
+            )
+        for parts in [state.tables.pop.parts_of(group, topic) for group in state.offsets.groups_of(topic)]:
+            for batches in parts:
+                for key, batch in batches.items():
+                    if key.start < (floor := floors.get(key.queue_id, 0)):
+                        found[key.queue_id].update(each for each in offsets_of(key.start, batch.bits) if each < floor)
+                yield
+        return found
+
+    async def operations(self, topic: str, floors: Floors, *, is_finished: bool) -> list[Operation]:
+        """Return the operation that raises a topic's floors to the result of `unneeded`. Raises OSError.
+
+        It also ends the pins that are no longer in flight. Without `is_finished`, unread messages count as expired.
+        """
+        state, queues = self._state, self._state.queues
+        known = self.ends(topic)
+        rows = {queue.queue_id: to for queue, to in floors.items() if to > queue.min_offset and not queue.gone}
+        rows = {queue_id: queues.floor(topic, queue_id) for queue_id in queues.pins.get(topic, ())} | rows
+        if not rows or not state.tables.pins.is_enabled:
+            return [("topic_floor", topic, list(map(list, rows.items())), is_finished)] if rows else []
+        in_flight = await state.holds.run_steps(self._in_flight(topic, rows))
+        if in_flight is None or any(queue.gone for queue in known) or state.topics.is_being_deleted(topic):
+            return []
+        pins = self._pin(topic, rows, in_flight)
+        old = {(queue_id, offset) for queue_id, offsets in queues.pins.get(topic, {}).items() for offset in offsets}
+        is_raised = any(to > queues.min_offset(topic, queue_id) for queue_id, to in rows.items())
+        if not is_raised and old == {(queue_id, offset) for queue_id, offset, _unit in pins}:
+            return []
+        return [("topic_floor", topic, list(map(list, rows.items())), is_finished and is_raised, *[pins] * bool(pins))]
+
+    def _pin(self, topic: str, floors: dict[int, int], in_flight: Mapping[int, set[int]]) -> list[list[Any]]:
+        """Return the pins for the messages `in_flight`, and lower `floors` where pins are useless or too many."""
+        queues, pins = self._state.queues, []
+        own = sum(map(len, queues.pins.get(topic, {}).values()))
+        free = min(PINS_PER_TOPIC_MAX - own, PINS_MAX - self._state.tables.pins.count)
+        for queue_id, offsets in in_flight.items():
+            low = queues.min_offset(topic, queue_id)
+            new = sorted(offset for offset in offsets if offset >= low)
+            if len(new) > max(0, free):
+                floors[queue_id] = new[max(0, free)]
+                del new[max(0, free) :]
+            while new and new[-1] == floors[queue_id] - 1:
+                floors[queue_id] = new.pop()
+            free -= len(new)
+            for offset in (*sorted(offsets.intersection(queues.pinned(topic, queue_id))), *new):
+                pins.append([queue_id, offset, queues.units(topic, queue_id, offset, 1)])
+        return pins
+
+    async def log(self, operations: list[Operation]) -> bool:
+        """Log `operations` in one entry, and return whether they were committed."""
+        return not operations or await is_committed(partial(self._state.proposer.propose_ops, operations))

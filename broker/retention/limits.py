@@ -1,0 +1,411 @@
+"""Decides when messages are hidden: finished tasks, a topic's own limits, the limits of the log, and purges.
+
+The leader logs new floors (`broker.retention.hiding`). It also releases the start of the log if no topic keeps a
+message there. Each node compacts the rest on its own, for which this is the `dledger.machine.LiveData`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import trio
+
+from broker.jobs import TOO_MANY_READS
+from broker.peer_versions import COMPACTION_SINCE, FLOORS_SINCE, upgrade_problem
+from broker.retention import visible
+from broker.retention.dead_letters import ResentLetters
+from broker.retention.expired import PAUSE_PER_SCAN, SCAN_INTERVAL_S
+from broker.retention.hiding import SYSTEM_TOPICS, Hider, Operation
+from broker.retention.visible import Floors
+from broker.service import LOG_UNAVAILABLE, TOPIC_DELETED, Callback, Caller, ErrorCode, Failure, failure_of
+from broker.state.deletions import pop_retry_topics_of
+from broker.state.holds import STEPS_AT_ONCE
+from broker.state.retry_topics import owner_of
+from broker.storage.queue_repair import is_transient
+from broker.storage.store_times import search_by_time
+from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.remoting.attributes import RESERVE_BYTES, RESERVE_TIME
+from quorate.runtime.clock import next_tick
+
+if TYPE_CHECKING:
+    from broker.jobs import Jobs
+    from broker.state.holds import Steps
+    from broker.state.machine import BrokerState
+    from broker.storage.queue_state import QueueState
+    from quorate.remoting.bodies import TopicConfig
+
+T = TypeVar("T")
+
+CHECKS_PER_RESERVE_TIME: Final = 100
+"""A topic is checked this often within its retention time, but at most once per scan."""
+TOPICS_PER_ENTRY: Final = 50
+PINS_PER_ENTRY: Final = 1_000
+_TICK_S: Final = 1.0
+_LOG: Final = ""
+"""Stands for the topics without a retention time of their own."""
+
+
+async def _unless_transient(work: Awaitable[T], otherwise: T) -> T:
+    try:
+        return await work
+    except OSError as error:
+        if not is_transient(error):
+            raise
+        return otherwise
+
+
+class TopicRetention:
+    """Refreshes what the node knows of held messages. On the leader, also raises floors and releases the log."""
+
+    is_transient = staticmethod(is_transient)
+
+    def __init__(self, state: BrokerState, jobs: Jobs) -> None:
+        self._state = state
+        self._jobs = jobs
+        self._hider = Hider(state)
+        self._letters = ResentLetters(state)
+        self._hiding = trio.Lock()
+        self._checked_at: dict[str, float] = {}
+        """The monotonic time of the last check of each topic that has a retention time."""
+        self._keeping = ""
+        """The topic that kept the oldest message at the last scan, and probably still does."""
+        self._started: set[str] = set()
+        """The work queues in which a group started before the last scan, but after the one before."""
+        self._expiry: tuple[int, int] | None = None
+        """The log position and store time before which the log's limit of age wants messages to be hidden."""
+        self.sizes: dict[str, int] | None = None
+        """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
+
+    async def run(self) -> None:
+        """Scan the topics until cancelled: periodically, and on the leader also whenever a segment has filled up."""
+        state, clock = self._state, self._state.env.clock
+        due_s, scanned_segment = 0.0, 0
+        while True:
+            begun_s, segment = clock.monotonic(), state.committed_position // state.config.group.segment_bytes
+            if begun_s >= due_s or (state.is_ready_leader and (segment != scanned_segment or self._expiry)):
+                due_s, scanned_segment = next_tick(clock, SCAN_INTERVAL_S) - _TICK_S / 2, segment
+                async with self._hiding:
+                    await _unless_transient(self._scan(), None)
+            earliest_s = begun_s + PAUSE_PER_SCAN * min(clock.monotonic() - begun_s, SCAN_INTERVAL_S)
+            await clock.sleep_until(max(earliest_s, next_tick(clock, _TICK_S)))
+
+    async def measure(self) -> None:
+        """Keep `sizes` up to date, until cancelled."""
+        state, clock = self._state, self._state.env.clock
+        while True:
+            begun_s, sizes = clock.monotonic(), Counter[str]()
+
+            def add(queue: QueueState, sizes: Counter[str] = sizes) -> None:
+                sizes[queue.topic] += visible.queue_bytes(state.queues, queue)
+
+            if (
+                state.raft.is_serving
+                and await _unless_transient(visible.visit_queues(state.queues, add), False) is None
+            ):
+                self.sizes = sizes
+            earliest_s = begun_s + PAUSE_PER_SCAN * (clock.monotonic() - begun_s)
+            await clock.sleep_until(
+                max(earliest_s, next_tick(clock, _TICK_S if self.sizes is None else SCAN_INTERVAL_S))
+            )
+
+    async def _scan(self) -> None:
+        state, holds = self._state, self._state.holds
+        expiry, self._expiry = self._expiry, None
+        self._started, holds.started = holds.started, set()
+        if state.raft.is_serving:
+            await holds.refresh()
+        if state.is_ready_leader and not state.raft.older_members(FLOORS_SINCE):
+            is_enabled = await self._enable()
+            await self._hide_finished()
+            await self._apply_topic_limits()
+            if is_enabled and expiry is not None:
+                await self._apply_age_limit(*expiry)
+        if state.is_ready_leader and (kept := await holds.run_steps(self._first_kept())):
+            state.raft.release_before(kept)
+
+    async def _enable(self) -> bool:
+        """Enable pins and compaction once every member supports them, and return whether they are enabled.
+
+        A group that has no use for them yet waits, so that it can still return to the previous release.
+        """
+        state = self._state
+        is_useful = state.raft.trim_limit() or (
+            state.tables.pop.in_flight and (state.holds.topics or state.queues.floors)
+        )
+        if not self.may_compact and is_useful and not state.raft.older_members(COMPACTION_SINCE):
+            await self._hider.log([("compaction",)])
+        return self.may_compact
+
+    def _first_kept(self) -> Steps[int]:
+        """Find the position before which no topic keeps a message for replay, or 0 if that frees no segment."""
+        state, queues = self._state, self._state.queues
+        kept, segment_bytes = state.raft.trim_limit(), state.config.group.segment_bytes
+        for topic in dict.fromkeys((self._keeping, *queues.topics())):
+            if kept < queues.trimmed_to + segment_bytes:
+                return 0
+            owner = owner_of(topic)
+            for queue_id in (
+                () if topic in SYSTEM_TOPICS or state.holds.is_work_queue(topic) else queues.queues_of(topic)
+            ):
+                # Nobody replays a group's finished retries.
+                first = 0 if owner is None else state.offsets.query(owner, topic, queue_id) or 0
+                if (position := queues.first_position(topic, queue_id, first)) is not None and position < kept:
+                    kept, self._keeping = position, topic
+                yield
+            yield
+        return kept - kept % segment_bytes
+
+    async def _raise(
+        self, topics: Iterable[str], wanted: Callable[[str], Awaitable[Floors | None]], *, is_finished: bool = False
+    ) -> bool:
+        """Raise the floors of `topics` towards `wanted(topic)`, and return whether that was committed."""
+        state, hider = self._state, self._hider
+        found: list[tuple[str, TopicConfig | None, Operation]] = []
+
+        async def log() -> bool:
+            started = state.holds.started if is_finished else ()
+            ops = [
+                op
+                for topic, config, op in found
+                if state.topics.get(topic) is config and not state.topics.is_pending(topic) and topic not in started
+            ]
+            found.clear()
+            return await hider.log(ops)
+
+        for number, topic in enumerate(topics, 1):
+            if not number % STEPS_AT_ONCE:
+                await trio.lowlevel.checkpoint()
+            config, floors = state.topics.get(topic), await hider.unneeded(topic, await wanted(topic) or {})
+            found += [(topic, config, op) for op in await hider.operations(topic, floors, is_finished=is_finished)]
+            pins = sum(len(op[4]) for _topic, _config, op in found if op[4:])
+            if (len(found) >= TOPICS_PER_ENTRY or pins >= PINS_PER_ENTRY) and not await log():
+                return False
+        return await log()
+
+    # ------------------------------------------------------------------------------------------------ finished messages
+
+    async def _hide_finished(self) -> None:
+        """Hide what the work queues' groups have finished, unless one has started lately, and end unneeded pins."""
+        state, holds, hider = self._state, self._state.holds, self._hider
+        work_queues = [topic for topic, is_work_queue in holds.topics.items() if is_work_queue]
+
+        async def ends(topic: str) -> Floors:
+            return hider.ends(topic) if holds.is_work_queue(topic) and topic not in self._started else {}
+
+        await self._raise(dict.fromkeys((*work_queues, *state.queues.pins)), ends, is_finished=True)
+        if not self.may_compact or not (limit := state.raft.trim_limit()):
+            return
+        letters = await self._letters.floors(limit)
+        await hider.log([op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})])
+        if work_queues:  # other groups keep these copies for queries, until a limit needs their space
+            await self._raise(self._of_copies(), partial(self._spent, limit))
+
+    def _of_copies(self) -> list[str]:
+        return [topic for topic in self._state.queues.topics() if topic in SYSTEM_TOPICS or owner_of(topic)]
+
+    async def _spent(self, position: int, topic: str) -> Floors:
+        """Return the floors that hide the delivered messages and finished retries before `position`."""
+        floors, offsets, owner = await self._hider.before(topic, position), self._state.offsets, owner_of(topic)
+        if owner is None:
+            return floors
+        groups = list(offsets.groups_of(topic)) or [owner]
+        return {
+            queue: min(to, *(offsets.query(group, topic, queue.queue_id) or 0 for group in groups))
+            for queue, to in floors.items()
+        }
+
+    # ------------------------------------------------------------------------------------------------- a topic's limits
+
+    def enabling_operations(self, config: TopicConfig, *, is_changed: bool) -> list[Operation]:
+        """Return the operations that give an updated topic with limits of its own a row in the table of floors.
+
+        Only topics with a row expire. Release 0.1.0 stored `reserve.time` without effect, and an upgrade hides nothing.
+        """
+        state, name = self._state, config.topic_name
+        has_limit = RESERVE_TIME.of(config.attributes) > 0 or RESERVE_BYTES.of(config.attributes) > 0
+        is_needed = has_limit and (is_changed or name not in state.queues.floors)
+        return [("topic_floor", name, [], False)] if is_needed and not state.raft.older_members(FLOORS_SINCE) else []
+
+    async def _apply_topic_limits(self) -> None:
+        state = self._state
+        topics = dict.fromkeys((*state.queues.floors, *sorted(state.holds.long_lived)))
+        self._checked_at = {topic: at for topic, at in self._checked_at.items() if topic in topics or topic == _LOG}
+        await self._raise(topics, self._beyond_limits)
+
+    def _is_due(self, topic: str, hours: float) -> bool:
+        now, checked_at = self._state.env.clock.monotonic(), self._checked_at.get(topic)
+        return checked_at is None or now >= checked_at + hours * 3600 / CHECKS_PER_RESERVE_TIME
+
+    async def _beyond_limits(self, topic: str) -> Floors:
+        state, config = self._state, self._state.topics.get(topic)
+        attributes = {} if config is None else config.attributes
+        hours, limit = RESERVE_TIME.of(attributes), RESERVE_BYTES.of(attributes)
+        floors: Floors = {}
+        if hours > 0 and self._is_due(topic, hours):
+            now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None)
+            if now_ms is not None and (old := await self._older_than(topic, now_ms - round(hours * 3_600_000))):
+                self._checked_at[topic], floors = state.env.clock.monotonic(), old
+        ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
+        if (excess := sum(visible.queue_bytes(state.queues, queue) for queue in ends) - limit) > 0:
+            over, _nbytes = await visible.oldest(state.queues, ends, excess, state.committed_position)
+            floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
+        return floors
+
+    async def _older_than(self, topic: str, time_ms: int) -> Floors | None:
+        """Return the first offset of each queue that was stored at or after `time_ms`, or None if that is unknown."""
+        state = self._state
+        floors: dict[QueueState, int] = {}
+
+        def search(queue: QueueState, known: dict[int, int]) -> None:
+            floors[queue] = search_by_time(state.queues, topic, queue.queue_id, time_ms, known=known)
+
+        for queue_id in state.queues.queues_of(topic):
+            queue = state.queues.get(topic, queue_id)
+            if queue is None or not await state.reader.with_store_times(partial(search, queue)):
+                return None
+            await trio.lowlevel.checkpoint()
+        return None if state.topics.is_being_deleted(topic) or any(queue.gone for queue in floors) else floors
+
+    # ------------------------------------------------------------------------------------------------- the log's limits
+
+    def expire(self, position: int, before_ms: int, *, is_manual: bool) -> None:
+        if is_manual or self._is_due(_LOG, self._state.config.group.retention_hours):
+            self._expiry = position, before_ms
+
+    async def _apply_age_limit(self, position: int, before_ms: int) -> None:
+        async def expired(topic: str) -> Floors | None:
+            floors = await self._hider.before(topic, position)
+            old = floors and await self._older_than(topic, before_ms)
+            return old and {queue: min(to, old.get(queue, 0)) for queue, to in floors.items()}
+
+        state = self._state
+        if await self._raise(
+            [topic for topic in state.queues.topics() if topic not in state.holds.long_lived], expired
+        ):
+            self._checked_at[_LOG] = state.env.clock.monotonic()
+
+    async def hide(self, nbytes: int) -> bool:
+        state = self._state
+        if state.raft.older_members(COMPACTION_SINCE) and not self.may_compact:
+            return False
+        async with self._hiding:
+            return await _unless_transient(self._hide_oldest(nbytes), True)
+
+    async def _hide_oldest(self, nbytes: int) -> bool:
+        """Hide finished messages first, then those that only the log's limits keep, and then the long-lived ones."""
+        state, hider = self._state, self._hider
+        if not state.is_ready_leader or not await self._enable():
+            return True
+        limit = state.raft.trim_limit()
+        stored = await self.live_bytes([0, limit])
+        await state.holds.refresh()
+        await self._hide_finished()
+        await self._raise(self._of_copies(), partial(self._spent, limit))
+        nbytes -= stored[0] - (await self.live_bytes([0, limit]))[0]
+        has_found = nbytes <= 0
+        for is_long_lived in (False, True):
+            limits: dict[QueueState, int] = {}
+            for topic in state.queues.topics() if nbytes > 0 else ():
+                if (topic in state.holds.long_lived) == is_long_lived:
+                    limits |= await hider.unneeded(topic, await hider.before(topic, limit))
+            floors, hidden = await visible.oldest(state.queues, limits, nbytes, limit)
+
+            async def wanted(topic: str, floors: Floors = floors) -> Floors:
+                return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
+
+            changes = self.changes
+            if not await self._raise(dict.fromkeys(queue.topic for queue in floors), wanted):
+                return True
+            if self.changes != changes:
+                has_found, nbytes = True, nbytes - hidden
+        return has_found or not state.is_ready_leader
+
+    # ------------------------------------------------------------------------------------------------------ compaction
+
+    @property
+    def may_compact(self) -> bool:
+        return self._state.tables.pins.is_enabled
+
+    @property
+    def applied_index(self) -> int:
+        return self._state.applied_index
+
+    @property
+    def changes(self) -> object:
+        return self._state.queues.floor_changes, self._state.queues.deletions
+
+    @property
+    def recent_position(self) -> int:
+        return self._state.dedup.first_young_position(self._state.committed_position)
+
+    async def live_bytes(self, bounds: Sequence[int]) -> list[int]:
+        everything = [end - start for start, end in pairwise(bounds)]
+        return await _unless_transient(visible.live_bytes(self._state.queues, bounds), everything)
+
+    async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
+        await visible.list_ranges(self._state.queues, start, end, take)
+        return self._state.applied_index
+
+    # --------------------------------------------------------------------------------------------------------- purging
+
+    def purge(self, caller: Caller, topic: str, before_ms: int | None, done: Callback[int]) -> None:
+        """Hide a topic's messages, or only those stored before `before_ms`. `done` gets their number.
+
+        A whole purge also drops the topic's POP retries, and its delayed messages and retries that are not due yet.
+        """
+        state = self._state
+        if (problem := upgrade_problem(state.raft, FLOORS_SINCE, "purge topics")) is not None:
+            done(Failure(ErrorCode.UNAVAILABLE, problem))
+        elif state.topics.get_pending(topic) is None:
+            done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
+        elif before_ms is None:
+            self._purge_all(topic, done)
+        elif not self._jobs.start(partial(self._purge_before, topic, before_ms, done), done, caller.peer_text):
+            done(TOO_MANY_READS)
+
+    async def _purge_before(self, topic: str, before_ms: int, done: Callback[int]) -> None:
+        floors = await self._older_than(topic, before_ms)
+        moves = self._state.tables.moves
+        if floors is None or any(moves.is_pending((topic, queue.queue_id)) for queue in floors):
+            done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
+        else:
+            floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}
+            floors = {queue: offset for queue, offset in floors.items() if offset > queue.min_offset}
+            self._log_purge(topic, floors, [], done)
+
+    def _purge_all(self, topic: str, done: Callback[int]) -> None:
+        try:
+            ops: list[Operation] = [("topic_purge", topic, self._state.raft.position_for(0))]
+        except (NotLeader, Overloaded, TooLarge) as error:
+            done(failure_of(error))
+            return
+        for name in pop_retry_topics_of(self._state, topic):
+            ops += self._purging(name, self._hider.ends(name))
+        self._log_purge(topic, self._hider.ends(topic), ops, done)
+
+    def _purging(self, topic: str, floors: Floors) -> list[Operation]:
+        pins = self._state.queues.pins.get(topic, ())
+        rows = [
+            [queue.queue_id, to]
+            for queue, to in floors.items()
+            if (to > queue.min_offset or queue.queue_id in pins) and not queue.gone
+        ]
+        return [("topic_floor", topic, rows, True)] if rows else []
+
+    def _log_purge(self, topic: str, floors: Floors, ops: list[Operation], done: Callback[int]) -> None:
+        state = self._state
+        hidden = sum(max(0, offset - state.queues.min_offset(topic, each.queue_id)) for each, offset in floors.items())
+        hidden += sum(len(state.queues.pinned(topic, each.queue_id)) for each in floors)
+        ops = [*ops, *self._purging(topic, floors)]
+
+        def logged(failure: Failure | None) -> None:
+            done(failure or hidden)
+
+        if ops:
+            state.proposer.propose_ops(ops, logged)
+        else:
+            state.proposer.after_in_flight(logged)

@@ -1,0 +1,174 @@
+"""Measures and lists a node's visible messages, from their ConsumeQueue entries.
+
+Other tasks run between the reads, so each read takes the queue's minimum offset anew. Files below it may be gone.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from heapq import merge
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.storage.queue_files import first_untrimmed
+from broker.storage.records import UNIT, UNIT_NUMBERS, UNIT_RANGE, numbers_of
+
+if TYPE_CHECKING:
+    from broker.storage.consume_queue import QueueTable
+    from broker.storage.queue_state import QueueState
+
+SAMPLES: Final = 16
+SAMPLE_UNITS: Final = 256
+"""A longer run of messages than SAMPLES * SAMPLE_UNITS is measured by that many evenly spaced parts."""
+RESAMPLED_AT: Final = 1 / 16
+"""A queue's mean message size is measured again once this share of its messages has changed."""
+LISTED_RANGES: Final = 1_024
+LISTED_BYTES: Final = 1 << 20
+EMPTY_AT_ONCE: Final = 1_000
+_SIZE: Final = 2
+
+Floors = Mapping["QueueState", int]
+
+
+def settled(queues: QueueTable, queue: QueueState) -> tuple[int, int]:
+    """Return the current minimum and maximum offset of a queue, which are equal if it was deleted."""
+    return (0, 0) if queue.gone else queues.offsets_of(queue.topic, queue.queue_id)
+
+
+def offset_at(queues: QueueTable, queue: QueueState, position: int, low: int = 0, high: int | None = None) -> int:
+    """Return the first visible offset in [low, high) whose message is at or after `position`. Raises OSError."""
+    first, end = settled(queues, queue)
+    low, high = max(low, first), end if high is None else min(high, end)
+    if low < high and queues.files.unit(queue, high - 1)[0] < position:
+        return high
+    return first_untrimmed(position, low, max(low, high), lambda offset: queues.files.unit(queue, offset)[0])
+
+
+def sample(queues: QueueTable, queue: QueueState, low: int, high: int) -> bytes:
+    """Return the ConsumeQueue entries of the visible offsets [low, high), or a sample of them. Raises OSError."""
+    if high - low <= SAMPLES * SAMPLE_UNITS:
+        return queues.files.units(queue, low, high)
+    starts = (low + (high - low - SAMPLE_UNITS) * number // (SAMPLES - 1) for number in range(SAMPLES))
+    return b"".join([queues.files.units(queue, start, start + SAMPLE_UNITS) for start in starts])
+
+
+def bytes_between(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
+    """Estimate the size of the messages at the visible offsets [low, high). Raises OSError."""
+    sizes = numbers_of(sample(queues, queue, low, high))[_SIZE::UNIT_NUMBERS] if low < high else ()
+    return sum(sizes) * (high - low) // len(sizes) if sizes else 0
+
+
+def queue_bytes(queues: QueueTable, queue: QueueState) -> int:
+    """Estimate the size of a queue's visible messages, usually without a read. Raises OSError."""
+    low, high = settled(queues, queue)
+    if low < high and low + high - queue.sampled_at > RESAMPLED_AT * (high - low):
+        queue.mean_bytes, queue.sampled_at = bytes_between(queues, queue, low, high) / (high - low), low + high
+    return round(queue.mean_bytes * (high - low)) + sum(size for _position, size in _pinned(queues, queue))
+
+
+def _pinned(queues: QueueTable, queue: QueueState, offsets: range | None = None) -> list[tuple[int, int]]:
+    pins = {} if queue.gone else queues.pinned(queue.topic, queue.queue_id)
+    return [UNIT_RANGE.unpack(unit) for offset, unit in pins.items() if offsets is None or offset in offsets]
+
+
+async def visit_queues(queues: QueueTable, visit: Callable[[QueueState], Awaitable[None] | None]) -> None:
+    """Call `visit` for each queue that has visible messages, and let other tasks run in between."""
+    for number, queue in enumerate(queues.all()):
+        low, high = settled(queues, queue)
+        is_empty = low == high and not _pinned(queues, queue)
+        if not is_empty and (pending := visit(queue)) is not None:
+            await pending
+        if not is_empty or not number % EMPTY_AT_ONCE:
+            await trio.lowlevel.checkpoint()
+
+
+async def live_bytes(queues: QueueTable, bounds: Sequence[int]) -> list[int]:
+    """Estimate the size of the visible messages between each two neighbours of the positions `bounds`."""
+    sizes = [0] * (len(bounds) - 1)
+
+    async def add(queue: QueueState) -> None:
+        for position, size in _pinned(queues, queue):
+            if bounds[0] <= position < bounds[-1]:
+                sizes[bisect_right(bounds, position) - 1] += size
+        low = offset_at(queues, queue, bounds[0])
+        while (low := max(low, settled(queues, queue)[0])) < settled(queues, queue)[1]:
+            number = bisect_right(bounds, queues.files.unit(queue, low)[0])
+            if number == len(bounds):
+                return
+            high = offset_at(queues, queue, bounds[number], low)
+            sizes[number - 1] += bytes_between(queues, queue, low, high)
+            low = high
+            await trio.lowlevel.checkpoint()
+
+    await visit_queues(queues, add)
+    return sizes
+
+
+def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Iterator[list[tuple[int, int]]]:
+    """Yield the (position, size) of the messages at the offsets [offset, end) that are still visible, in parts."""
+    while offset < end and not queue.gone:
+        low = settled(queues, queue)[0]
+        stop = min(end, low if offset < low else offset + SAMPLE_UNITS)
+        if offset < low:  # the floor may have passed them since the listing began
+            yield _pinned(queues, queue, range(offset, stop))
+        else:
+            yield [unit[:2] for unit in UNIT.iter_unpack(queues.files.units(queue, offset, stop))]
+        offset = stop
+
+
+async def list_ranges(
+    queues: QueueTable, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]
+) -> None:
+    """Pass the (position, size) of each visible message in [start, end) to `take`, in log order. Raises OSError."""
+    sources: list[Iterator[tuple[int, int]]] = []
+
+    def add(queue: QueueState) -> None:
+        pinned = [each for each in _pinned(queues, queue) if start <= each[0] < end]
+        low = offset_at(queues, queue, start)
+        parts = _ranges(queues, queue, low, offset_at(queues, queue, end, low))
+        if first := pinned + next(parts, []):
+            sources.append(chain(first, chain.from_iterable(parts)))
+
+    await visit_queues(queues, add)
+    ranges: list[tuple[int, int]] = []
+    nbytes = 0
+    for each in merge(*sources):
+        ranges.append(each)
+        nbytes += each[1]
+        if nbytes >= LISTED_BYTES or len(ranges) >= LISTED_RANGES:
+            await take(ranges)
+            ranges, nbytes = [], 0
+    if ranges:
+        await take(ranges)
+
+
+async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> tuple[Floors, int]:
+    """Return the floors, at most `limits`, that hide the oldest `nbytes` of their queues, and the bytes that they hide.
+
+    The messages lie before the position `end`. Raises OSError.
+    """
+    lows = {queue: min(limit, settled(queues, queue)[0]) for queue, limit in limits.items()}
+    highs, means = dict(limits), {}
+    for queue, limit in limits.items():
+        low, high = settled(queues, queue)
+        if low < (high := min(high, limit)):
+            means[queue] = bytes_between(queues, queue, low, high) / (high - low)
+            await trio.lowlevel.checkpoint()
+    firsts, start = dict(lows), 0
+
+    def total(floors: Floors) -> int:
+        return round(sum(mean * (floors[queue] - firsts[queue]) for queue, mean in means.items()))
+
+    while start + 1 < end and total(highs) > nbytes and total(highs) - total(lows) > nbytes // 100:
+        middle, floors = (start + end) // 2, dict(lows)
+        for queue in (each for each in means if lows[each] < highs[each]):
+            floors[queue] = min(highs[queue], offset_at(queues, queue, middle, lows[queue], highs[queue]))
+            await trio.lowlevel.checkpoint()
+        if total(floors) >= nbytes:
+            end, highs = middle, floors
+        else:
+            start, lows = middle, floors
+    return highs, total(highs)

@@ -1,0 +1,350 @@
+"""Compacts old segments down to the byte ranges that the state machine still shows. Each replica does so on its own.
+
+A round has four steps:
+
+1. Choose old segments and retained files that are mostly garbage.
+2. Copy their live ranges into new retained files (`dledger.store.retained`), under temporary names.
+3. Wait until both checkpoints cover the index at which the ranges were listed. A restart may use either checkpoint, and
+   an older one would show messages that the files lack.
+4. Rename the files, and delete what they replace.
+
+A damaged retained file is repaired by the same steps, with the unreadable ranges fetched from a peer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from dledger.config import GroupConfig
+from dledger.disk_health import DiskMonitor
+from dledger.machine import LiveData, StateMachine
+from dledger.store.log_store import LogStore
+from dledger.store.manifest import RetainedInfo
+from dledger.store.retained import BLOCK_BYTES, Block, Range, RetainedWriter
+from dledger.wake_up import WakeUp
+from quorate.runtime.env import Env
+from quorate.runtime.logs import Logger
+
+LIVE_SHARE = 0.5
+"""What is at most this live is compacted, so a rewrite frees at least as much as it writes."""
+LIVE_SHARE_TIGHT = 0.9
+"""The same while space is short and needed messages prevent a trim."""
+FILES_PER_SEGMENT = 4
+"""Neighbours are merged up to this fraction of a segment."""
+FILES_PER_ROUND = 16
+HEADROOM_PARTS = 4
+"""Garbage may take this fraction of the free space while it is still useful, or to save checkpoints."""
+CHECKPOINT_SECONDS = 5.0
+"""How often a round asks for a checkpoint, unless it is in a hurry."""
+POLL_SECONDS = 0.25
+WAIT_SECONDS_MAX = 30.0
+RETRY_SECONDS = 2.0
+ALARM_SECONDS = 60.0
+PAUSE_PER_SURVEY = 50
+"""The pause after measuring all retained files is this many times as long as the measurement, unless space is short."""
+
+
+class Piece(NamedTuple):
+    """The positions that one new file will cover, and an estimate of its size."""
+
+    start: int
+    end: int
+    nbytes: int
+
+
+class PeerNeeds(NamedTuple):
+    """What compaction has to know of the other members."""
+
+    wanted_from: Callable[[], int]
+    """Returns the first position that a member has yet to receive."""
+    fetch: Callable[[int, int], Awaitable[Block | None]]
+    """Gets the bytes of a (position, size) range from a peer."""
+    is_installing: Callable[[], bool]
+
+
+class _Unreadable(Exception):
+    """Neither this node nor a peer can supply a live range."""
+
+
+def merged(pieces: Sequence[Piece], files: Sequence[Piece], bytes_max: int) -> list[Piece]:
+    """Join adjacent `pieces`, and extend them over the small `files` before them, up to `bytes_max` each.
+
+    A file is only taken into one that is at least as large, so a byte is copied a logarithmic number of times.
+    """
+    before = {file.end: file for file in files}
+    joined: list[Piece] = []
+    for piece in pieces:
+        while True:
+            is_new = bool(joined) and joined[-1].end == piece.start
+            other = joined[-1] if is_new else before.get(piece.start)
+            if other is None or other.nbytes + piece.nbytes > bytes_max:
+                break
+            if is_new:
+                joined.pop()
+            elif other.nbytes > max(piece.nbytes, BLOCK_BYTES):
+                break
+            piece = Piece(other.start, piece.end, other.nbytes + piece.nbytes)
+        joined.append(piece)
+    return joined
+
+
+class Compactor:
+    """Compacts and repairs one node's files.
+
+    - `limit()` returns the position before which segments are old enough.
+    - `leased()` returns the first position that a peer, a backup or the state machine is reading, if any.
+    - `covered()` returns the index that is durable, and that both checkpoints cover.
+    - `trimmed()` returns the position up to which the log is trimmed.
+    - `headroom()` returns how many bytes may be added until retention has to act.
+    - `removed()` is called after files have been deleted.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        config: GroupConfig,
+        machine: StateMachine,
+        live: LiveData,
+        log: Logger,
+        store: LogStore,
+        disk: DiskMonitor,
+        *,
+        segment_bytes: int,
+        limit: Callable[[], int],
+        leased: Callable[[], int | None],
+        peers: PeerNeeds,
+        covered: Callable[[], int],
+        trimmed: Callable[[], int],
+        headroom: Callable[[], int],
+        removed: Callable[[], None],
+        counters: dict[str, int],
+    ) -> None:
+        self._env = env
+        self._clock = env.clock
+        self._folder = config.data_dir
+        self._machine = machine
+        self.live = live
+        self._log = log
+        self._store = store
+        self._disk = disk
+        self._segment_bytes = segment_bytes
+        self._limit = limit
+        self._leased = leased
+        self._peers = peers
+        self._covered = covered
+        self._trimmed = trimmed
+        self._headroom = headroom
+        self._removed = removed
+        self._wake_up = WakeUp()
+        self.wake = store.on_retained_damage = self._wake_up.notify
+        self._log_checked: object = None
+        self._files_checked: object = None
+        """What the last fruitless measurements depended on."""
+        self._survey_at = self._alarm_at = 0.0
+        self._is_stuck = False
+        """Whether the last round could not free anything, although it may have seen garbage."""
+        self._counters = counters
+        counters.update(compactions=0, compacted_bytes=0, retained_repairs=0)
+
+    async def run(self) -> None:
+        """Run a round whenever `wake` is called, until cancelled. Raises LogDamaged, StoreFailed or OSError."""
+        while True:
+            if self._store.retained.damaged:
+                await self._clock.sleep(RETRY_SECONDS)
+            else:
+                await self._wake_up.wait()
+            while self.live.may_compact and not self._peers.is_installing() and await self._round():
+                pass
+
+    # Choosing.
+
+    def _share(self) -> float:
+        is_tight = self._headroom() <= 0 and self._machine.trim_floor() < self._limit()
+        return LIVE_SHARE_TIGHT if is_tight else LIVE_SHARE
+
+    def _end(self) -> int:
+        """Return the position before which the state machine has applied every segment that is old enough."""
+        applied, limit = self.live.applied_index, self._limit()
+        spans = (each for each in self._store.closed_segments() if each.base < limit and each.last_index <= applied)
+        return max((each.base + self._segment_bytes for each in spans), default=self._store.first_position)
+
+    def _files(self) -> list[Piece]:
+        return [Piece(start, end, file.data_bytes) for start, end, file in self._store.retained.spans()]
+
+    async def reclaimable(self) -> int:
+        """Estimate how many bytes compaction will free without a further message being hidden."""
+        if not self.live.may_compact or self._is_stuck:
+            return 0
+        start, middle = self._trimmed(), max(self._trimmed(), self._store.first_position)
+        end, share = max(middle, self._end()), self._share()
+        stored = sum(file.nbytes for file in self._files() if file.end > start), end - middle
+        live = await self.live.live_bytes([start, middle, end])
+        return sum(max(0, int(each - kept / share)) for each, kept in zip(stored, live, strict=True))
+
+    async def _sparse_files(self, share: float) -> list[Piece]:
+        """Return the retained files to rewrite, with their live bytes."""
+        spans, began = list(self._store.retained.spans()), self._clock.monotonic()
+        state = self.live.changes, share
+        is_due = state != self._files_checked and (began >= self._survey_at or self._headroom() <= 0)
+        if not spans or not (is_due or self._store.retained.damaged):
+            return []
+        sizes = await self.live.live_bytes([spans[0][0], *(end for _start, end, _file in spans)])
+        found = [
+            Piece(start, end, nbytes)
+            for (start, end, file), nbytes in zip(spans, sizes, strict=True)
+            if file.is_damaged or (nbytes <= share * file.data_bytes and file.data_bytes and file.checked != state)
+        ]
+        self._survey_at = began + PAUSE_PER_SURVEY * (self._clock.monotonic() - began) * (not found)
+        self._files_checked = None if found else state
+        return found
+
+    async def _sparse_segments(self, share: float) -> list[Piece]:
+        """Return the log's first segments to compact. A dense one is taken only to reach sparse ones behind it."""
+        store, nbytes = self._store, self._segment_bytes
+        # Retries of recent sends are recognized by their originals, and a lagging member would need an install.
+        useful = min(self.live.recent_position, self._peers.wanted_from())
+        useful = max(useful, store.position_end - max(0, self._headroom()) // HEADROOM_PARTS)
+        start, end = store.first_position, min(self._end(), useful - useful % nbytes)
+        state = start, end, self.live.changes, share
+        if start >= end or state == self._log_checked:
+            return []
+        found: list[Piece] = []
+        size, rest = await self.live.live_bytes([start, start + nbytes, end])
+        budget = FILES_PER_ROUND * nbytes // FILES_PER_SEGMENT
+        while budget > 0 and (size <= share * nbytes or size + rest <= share * (end - start)):
+            found.append(Piece(start, start + nbytes, size))
+            start, budget = start + nbytes, budget - size
+            if start >= end:
+                break
+            (size,) = await self.live.live_bytes([start, start + nbytes])
+            rest -= size
+        self._log_checked = None if found else state
+        return found
+
+    def _is_free(self, piece: Piece) -> bool:
+        """Return whether nobody reads the piece's files, and no trim is about to delete a part of it."""
+        leased = self._leased()
+        return self._trimmed() <= piece.start and (leased is None or piece.end <= leased)
+
+    # Rewriting.
+
+    async def _round(self) -> bool:
+        """Rewrite some files, and return whether any were replaced."""
+        share, env, store = self._share(), self._env, self._store
+        chosen = [*await self._sparse_files(share), *await self._sparse_segments(share)]
+        files = [file for file in self._files() if self._is_free(file) and self._is_intact(file)]
+        pieces = merged(list(filter(self._is_free, chosen)), files, self._segment_bytes // FILES_PER_SEGMENT)
+        writers: list[RetainedWriter] = []
+        written: list[tuple[str, RetainedInfo]] = []
+        space, end = self._disk.usage.free // 2, store.first_position
+        try:
+            for piece in pieces:
+                if len(written) >= FILES_PER_ROUND or (written and piece.nbytes > space) or piece.start > end:
+                    continue
+                if (info := await self._write(piece, writers)) is not None:
+                    written.append((writers[-1].path, info))
+                    space, end = space - info.nbytes, max(end, piece.end)
+            done = await self._publish(written) if written else 0
+        finally:
+            with trio.CancelScope(shield=True):
+                for writer in writers:
+                    await env.run_in_thread(writer.discard)
+        self._is_stuck = not done and len(pieces) > 0
+        if done:
+            await self._disk.refresh_usage()
+        return done > 0
+
+    def _is_intact(self, piece: Piece) -> bool:
+        return not any(file.is_damaged for _start, _end, file in self._store.retained.spans(piece.start, piece.end))
+
+    async def _write(self, piece: Piece, writers: list[RetainedWriter]) -> RetainedInfo | None:
+        """Write the file for `piece`, and add its writer to `writers`. Return None if that is impossible or useless."""
+        run_in_thread, state = self._env.run_in_thread, (self.live.changes, self._share())
+        try:
+            writer = await run_in_thread(RetainedWriter, self._env.files, self._folder, piece.start, piece.end)
+            writers.append(writer)
+            index = await self.live.list_ranges(piece.start, piece.end, partial(self._copy, writer))
+            info: RetainedInfo = await run_in_thread(writer.finish, index)
+        except _Unreadable as error:
+            if self._clock.monotonic() >= self._alarm_at and self._is_free(piece):
+                self._alarm_at = self._clock.monotonic() + ALARM_SECONDS
+                self._log.error(
+                    "a retained file is damaged, and no peer can supply its messages; they cannot be read",
+                    position=error.args[0],
+                    way_out="start the other nodes, restore a backup, or purge the topic",
+                )
+            return None
+        except OSError as error:
+            if not self.live.is_transient(error):
+                raise
+            self._log.warning("compaction is postponed", error=str(error))
+            return None
+        old = [file for _start, _end, file in self._store.retained.spans(piece.start, piece.end)]
+        is_rewrite = len(old) == 1 and piece.end <= self._store.first_position and not old[0].is_damaged
+        if is_rewrite and writer.data_bytes >= old[0].data_bytes:
+            old[0].checked = state  # the estimate was wrong
+            return None
+        return info
+
+    async def _copy(self, writer: RetainedWriter, parts: list[tuple[int, int]]) -> None:
+        """Add live (position, size) ranges to a new file, and then pause for as long unless that is urgent."""
+        began = self._clock.monotonic()
+        ranges: list[Range] = []
+        block = None
+        for (position, size), data in zip(parts, await self._store.read_for_copy(parts), strict=True):
+            if data is not None:
+                ranges.append((position, data))
+                continue
+            if block is None or len(block.read(position, size)) < size:
+                block = await self._peers.fetch(position, size) if position >= self._trimmed() else None
+            if block is None:
+                raise _Unreadable(position)
+            ranges.append((position, block.read(position, size)))
+        await self._env.run_in_thread(writer.add, ranges)
+        if not self._is_hurried:
+            await self._clock.sleep(self._clock.monotonic() - began)
+
+    @property
+    def _is_hurried(self) -> bool:
+        store = self._store
+        is_large = HEADROOM_PARTS * (store.position_end - store.first_position) > self._headroom()
+        return is_large or store.retained.damaged > 0
+
+    async def _publish(self, written: Sequence[tuple[str, RetainedInfo]]) -> int:
+        """Put the files into place once that is safe, and return how many were."""
+        clock, store = self._clock, self._store
+        index, began = written[-1][1].index, clock.monotonic()
+        ask_at = began
+        while self._covered() < index:
+            if clock.monotonic() >= began + WAIT_SECONDS_MAX:
+                return 0
+            if self._is_hurried or clock.monotonic() >= ask_at:
+                ask_at = clock.monotonic() + CHECKPOINT_SECONDS
+                self._machine.checkpoint_soon()
+            await clock.sleep(POLL_SECONDS)
+        done = 0
+        for path, info in written:
+            piece = Piece(info.start, info.end, info.nbytes)
+            is_repair = not self._is_intact(piece)
+            if self._is_free(piece) and await store.replace(info.start, info.end, (path, info)):
+                done += 1
+                self._counters["compactions"] += 1
+                self._counters["compacted_bytes"] += info.nbytes
+                self._counters["retained_repairs"] += is_repair
+                if is_repair:
+                    self._log.warning("a damaged retained file was replaced", start=info.start, end=info.end)
+                self._removed()
+        return done
+
+    async def drop_before(self, position: int) -> None:
+        """Delete this node's copy of old positions that a peer has. An install or a repair fetches them again."""
+        store, covered = self._store, self._covered()
+        ends = (each.base + self._segment_bytes for each in store.closed_segments() if each.last_index <= covered)
+        end = max((end for end in ends if end <= min(position, self._end())), default=store.first_position)
+        self._machine.checkpoint_soon()
+        if self._is_free(Piece(store.begin_position, end, 0)) and await store.replace(store.begin_position, end, None):
+            self._removed()

@@ -1,0 +1,391 @@
+"""Compaction frees the space of hidden messages, and every visible one stays readable at its position."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+import quorate
+from tests.support.broker.compaction import (
+    KEPT,
+    NO_WINDOW,
+    after_scans,
+    compact,
+    empty_files,
+    flip_byte,
+    read_all,
+    retained_files,
+    send_among_garbage,
+    working,
+)
+from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, log, pass_traffic, store, stored_bytes
+from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+FEW = 6 * SEGMENT_BYTES
+
+
+def small_cluster(folder, brokers=1, **settings):
+    return whole_cluster(folder, brokers, **{"group": SMALL, **NO_WINDOW, **settings})
+
+
+async def compacted_audit(mq, cluster, count=30):
+    """Leave `count` messages of the topic "audit" in retained files on all nodes. Return the bodies and the leader."""
+    leader = cluster.nodes[await cluster.leader()]
+    await mq.admin.create_topic("audit", queues=1)
+    bodies = await send_among_garbage(mq, leader, "audit", count)
+    await compact(mq, leader, *cluster.nodes.values())
+    return bodies, leader
+
+
+def stored_bodies(node, topic="audit"):
+    low, high = node.state.queues.offsets_of(topic, 0)
+    positions = (node.state.queues.first_position(topic, 0, offset) for offset in range(low, high))
+    found = (node.state.reader.read_records(position, 1) for position in positions)
+    return [records and bytes(records[0].body) for records in found]
+
+
+def follower_of(cluster, leader):
+    return next(name for name, node in cluster.nodes.items() if node is not leader)
+
+
+async def test_an_ordinary_message_costs_its_own_size_and_every_kind_of_read_finds_it(tmp_path):
+    async with small_cluster(tmp_path, index_segment_keys=16) as (mq, _, cluster):
+        await mq.admin.create_topic("audit", queues=1)
+        first = await mq.send("audit", "first")
+        bodies, node = await compacted_audit(mq, cluster)
+        assert stored_bytes(node) < FEW and node.group.first_position == 0
+        assert await read_all(mq, "audit") == [b"first", *bodies]
+        assert [each.body for each in await mq.admin.query_by_key("audit", "k7")] == [bodies[7]]
+        assert (await mq.admin.view(first.offset_message_id)).body == b"first"
+        assert await finish_all(mq, "pops", "audit", pop=True, start="first") == [b"first", *bodies]
+        for group, pop in (("sql-pull", False), ("sql-pop", True)):
+            found = await finish_all(mq, group, "audit", pop=pop, start="first", filter=quorate.Sql("number >= 20"))
+            assert found == bodies[20:]
+
+
+@pytest.mark.parametrize("queue", ["jobs", "other"])
+async def test_a_running_task_keeps_neither_finished_tasks_nor_their_space(tmp_path, queue):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("other", queues=1, attributes=WORK)
+        await mq.send("jobs", "long", keys="long")
+        async with working(mq, "jobs", "g") as received, working(mq, "other", "h"):
+            await wait_until(lambda: received)
+            for _ in range(40):
+                await store(node, queue, 1, nbytes=SEGMENT_BYTES // 2)
+                await trio.sleep(1)
+            await after_scans(lambda: stored_bytes(node) < FEW)
+            assert node.group.statistics().retained_bytes < 1_000
+            assert [each.lag for each in await mq.admin.groups() if each.group == "g"] == [1]
+            assert len(await mq.admin.query_by_key("jobs", "long")) == 1
+            assert [each.body for each in received].count(b"long") == 1
+            await received[0].nak(delay=0)
+            await after_scans(lambda: [each.body for each in received].count(b"long") == 2)
+            await received[-1].ack()
+            await after_scans(lambda: not node.state.queues.pins and node.group.first_position)
+        assert {each.expired for each in await mq.admin.groups()} == {0}
+
+
+async def test_tasks_that_are_finished_behind_a_running_one_are_gone_within_20_s(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await declare(mq, 0, WORK, "g")
+        for body in ("long", *map(str, range(9))):
+            await mq.send("jobs", body, keys=body)
+        async with working(mq, "jobs", "g") as received:
+            await wait_until(lambda: len(received) == 10)
+            await trio.sleep(21)
+            assert await mq.admin.query_by_key("jobs", "3") == []
+            assert await finish_all(mq, "listeners", broadcast=True, start="first") == []
+            assert await mq.admin.purge_topic("jobs") == 1
+            assert await mq.admin.query_by_key("jobs", "long") == []
+
+
+async def test_the_dead_letter_of_a_deleted_group_costs_its_own_size(tmp_path):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        await mq.admin.delete_group("g")
+        await mq.admin.delete_topic("jobs")
+        await mq.admin.create_topic("filler", queues=1, attributes=WORK)
+        async with working(mq, "filler", "h"):
+            await pass_traffic(node, 30)
+            await after_scans(lambda: stored_bytes(node) < FEW)
+        assert await read_all(mq, "%DLQ%g") == [b"0"]
+
+
+async def test_a_topic_outlives_the_retention_of_its_raft_group_and_then_expires(tmp_path):
+    group = {**SMALL, "retention_hours": 0.01, "delete_hour": -1}
+    async with small_cluster(tmp_path, group=group) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("audit", queues=1, attributes={"reserve.time": 0.1})
+        bodies = await send_among_garbage(mq, node, "audit", 60)
+        await pass_traffic(node, 4)
+        await trio.sleep(100)
+        assert await read_all(mq, "audit") == bodies and await read_all(mq, "garbage") == []
+        assert stored_bytes(node) < FEW and node.group.first_position == 0
+        assert node.broker.topic_retention.sizes["audit"] == sum(
+            node.state.reader.read_records(node.state.queues.first_position("audit", 0, at), 1)[0].size
+            for at in range(60)
+        )
+        await trio.sleep(300)
+        assert await read_all(mq, "audit") == [] and retained_files(node) == []
+
+
+async def test_the_limit_of_age_reaches_ordinary_messages_in_retained_files(tmp_path):
+    group = {**SMALL, "retention_hours": 0.05, "delete_hour": -1}
+    async with small_cluster(tmp_path, group=group) as (mq, _, cluster):
+        await declare(mq, 1, HELD, "offline")
+        old, node = await compacted_audit(mq, cluster, 3)
+        await trio.sleep(100)
+        new = await send_among_garbage(mq, node, "audit", 3, first=3)
+        await compact(mq, node)
+        assert await read_all(mq, "audit") == old + new
+        await trio.sleep(90)
+        assert await read_all(mq, "audit") == new
+        assert await finish_all(mq, "offline") == [b"0"]
+
+
+async def test_a_topic_with_a_size_limit_keeps_its_newest_messages_and_counts_the_others(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("clicks", queues=2, attributes={"reserve.bytes": 11_500})
+        await mq.admin.create_group("slow", topics=["clicks"])
+        for queue_id in (0, 1, 0):
+            await store(node, "clicks", 8, queue_id=queue_id, nbytes=1_000)
+        await trio.sleep(25)
+        assert [node.state.queues.offsets_of("clicks", each) for each in (0, 1)] == [(8, 16), (6, 8)]
+        assert node.broker.expired.of("slow", "clicks") == 14
+
+
+async def test_the_size_limit_of_the_log_takes_ordinary_messages_before_long_lived_ones(tmp_path):
+    group = {**SMALL, "retention_bytes": 12 * SEGMENT_BYTES}
+    async with small_cluster(tmp_path, group=group) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("audit", queues=1, attributes=KEPT)
+        await mq.admin.create_topic("filler", queues=1)
+        await store(node, "audit", 3, nbytes=SEGMENT_BYTES // 2)
+        assert await pass_traffic(node, 40) <= 13
+        assert node.state.queues.offsets_of("audit", 0) == (0, 3)
+        low, high = node.state.queues.offsets_of("filler", 0)
+        assert 3 <= high - low < 12
+
+
+@pytest.mark.parametrize("old", ["unread", "dead"])
+async def test_one_old_message_keeps_neither_the_log_nor_delayed_messages(tmp_path, old):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 1, HELD)
+        if old == "dead":
+            await reject(mq, "g")
+        await mq.admin.create_topic("later", attributes=HELD)
+        for number in range(3):
+            await mq.send("later", str(number), delay=101)
+        assert await pass_traffic(cluster.nodes["n0"], 40) <= 6
+        await trio.sleep(30)
+        if old == "dead":
+            assert await mq.admin.resend_dead_letters("g") == 1
+        assert await finish_all(mq, "g") == [b"0"]
+        assert sorted(await finish_all(mq, "h", "later")) == [b"0", b"1", b"2"]
+
+
+@pytest.mark.parametrize("limit", ["trim", "reserve.time"])
+async def test_an_ordered_pop_in_an_ordinary_topic_is_spared(tmp_path, limit):
+    async with small_cluster(tmp_path, group=SHORT if limit == "trim" else SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 2, {} if limit == "trim" else {limit: 0.002}, "g")
+        await log(node, "pop_ordered", "g", "jobs", 0, 0, 1, "a", [[0, 0, 20_000, False]])
+        await pass_traffic(node)
+        async with mq.subscribe("jobs", group="g", pop=True, orderly=True) as inbox:
+            message = await receive(inbox)
+            assert (message.body, message.reconsume_times) == (b"0", 1)
+
+
+@pytest.mark.parametrize("lost", [None, "consumequeue", "index", "raft/checkpoint"])
+async def test_a_restart_serves_the_same_messages_whatever_index_it_has_lost(tmp_path, lost):
+    async with small_cluster(tmp_path, index_segment_keys=16) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "long", keys="long")
+        await log(node, "pop", [["g", "jobs", 0, 1, 0, 1, 3_000_000, 0b1]])
+        await mq.send("jobs", "finished", keys="finished")
+        await log(node, "pop", [["g", "jobs", 0, 2, 1, 2, 1, 0]])
+        await mq.admin.create_topic("again", queues=1)
+        await send_among_garbage(mq, node, "again", 2)
+        bodies, _ = await compacted_audit(mq, cluster)
+        # The retained files keep these, because they are dense.
+        await mq.admin.delete_topic("again")
+        await mq.admin.create_topic("again", queues=1)
+        await mq.send("again", "new")
+        await log(node, "topic_floor", "audit", [[0, 2]], True)
+        await compact(mq, node)
+        folder = Path(node.config.data_dir)
+        await cluster.kill("n0")
+        if lost is not None:
+            (shutil.rmtree if (folder / lost).is_dir() else Path.unlink)(folder / lost)
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert stored_bodies(node) == bodies[2:] and stored_bodies(node, "again") == [b"new"]
+        found = [len(node.state.index.lookup("jobs", key, 9, 0, 1 << 62)) for key in ("long", "finished")]
+        assert found[0] == 1 and list(node.state.queues.pinned("jobs", 0)) == [0]
+        assert len(node.state.index.lookup("audit", "k7", 9, 0, 1 << 62)) == 1
+
+
+async def test_a_damaged_queue_file_and_key_index_are_repaired_from_retained_files(tmp_path):
+    async with small_cluster(tmp_path, index_segment_keys=16) as (mq, _, cluster):
+        bodies, node = await compacted_audit(mq, cluster)
+        empty_files(node.config.data_dir, "consumequeue/audit/0/*", "index/*")
+        node.state.queues.ahead.clear()
+
+        def is_repaired():
+            try:
+                return stored_bodies(node) == bodies and node.state.index.lookup("audit", "k7", 9, 0, 1 << 62)
+            except OSError:
+                return False
+
+        await after_scans(is_repaired)
+
+
+async def test_the_key_index_shrinks_with_the_log(tmp_path):
+    async with small_cluster(tmp_path, index_segment_keys=16) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("garbage", queues=1)
+        await mq.send("audit", "kept", keys="kept")
+        for number in range(160):
+            await mq.send("garbage", bytes(500), keys=str(number))
+        await compact(mq, node)
+        await after_scans(lambda: sum(count for _name, count in node.state.index.snapshot()["segments"]) <= 2)
+        assert [each.body for each in await mq.admin.query_by_key("audit", "kept")] == [b"kept"]
+
+
+async def test_a_retry_is_deduplicated_although_its_original_is_finished_and_old(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.send("audit", "keeps the log")
+        await declare(mq, 0, WORK, "g")
+        async with working(mq, "jobs", "g") as received:
+            await mq.send("jobs", "once", message_id="order-1")
+            await store(node, "jobs", 8, nbytes=SEGMENT_BYTES * 3 // 4)
+            await trio.sleep(45)
+            await mq.send("jobs", "once", message_id="order-1")
+            await after_scans(lambda: node.group.log_position)
+        assert [each.body for each in received].count(b"once") == 1
+
+
+async def test_an_open_transaction_is_pinned(tmp_path):
+    async with small_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        producer = mq.transaction_producer("shop", lambda _message: None)
+        async with producer.transaction("jobs", "slow"):
+            async with producer.transaction("jobs", "quick"):
+                pass
+            assert await pass_traffic(node) <= 6
+            assert list(node.state.queues.pinned("RMQ_SYS_TRANS_HALF_TOPIC", 0)) == [0]
+        assert await finish_all(mq, "g") == [b"quick", b"slow"]
+
+
+async def test_a_member_of_the_previous_release_prevents_compaction(tmp_path, monkeypatch):
+    async with small_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        monkeypatch.setattr(node.group, "older_members", lambda version: ["n1"] * (version >= 7))
+        await declare(mq, 1, HELD)
+        assert await pass_traffic(node) > 10 and retained_files(node) == []
+        with pytest.raises(Exception, match=r"n1 cannot honour reserve\.time"):
+            await mq.admin.create_topic("audit", attributes=KEPT)
+        monkeypatch.undo()
+        await after_scans(lambda: stored_bytes(node) < FEW)
+
+
+# Several replicas.
+
+
+async def test_an_empty_node_installs_the_retained_files(tmp_path):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        bodies, leader = await compacted_audit(mq, cluster)
+        name = follower_of(cluster, leader)
+        await cluster.kill(name)
+        shutil.rmtree(tmp_path / name)
+        node = await cluster.start(name)
+        await after_scans(lambda: node.group.is_serving and stored_bodies(node) == bodies)
+        assert node.group.counters["installs"] == 1
+
+
+async def test_an_absent_member_is_awaited_while_there_is_space(tmp_path):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        bodies, leader = await compacted_audit(mq, cluster, 3)
+        name = follower_of(cluster, leader)
+        await cluster.kill(name)
+        bodies += await send_among_garbage(mq, leader, "audit", 30, first=3)
+        await mq.admin.purge_topic("garbage")
+        await trio.sleep(60)
+        node = await cluster.start(name)
+        await after_scans(lambda: stored_bodies(node) == bodies and stored_bytes(leader) < FEW)
+        assert node.group.counters["installs"] == 0
+
+
+async def test_an_install_keeps_the_retained_files_that_the_node_has(tmp_path):
+    async with small_cluster(tmp_path, 3, group={**SMALL, "retention_bytes": 8 * SEGMENT_BYTES}) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        await mq.admin.create_topic("audit", queues=1, attributes=HELD)
+        await store(leader, "audit", 1, nbytes=SEGMENT_BYTES // 3)
+        await compact(mq, leader, *cluster.nodes.values())
+        name = follower_of(cluster, leader)
+        own = retained_files(cluster.nodes[name])[0]
+        inode = own.stat().st_ino
+        await cluster.kill(name)
+        await send_among_garbage(mq, leader, "audit", 30)
+        await pass_traffic(leader)
+        node = await cluster.start(name)
+        await after_scans(lambda: node.group.is_serving and stored_bodies(node) == stored_bodies(leader))
+        assert node.group.counters["installs"] == 1 and own.stat().st_ino == inode
+
+
+@pytest.mark.parametrize("damage", ["block", "trailer", "file", "folder"])
+async def test_replicas_repair_each_others_retained_files(tmp_path, damage):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        bodies, leader = await compacted_audit(mq, cluster)
+        for name in [name for name, node in cluster.nodes.items() if node is not leader]:
+            path = retained_files(cluster.nodes[name])[0]
+            await cluster.kill(name)
+            {
+                "block": lambda path: flip_byte(path, 500),
+                "trailer": lambda path: flip_byte(path, -20),
+                "file": Path.unlink,
+                "folder": lambda path: shutil.rmtree(path.parent),
+            }[damage](path)
+            node = await cluster.start(name)
+            await after_scans(lambda node=node: node.group.is_serving and stored_bodies(node) == bodies)
+            assert node.group.statistics().counters["retained_repairs"] and not node.group.counters["installs"]
+            assert node.group.first_position == 0 and not node.group.statistics().retained_damaged
+
+
+async def test_a_rebuild_from_a_damaged_retained_file_installs_a_peers(tmp_path):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        bodies, leader = await compacted_audit(mq, cluster)
+        name = follower_of(cluster, leader)
+        path = retained_files(cluster.nodes[name])[0]
+        await cluster.kill(name)
+        flip_byte(path, 500)
+        shutil.rmtree(tmp_path / name / "consumequeue")
+        node = await cluster.start(name)
+        await after_scans(lambda: node.group.is_serving and stored_bodies(node) == bodies)
+
+
+async def test_without_a_peer_a_damaged_message_is_an_error_until_it_is_purged(tmp_path):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        _bodies, node = await compacted_audit(mq, cluster)
+        await cluster.kill("n0")
+        flip_byte(retained_files(node)[0], 500)
+        node = await cluster.start("n0")
+        await cluster.leader()
+        with pytest.raises(Exception, match="log"):
+            await read_all(mq, "audit")
+        await trio.sleep(30)
+        assert node.group.statistics().retained_damaged == 1
+        await mq.send("other", "the node still serves")
+        await mq.admin.purge_topic("audit")
+        await after_scans(lambda: not node.group.statistics().retained_damaged)
