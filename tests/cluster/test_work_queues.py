@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.support.celery_app import TASK_BYTES
-from tests.support.cluster.harness import BROKERS, Cluster, cluster, config_with, wait_for
+from tests.support.cluster.harness import BROKERS, cluster, config_with
 from tests.support.cluster.installation import RELEASE_0_4, Installation
-from tests.support.cluster.task_load import ABANDONED, BUSY, WAIT_S, task_load
+from tests.support.cluster.task_load import ABANDONED, BUSY, kill_and_restart_leader, task_load, used_bytes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -18,25 +17,6 @@ SEGMENT_BYTES = 5 << 20
 DISK_BYTES = 100 << 20
 REJECTING_BYTES = DISK_BYTES * 9 // 10
 """The third watermark, above which a leader rejects sends."""
-
-
-def used_bytes(running: Cluster, name: str) -> int:
-    total = 0
-    for path in filter(Path.is_file, (running.data / name).rglob("*")):
-        with suppress(FileNotFoundError):  # the node has just deleted it
-            total += path.stat().st_size
-    return total
-
-
-def kill_and_restart_leader(running: Cluster) -> None:
-    leader = running.leader()
-    running.stop(leader)
-    # A process counts its simulated free space from its own start.
-    running.disks.change(leader, free_bytes=DISK_BYTES - used_bytes(running, leader))
-    running.leader(other_than=leader)
-    running.restart(leader)
-    committed = running.status()[running.leader()]["committed_index"]
-    wait_for(lambda: (running.status()[leader]["applied_index"] or 0) >= committed, WAIT_S, f"{leader} caught up", 1)
 
 
 @pytest.mark.parametrize("delete_when_full", [False, True], ids=["rejecting", "deleting"])
@@ -64,7 +44,7 @@ def test_a_queue_passes_ten_times_its_disk_while_old_tasks_stay_and_leaders_are_
             if disks % 2:
                 # At the full rate, a whole disk of tasks would pass while one node restarts on a busy machine.
                 with load.slowed():
-                    kill_and_restart_leader(running)
+                    kill_and_restart_leader(running, DISK_BYTES)
         repeated = load.finish()
         written = running.status()[running.leader()]["committed_position"]
         print(

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -67,12 +67,15 @@ class TaskLoad:
         yield
         (self.folder / "slow").unlink()
 
-    def finish(self) -> Counter[str]:
-        """Stop the producer, wait until the queue is empty, and check that every task ran. Return the extra runs."""
+    def finish(self, *others: str) -> Counter[str]:
+        """Stop the producer, wait until the queue is empty, and check that every task ran. Return the extra runs.
+
+        `others` names the tasks that the test has sent to the busy queue itself.
+        """
         (self.folder / "stop").touch()
         assert self.producer.wait(WAIT_S) == 0, "a send failed; see the producer's output"
         _wait_until_drained(self.running, BUSY)
-        expected, ran = Counter([*map(str, range(self.sent)), "dead"]), runs(self.folder)
+        expected, ran = Counter([*map(str, range(self.sent)), "dead", *others]), runs(self.folder)
         assert ran.keys() == expected.keys(), f"lost or unexpected: {sorted(ran.keys() ^ expected.keys())}"
         return ran - expected
 
@@ -94,6 +97,25 @@ class TaskLoad:
             for group in (BUSY, ABANDONED):
                 _wait_until_drained(running, group)
         assert runs(folder) - before == expected, f"these ran: {runs(folder) - before}"
+
+
+def used_bytes(running: Cluster, name: str) -> int:
+    total = 0
+    for path in filter(Path.is_file, (running.data / name).rglob("*")):
+        with suppress(FileNotFoundError):  # the node has just deleted it
+            total += path.stat().st_size
+    return total
+
+
+def kill_and_restart_leader(running: Cluster, disk_bytes: int) -> None:
+    leader = running.leader()
+    running.stop(leader)
+    # A process counts its simulated free space from its own start.
+    running.disks.change(leader, free_bytes=disk_bytes - used_bytes(running, leader))
+    running.leader(other_than=leader)
+    running.restart(leader)
+    committed = running.status()[running.leader()]["committed_index"]
+    wait_for(lambda: (running.status()[leader]["applied_index"] or 0) >= committed, WAIT_S, f"{leader} caught up", 1)
 
 
 def _wait_until_drained(running: Cluster, group: str) -> None:
