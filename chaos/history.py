@@ -242,8 +242,6 @@ class Settled(Event, tag="settled", frozen=True):
     """Event: the faults have ended and the busy groups have no lag, so only a few old messages are still needed."""
 
     is_work_queue: bool
-    in_flight_until: float = 0.0
-    """Until this time, an old message may be in flight. Such a message is not moved, and so may pin the log."""
 
 
 class LogSeen(Event, tag="log", frozen=True):

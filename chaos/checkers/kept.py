@@ -57,7 +57,7 @@ class Kept(Checker):
             case Resent() | Dismissed():
                 self._dead.pop((event.group, event.message), None)
             case LogSeen() if event.excess and settled is not None:
-                if event.at > max(settled.at, settled.in_flight_until) + SHORTEN_S:
+                if event.at > settled.at + SHORTEN_S:
                     self.fail(f"a log stays {event.excess} bytes too long, although few messages are needed", event)
             case Ended():
                 self._has_ended = True

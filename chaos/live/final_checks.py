@@ -95,7 +95,7 @@ async def _wait_for_catch_up(cluster: Cluster) -> str | None:
 
 async def _compare_logs(cluster: Cluster, statuses: Mapping[str, Mapping[str, Any]]) -> Verdict:
     """Check that the brokers' Raft logs are byte for byte equal, over the committed range that all of them store."""
-    begin = max(each["first_position"] for each in statuses.values())
+    begin = max(each["log_position"] for each in statuses.values())
     end = min(each["committed_position"] for each in statuses.values())
     digests = {
         name: await cluster.env.run_in_thread(

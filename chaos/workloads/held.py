@@ -78,7 +78,6 @@ class Held(Workload):
         self._history, self._clock, self._rng = context.history, context.clock, context.rng("held")
         self._hold = {"work.queue" if "work queue" in self._features else "hold.unread": "true"}
         self._numbers = count()
-        self._in_flight_until = 0.0
         self._letters: set[int] = set()
         self._groups = {
             name: Group(
@@ -140,9 +139,7 @@ class Held(Workload):
         async with self._consuming("workers"), self._consuming("audit"):
             while await self._report_lag("workers") + await self._report_lag("audit"):
                 await self._clock.sleep(POLL_S)
-        self._history.add(
-            Settled(self._history.now(), "operator", "work queue" in self._features, self._in_flight_until)
-        )
+        self._history.add(Settled(self._history.now(), "operator", "work queue" in self._features))
         if deleted == "workers":
             await self._make_again("workers")
 
@@ -207,8 +204,6 @@ class Held(Workload):
                     if fails:
                         self._history.add(Failed(self._history.now(), member.name, number_in(message.body), "idle"))
                         message.nak(delay=OLD_S)
-        if is_pop:
-            self._in_flight_until = self._history.now() + OLD_S
 
     # Consumers
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -37,6 +36,7 @@ from chaos.workloads.mixed_members import TOPIC as MIXED_TOPIC
 from chaos.workloads.workload import RaftGroups
 from dledger.core.types import Role
 from dledger.group import RaftGroup
+from dledger.limits import KEPT_CLOSED
 
 POLL_SECONDS: Final = 0.1
 STALL_SECONDS: Final = 0.3
@@ -53,9 +53,14 @@ def names_of(plan: FullPlan) -> Names:
     return Names(topic=topic, remade=remade, group="readers".ljust(plan.group_letters, "_"))
 
 
-def _kept_from(group: RaftGroup) -> int:
+def _trimmed_to(group: RaftGroup) -> int:
     """Return the byte position at which the Raft log will begin once retention has deleted the expired segments."""
     return max(group.first_position, group.statistics().trimmed_position)
+
+
+def _stored_bytes(group: RaftGroup) -> int:
+    """Return the size of the retained files and of the segments that are not trimmed."""
+    return group.end_position - max(group.log_position, _trimmed_to(group)) + group.statistics().retained_bytes
 
 
 class ClusterSystem(ServerSystem):
@@ -76,6 +81,8 @@ class ClusterSystem(ServerSystem):
         self._committed = (0, 0.0)
         """The leader's committed position, and when it was last seen to advance or to be the end of the log."""
         self._lives: dict[str, int] = {}
+        self._limited_to = 0
+        """The position after the newest message that a limit of the log has hidden where it could not trim."""
         self._floor_readers: dict[str, Callable[[], None]] = {}
         self._second: BrokerNode | None = None
         if HELD in world.plan.workloads:
@@ -136,7 +143,7 @@ class ClusterSystem(ServerSystem):
 
     def _excess_bytes(self) -> int:
         nodes = (self.nodes.get(self.leader() or ""), self._second)
-        sizes = [node.group.end_position - _kept_from(node.group) for node in nodes if node is not None]
+        sizes = [_stored_bytes(node.group) for node in nodes if node is not None]
         return max(0, max(sizes, default=0) - self._plan.retention_bytes)
 
     def broker_config(self, name: str, **settings: Any) -> BrokerConfig:
@@ -182,18 +189,30 @@ class ClusterSystem(ServerSystem):
 
         def floors_raised() -> None:
             if not process.is_dead:
+                self._note_limits(name, node)
                 purged_to = node.state.tables.purges.committed.get(MIXED_TOPIC, 0)
                 self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to)
-                moved_to = partial(node.state.tables.floors.purged_to, CLICKS)  # nobody purges this topic
-                if any(floor > moved_to(each) for each, floor in node.state.queues.floors.get(CLICKS, {}).items()):
-                    self._world.fail(f"{name} hides messages of {CLICKS} before their retention time is over")
 
         node.state.on_role.append(leads)
-        if not self._plan.holds_unread:  # a move raises a floor too, and its copies must be read first
-            node.state.tables.floors.on_raised.append(floors_raised)
+        node.state.tables.floors.on_raised.append(floors_raised)
         self._floor_readers[name] = floors_raised
         node.state.on_dispatch.append(dispatched)
         node.state.on_topics_changed.append(topics_changed)
+
+    def _note_limits(self, name: str, node: BrokerNode) -> None:
+        """Update `_limited_to` from a node's floors. Limits spare the newest segments, so no floor there counts."""
+        plan, segment_bytes = self._plan, self._plan.segment_bytes
+        is_limited = plan.retention_bytes or plan.retention_seconds < 3600 or "full disk" in plan.kinds
+        old = (self.oracle.newest_position // segment_bytes - KEPT_CLOSED + 1) * segment_bytes if is_limited else 0
+        for topic, floors in node.state.queues.floors.items():
+            for queue_id, floor in floors.items():
+                position = self.oracle.positions.get((topic, queue_id, floor - 1))
+                if position is None or floor <= node.state.tables.floors.purged_to(topic, queue_id):
+                    continue
+                if position < old:
+                    self._limited_to = max(self._limited_to, position + 1)
+                elif topic == CLICKS:
+                    self._world.fail(f"{name} hides messages of {CLICKS} before their retention time is over")
 
     # The run
 
@@ -243,11 +262,11 @@ class ClusterSystem(ServerSystem):
                 self._world.fail(wrong)
 
     def _kept_from(self) -> int:
-        """Return the first log position that retention keeps on every running broker."""
-        kept_from = 0
+        """Return the first log position from which the limits of the log have spared everything, on every broker."""
+        kept_from = self._limited_to
         for name in self.running():
             with suppress(ProcessDead):  # the machine's next process has not opened its log yet
-                kept_from = max(kept_from, _kept_from(self.nodes[name].group))
+                kept_from = max(kept_from, _trimmed_to(self.nodes[name].group))
         return kept_from
 
     def _note_lagging_nodes(self) -> None:
@@ -312,7 +331,7 @@ class ClusterSystem(ServerSystem):
         messages are not reported either, because their copies in the retry or dead-letter topic may be gone.
         """
         oracle = self.oracle
-        kept_from = _kept_from(self.nodes[leader].group)
+        kept_from = max(self._limited_to, _trimmed_to(self.nodes[leader].group))
         missing: list[int] = []
         for number, copies in oracle.copies.items():
             is_remade = copies[0].is_remade
@@ -428,7 +447,7 @@ class ClusterSystem(ServerSystem):
     def _check_messages(self, name: str, *, is_remade: bool) -> None:
         oracle = self.oracle
         topic = self.names.remade if is_remade else self.names.topic
-        queues, kept_from = self.nodes[name].state.queues, _kept_from(self.nodes[name].group)
+        queues, kept_from = self.nodes[name].state.queues, max(self._limited_to, _trimmed_to(self.nodes[name].group))
         shown = self._places(name, topic)
         by_message: dict[int, list[Place]] = defaultdict(list)
         for place, number in shown.items():

@@ -125,6 +125,8 @@ class Oracle:
         """The sends of each message, by message number. A message has several if it was deliberately sent again."""
         self.units: dict[tuple[str, int, int], bytes] = {}
         """The ConsumeQueue entry that brokers have stored at each (topic, queue id, offset). All brokers must agree."""
+        self.positions: dict[tuple[str, int, int], int] = {}
+        """The log position of the newest message at each (topic, queue id, offset) of the watched topics."""
         self.delivered: dict[int, int] = {}
         """The delivery count of each message."""
         self.read: dict[Place, int] = {}
@@ -147,7 +149,7 @@ class Oracle:
         self._misled: dict[int, int] = {}
         """For each queue of the recreated topic, the highest offset at which a consumer read an already deleted
         message."""
-        self._newest = -1
+        self.newest_position = -1
         """The log position of the newest message that any broker has added to a queue."""
 
     @property
@@ -214,10 +216,11 @@ class Oracle:
         for number in range(len(units) // UNIT.size):
             unit = units[number * UNIT.size : (number + 1) * UNIT.size]
             position, size, _ = UNIT.unpack(unit)
-            self._newest = max(self._newest, position)
+            self.newest_position = max(self.newest_position, position)
             offset = first + number
             key = (topic, queue_id, position if is_remade else offset)
             if key not in self.units and topic in self._read_from:
+                self.positions[topic, queue_id, offset] = position
                 # Blocking calls may have moved a node's clock ahead of world time.
                 ahead = max(machine.clock.ahead for machine in self._world.machines.values())
                 self.to_read.append(Unread(topic, queue_id, offset, position, size, self._world.time.now + ahead))
@@ -227,7 +230,7 @@ class Oracle:
     def deleted(self, index: int) -> None:
         """Record a topic deletion at log index `index`. The test deletes only one topic, but does so repeatedly."""
         if index not in self.cleared:
-            self.cleared[index] = self._newest
+            self.cleared[index] = self.newest_position
             self._cleared_at = self._world.time.now
 
     def found(self, unit: Unread, body: bytes, *, kept_from: int) -> None:

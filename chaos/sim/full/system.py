@@ -352,7 +352,7 @@ class RaftSystem(ABC):
         """Check that the Raft logs of all members are byte for byte equal, over the committed range that all still
         store."""
         members = self.members()
-        begin = max(self.groups[name].first_position for name in members)
+        begin = max(self.groups[name].log_position for name in members)
         end = min(self.groups[name].committed_position for name in members)
         logs = {name: self._bytes_of_log(name, begin)[: end - begin] for name in members}
         for name in members:

@@ -47,7 +47,7 @@ class Workloads:
 
         - `wrong_until()` returns a cutoff time. Delayed messages sent before it may arrive early, because a wall clock
           has jumped.
-        - `first_position()` returns the log position up to which retention has deleted messages.
+        - `first_position()` returns the log position up to which the log's limits have deleted or hidden messages.
         """
         self._world = world
         self._namesrv = namesrv
@@ -57,8 +57,8 @@ class Workloads:
         self._kept_from = 0
         self._stored: deque[tuple[int, int]] = deque()
         """The log position and number of each message that retention has not deleted yet."""
-        self._visible: defaultdict[int, deque[tuple[int, int]]] = defaultdict(deque)
-        """For each queue of the "mixed" workload, the offset and number of each message that no floor hides yet."""
+        self._visible: defaultdict[int, deque[tuple[int, int, int]]] = defaultdict(deque)
+        """By queue of the "mixed" workload, the offset, position and number of each message above the floor."""
         self._unpurged: dict[int, int] = {}
         """The number of each of its messages that no purge has covered yet, by log position."""
         self.floors: dict[int, int] = {}
@@ -156,23 +156,14 @@ class Workloads:
 
     def stored(self, unit: Unread, body: bytes) -> None:
         """Remember where a message is stored, so that its deletion by retention can be detected later."""
-        # No deletion excuses a loss in the "held" workload. An empty record marks the offset that a move leaves unused.
-        if self.topics[unit.topic] == HELD or not body:
+        if self.topics[unit.topic] == HELD:  # no deletion excuses a loss there
             return
         number = number_in(body)
-        if self.topics[unit.topic] == MIXED and self._world.plan.holds_unread:
-            self._forget_moved(number)
         self._stored.append((unit.position, number))
         if self.topics[unit.topic] == MIXED:
-            self._visible[unit.queue_id].append((unit.offset, number))
+            self._visible[unit.queue_id].append((unit.offset, unit.position, number))
             self._unpurged[unit.position] = number
             self.hidden({}, 0)
-
-    def _forget_moved(self, number: int) -> None:
-        """Treat an earlier copy of a message, and all before it in its queue, as deleted: a move raises the floor."""
-        for visible in self._visible.values():
-            while any(each == number for _, each in visible):
-                self._history.add(Removed(self._history.now(), "all", visible.popleft()[1]))
 
     def hidden(self, floors: Mapping[int, int], purged_to: int) -> None:
         """Report what a broker hides of the "mixed" workload, given its floors and the position of its last purge."""
@@ -182,7 +173,9 @@ class Workloads:
         self.floors |= {queue: floor for queue, floor in floors.items() if floor > self.floors.get(queue, 0)}
         for queue, floor in self.floors.items():
             while self._visible[queue] and self._visible[queue][0][0] < floor:
-                history.add(Hidden(history.now(), "all", self._visible[queue].popleft()[1], False))
+                _offset, position, number = self._visible[queue].popleft()
+                if position >= self._first_position():  # otherwise `_record_deletions` reports it
+                    history.add(Hidden(history.now(), "all", number, False))
 
     def _record_deletions(self) -> None:
         position = self._first_position()

@@ -71,12 +71,6 @@ def test_the_log_is_short_soon_after_the_backlog_has_gone() -> None:
     ]
 
 
-def test_a_message_in_flight_may_pin_the_log_until_its_invisible_time_ends() -> None:
-    settled = Settled(10, "operator", False, 50)
-    assert violations(settled, LogSeen(49 + SHORTEN_S, "operator", 5)) == []
-    assert len(violations(settled, LogSeen(51 + SHORTEN_S, "operator", 5))) == 1
-
-
 def test_a_run_waits_for_the_operator() -> None:
     checker = Kept()
     assert checker.awaited() is not None and checker.finish().outcome == "unknown"
