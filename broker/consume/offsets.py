@@ -17,7 +17,6 @@ from broker.service import BUSY, DISK_FULL, LOG_UNAVAILABLE, Callback, Caller, D
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
-from broker.state.topics import retry_topic
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate.remoting.bodies import TopicConfig
@@ -25,8 +24,6 @@ from quorate.remoting.names import validate_group
 
 RESETS_MAX: Final = 100_000
 PULLED_MAX: Final = 200_000
-COMMITS_WITHIN_S: Final = 15.0
-"""A running pull consumer commits at least this often, even if its offsets have not changed."""
 
 _Result = TypeVar("_Result")
 
@@ -125,26 +122,11 @@ class OffsetService:
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
-        self._committed_at: dict[tuple[str, str], float] = {}
-        self._role_changed_at = 0.0
-        state.on_role.append(self._role_changed)
         self.on_reset: list[Callable[[str, str, int], None]] = []
         """Called as (group, topic, queue id) when the reset of an offset has been committed."""
         self.recreated = RecreatedTopics(state, clients, self.pulled)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
-
-    def _role_changed(self, *_role: object) -> None:
-        self._role_changed_at = self._state.env.clock.monotonic()
-
-    def may_be_pulling(self, group: str, topic: str) -> bool:
-        """Return whether a member of a group may have pulled messages of a topic, and may yet send them back."""
-        connected, state = self._clients.consumer_group(group), self._state
-        if connected is not None and connected.pulls(topic) and connected.pulls(retry_topic(group)):
-            return True
-        # Behind a group address, the members' heartbeats may reach only a follower.
-        heard_at = max(self._role_changed_at, self._committed_at.get((group, topic), 0.0))
-        return state.config.group_address is not None and state.env.clock.monotonic() < heard_at + COMMITS_WITHIN_S
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
@@ -159,9 +141,7 @@ class OffsetService:
                     del self.pulled[key]
 
     def evict(self) -> None:
-        """Forget old commit times, and the groups' latest pull offsets if they are too many. Call this periodically."""
-        since = self._state.env.clock.monotonic() - COMMITS_WITHIN_S
-        self._committed_at = {key: at for key, at in self._committed_at.items() if at > since}
+        """Forget the groups' latest pull offsets if they are too many. Call this periodically."""
         if len(self.pulled) > PULLED_MAX:
             self.pulled.clear()
 
@@ -198,8 +178,6 @@ class OffsetService:
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
         else:
-            if state.config.group_address is not None:
-                self._committed_at[group, topic] = state.env.clock.monotonic()
             outcome = self.update(group, topic, queue_id, offset)
         if done is None:
             return

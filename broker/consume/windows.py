@@ -86,7 +86,7 @@ class WindowService:
         problem = validate_size("the writer", len(writer), OWNER_TOKEN_CHARS) or validate_queue(state, topic, queue_id)
         if problem is not None or not writer:
             return Failure(ErrorCode.INVALID_ARGUMENT, problem or "the writer must not be empty")
-        return _CHANGING if state.offsets.has_unlogged(*key) or state.tables.moves.is_pending(key[1:]) else None
+        return _CHANGING if state.offsets.has_unlogged(*key) else None
 
     def _log(self, key: QueueKey, writer: str, serial: int, window: Window, done: Done) -> None:
         ops = [("offsets", [[*key, window.offset]]), ("window", *key, writer, serial, msgspec.to_builtins(window))]

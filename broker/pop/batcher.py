@@ -88,11 +88,6 @@ class PopBatcher:
             found = self._state.offsets.unlogged(group, topic, queue_id)
         return self._state.offsets.query(group, topic, queue_id) if found is None else found
 
-    def is_popping(self, queue: QueueKey) -> bool:
-        """Return whether a pop has selected messages of the queue, or is selecting some, and is not committed yet."""
-        is_ordered = queue in self.busy_queues or self.renewing[queue] > 0
-        return is_ordered or queue in self._next or self._table.next_offset(queue) is not None
-
     def remaining(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of messages in the queue that have not been delivered to the group."""
         low, high = self._state.queues.offsets_of(topic, queue_id)

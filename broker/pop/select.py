@@ -176,8 +176,6 @@ class Selector:
         batcher, key = self._batcher, (group, topic, queue_id)
         if key in batcher.busy_queues or batcher.renewing[key] or self._state.topics.is_being_deleted(topic):
             return None
-        if self._state.tables.moves.is_pending((topic, queue_id)):
-            return None  # the copies wake the pop
         is_after_reset = self._resets.get(*key) is not None
         offset = self._start_offset(group, topic, queue_id)
         high = self._queues.max_offset(topic, queue_id)

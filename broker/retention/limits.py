@@ -370,7 +370,7 @@ class TopicRetention:
     async def _purge_before(self, topic: str, before_ms: int, done: Callback[int]) -> None:
         floors = await self._older_than(topic, before_ms) if before_ms > 0 else {}  # reads could meet damage
         moves = self._state.tables.moves
-        if floors is None or any(moves.is_pending((topic, queue.queue_id)) for queue in floors):
+        if floors is None:
             done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
         else:
             floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}

@@ -8,7 +8,6 @@ A *pinned* message stays visible below the floor. Its pin holds its ConsumeQueue
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -24,13 +23,8 @@ class TopicFloors:
     def __init__(self, queues: QueueTable) -> None:
         self._queues = queues
         self._purged: dict[str, dict[int, int]] = {}
-        self._pending: Counter[str] = Counter()
         self.on_rising: list[Callable[[str], None]] = []
         self.on_raised: list[Callable[[], None]] = []
-
-    def is_pending(self, topic: str) -> bool:
-        """Return whether an uncommitted entry raises a floor of the topic."""
-        return topic in self._pending
 
     def purged_to(self, topic: str, queue_id: int) -> int:
         """Return the offset below which hidden messages do not count as expired: purged, finished or moved ones."""
@@ -42,19 +36,11 @@ class TopicFloors:
         It never lowers one. The pins are optional (see `Pins`).
         """
         return {
-            "topic_floor": Operation(
-                lambda topic, *_: self._pending.update([topic]), self._raise, self._end, self._raised
-            ),
+            "topic_floor": Operation(apply=self._raise, applied=self._raised),
             "topic_del": Operation(apply=self._forget),
         }
 
-    def _end(self, topic: str, *_arguments: Any) -> None:
-        self._pending[topic] -= 1
-        if self._pending[topic] <= 0:
-            del self._pending[topic]
-
     def _raise(self, _term: int, topic: str, rows: list[list[int]], is_purge: bool, *_pins: Any) -> None:
-        self._end(topic)
         for listener in self.on_rising:
             listener(topic)
         for table in (self._queues.floors, self._purged) if is_purge else (self._queues.floors,):
@@ -78,7 +64,6 @@ class TopicFloors:
         ]
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._pending.clear()
         self._queues.floors = {topic: dict(floors) for topic, floors, _purged in snapshot or ()}
         self._purged = {topic: dict(purged) for topic, _floors, purged in snapshot or () if purged}
 
