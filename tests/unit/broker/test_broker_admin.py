@@ -85,16 +85,16 @@ def heartbeat(client: str = "c1", group: str = "CG", topic: str = "T", without_s
 
 async def test_attributes_without_effect_may_stay(rig: ProcessorRig) -> None:
     """A topic may have them since a release that did not refuse them."""
-    old = TopicConfig(topic_name="Old", attributes={"reserve.time": "60000"})
+    old = TopicConfig(topic_name="Old", attributes={"reserve.time": "0"})
     rig.state.proposer.propose_op(("topic_put", old), lambda *_: None)
     rig.group.commit()
     ext = {
         "topic": "Old", "defaultTopic": "TBW102", "readQueueNums": 4, "writeQueueNums": 4, "perm": 6,
-        "topicFilterType": "SINGLE_TAG", "order": "false", "attributes": "+cleanup.policy=DELETE,+reserve.time=60000",
+        "topicFilterType": "SINGLE_TAG", "order": "false", "attributes": "+cleanup.policy=DELETE,+reserve.time=0",
     }  # fmt: skip
     assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
-    answer = rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": "+reserve.time=100"})
-    assert answer.code == ResponseCode.INVALID_PARAMETER and "share one log" in (answer.remark or "")
+    answer = rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": "+reserve.time=-2"})
+    assert answer.code == ResponseCode.INVALID_PARAMETER and "hours above 0" in (answer.remark or "")
 
 
 async def test_a_topic_is_replaced_and_its_attributes_are_merged(rig: ProcessorRig) -> None:
@@ -123,7 +123,7 @@ async def test_a_topic_is_replaced_and_its_attributes_are_merged(rig: ProcessorR
         ({"writeQueueNums": -1}, ResponseCode.INVALID_PARAMETER),
         ({"readQueueNums": 10**9}, ResponseCode.INVALID_PARAMETER),
         ({"attributes": "no sign"}, ResponseCode.INVALID_PARAMETER),
-        ({"attributes": "+reserve.time=3600000"}, ResponseCode.INVALID_PARAMETER),
+        ({"attributes": "+reserve.time=0"}, ResponseCode.INVALID_PARAMETER),
         ({"attributes": "+cleanup.policy=COMPACTION"}, ResponseCode.INVALID_PARAMETER),
         ({"perm": "x"}, ResponseCode.SYSTEM_ERROR),
     ],

@@ -45,7 +45,7 @@ async def test_messages_expire_in_a_quiet_group_and_are_counted(tmp_path):
 
 
 @pytest.mark.parametrize("hold", [False, True], ids=["popped", "held"])
-async def test_expiry_stops_at_a_message_that_is_still_needed(tmp_path, hold):
+async def test_expiry_spares_a_message_that_is_still_needed(tmp_path, hold):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await fill(mq, 3)
         await mq.admin.create_group("g")
@@ -53,7 +53,9 @@ async def test_expiry_stops_at_a_message_that_is_still_needed(tmp_path, hold):
         await log(cluster.nodes["n0"], *(("offsets", [["g", "jobs", 0, 1]]) if hold else popped))
         await mq.admin.create_topic("jobs", attributes={**RESERVED, "hold.unread": hold})
         await trio.sleep(RESERVE_S + SCAN_INTERVAL_S + 1)
-        assert visible(cluster) == {(1, 3)}
+        assert visible(cluster) == {(1 if hold else 3, 3)}
+        queues = cluster.nodes["n0"].state.queues
+        assert [offset for offset in range(3) if not queues.is_removed("jobs", 0, offset)] == ([1, 2] if hold else [1])
 
 
 async def test_a_time_from_the_first_release_hides_nothing_until_the_topic_is_updated(tmp_path):

@@ -4,7 +4,6 @@ import pytest
 import trio
 
 import quorate
-from broker.pop import mover
 from broker.retention.expired import SCAN_INTERVAL_S
 from dledger.retention import DECIDE_SECONDS, REFUSAL_SECONDS
 from quorate.cluster.doctor import check_group
@@ -15,11 +14,6 @@ from tests.support.broker.trims import SHORT, SMALL, delete_all, fill_segments
 from tests.support.client.jobs import fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
-
-
-@pytest.fixture(autouse=True)
-def every_hold_is_a_backlog(monkeypatch):
-    monkeypatch.setattr(mover, "MESSAGES_MAX", 0)
 
 
 def fill_disk(monkeypatch, cluster, role, leader, free_share):
@@ -42,7 +36,6 @@ async def held_by(mq, cluster):
     (view,) = await view_groups(cluster.env, mq, {"broker-a": [address]})
     findings = [each for each in check_group(view, None) if " holds " in each.text]
     assert [each.level for each in findings] == ["warning"] * (status.held_by is not None)
-    assert all("not moved, because their queue has a backlog" in each.text for each in findings)
     return status.held_by and (status.held_by.group, status.held_by.topic, findings[0].next_step.partition(": ")[2])
 
 
@@ -146,8 +139,7 @@ async def test_a_forced_trim_counts_delayed_messages_dead_letters_and_messages_w
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_a_few_needed_messages_are_moved_before_a_full_disk_deletes_their_segment(tmp_path, monkeypatch, role):
-    monkeypatch.setattr(mover, "MESSAGES_MAX", 3)
+async def test_a_few_needed_messages_outlast_the_others_of_their_segment_on_a_full_disk(tmp_path, monkeypatch, role):
     async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
         await mq.send("ordinary", "kept for replay")
         await fill(mq, 3)

@@ -162,7 +162,7 @@ async def test_a_closed_queue_is_not_held_after_its_last_reader_is_deleted(tmp_p
         await mq.admin.create_group("new", topics=["jobs"])
         await mq.admin.delete_group("old")
         size = await pass_traffic(node, 40)
-        assert size <= 12, (size, node.state.holds.oldest, node.state.holds.obstacles)
+        assert size <= 12, (size, node.state.holds.oldest)
 
 
 @pytest.mark.parametrize("pop", [False, True])

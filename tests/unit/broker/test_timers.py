@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 import trio
+from attrs import evolve
 
-from broker.produce.reappend import ReappendLimiter
 from broker.state.timers import TimerTable
 from broker.storage.records import UNIT, decode_record
 from broker.timers.delay_service import DelayService
@@ -27,6 +27,7 @@ from tests.support.broker.clocks import HOUR_MS, HostClock, node_of, seconds_unt
 from tests.support.broker.node_rig import cluster_of
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.state_kit import START_MS, Node, copy_entries, make_node, send_fields
+from tests.support.broker.trims import SEGMENT_BYTES
 
 PROPERTIES = (
     "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "DELAY", "REAL_TOPIC", "REAL_QID",
@@ -61,10 +62,17 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
         for node in nodes:
             # Every proposal passes this check.
             node.group._check = partial(noticed, node.group._check)  # type: ignore[method-assign]
-            await nursery.start(TimerService(node.state, node.due_times, ReappendLimiter(node.state)).run)
+            await nursery.start(TimerService(node.state, node.due_times).run)
         nursery.start_soon(commit)
         yield
         nursery.cancel_scope.cancel()
+
+
+def deliver_bulk(node: Node, nbytes: int = SEGMENT_BYTES) -> None:
+    """Put a large message that is due at once into the timer queue, of a node that then assumes small segments."""
+    config = node.state.config
+    node.state.config = evolve(config, group=evolve(config.group, segment_bytes=SEGMENT_BYTES))
+    assert node.send_now("bulk", bytes(nbytes), "TIMER_DELAY_MS\x01100\x02").code == ResponseCode.SUCCESS
 
 
 def bodies(node: Node, topic: str = "T") -> list[bytes]:
@@ -264,15 +272,14 @@ async def test_one_due_time_keeps_its_order_under_a_leader_with_another_wall_clo
     assert bodies(nodes[0]) == [b"2", b"3", b"4", b"5"]
 
 
-async def test_one_due_time_keeps_its_order_if_retention_needs_the_first_message(tmp_path: Path) -> None:
+async def test_one_due_time_keeps_its_order_through_a_rotation(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
     async with running(node):
-        ends = []
         for body in (b"first", b"second"):
             node.send_now("T", body, f"TIMER_DELIVER_MS\x01{START_MS + 5_000}\x02")
-            ends.append(node.group.end_position)
-        node.state.reappend_before(ends[0])
+        deliver_bulk(node)
         await trio.sleep(6)
+    assert node.state.queues.max_offset(TIMER_TOPIC, 0) == 5
     assert bodies(node) == [b"first", b"second"]
 
 
@@ -546,7 +553,7 @@ async def test_the_log_need_not_wait_for_what_is_due_late(tmp_path: Path) -> Non
         end = node.group.end_position
         handle = node.send_now("T", b"recalled", "TIMER_DELAY_SEC\x0160\x02UNIQ_KEY\x01R\x02").ext["recallHandle"]
         assert handle and state.trim_floor() < end
-        state.reappend_before(end)
+        deliver_bulk(node, 8 * SEGMENT_BYTES)
         await trio.sleep(10)
         assert state.trim_floor() >= end
         assert len(bodies(node)) == 500
@@ -557,21 +564,28 @@ async def test_the_log_need_not_wait_for_what_is_due_late(tmp_path: Path) -> Non
     assert state.trim_floor() > node.group.committed_position
 
 
-async def test_copies_are_copied_again_only_after_other_traffic(tmp_path: Path) -> None:
+async def test_waiting_messages_are_copied_only_once_most_of_their_queue_is_delivered(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
 
-    async def copies_after_requests() -> int:
+    async def copies_after(nbytes: int) -> int:
+        before = node.state.queues.max_offset(TIMER_TOPIC, 0)
+        deliver_bulk(node, nbytes)
         for _ in range(5):
-            node.state.reappend_before(node.group.end_position)
+            node.send_now("T", bytes(SEGMENT_BYTES), "")
             await trio.sleep(1)
-        return node.state.queues.max_offset(TIMER_TOPIC, 0) - 20
+        return node.state.queues.max_offset(TIMER_TOPIC, 0) - before - 1
 
     async with running(node):
+        node.send_now("T", b"small", "TIMER_DELAY_SEC\x0186400\x02")
+        assert await copies_after(SEGMENT_BYTES // 4) == 0, "less than half a segment is delivered"
+        assert await copies_after(SEGMENT_BYTES // 4) == 1
         for _ in range(20):
-            node.send_now("T", bytes(1_000), "TIMER_DELAY_SEC\x0186400\x02")
-        assert await copies_after_requests() == 20
-        node.send_now("T", bytes(10_000), "")
-        assert await copies_after_requests() == 40
+            node.send_now("T", bytes(SEGMENT_BYTES // 10), "TIMER_DELAY_SEC\x0186400\x02")
+        assert await copies_after(SEGMENT_BYTES * 3 // 2) == 0, "more is waiting than delivered"
+        assert await copies_after(SEGMENT_BYTES) == 21
+        end = node.group.end_position
+        await trio.sleep(30)
+        assert node.group.end_position == end
 
 
 @pytest.mark.chaos
@@ -619,6 +633,8 @@ async def test_a_full_disk_may_take_what_is_just_being_stored_again(
     node = node_of(tmp_path, HostClock())
     state, end = node.state, 0
 
+    read = node.group.read_cached
+
     async def trimmed_meanwhile(_position: int, _nbytes: int) -> bytes | None:
         node.group.first_position = end
         state.trim(end)
@@ -629,10 +645,11 @@ async def test_a_full_disk_may_take_what_is_just_being_stored_again(
         node.send_now("T", b"taken", "TIMER_DELAY_SEC\x0160\x02UNIQ_KEY\x01K\x02")
         end = node.group.end_position
         with monkeypatch.context() as patch:
-            patch.setattr(node.group, "read_cached", lambda _position, _nbytes: None)
+            patch.setattr(node.group, "read_cached", lambda at, nbytes: read(at, nbytes) if at >= end else None)
             patch.setattr(node.group, "read_cold", trimmed_meanwhile)
-            state.reappend_before(end)
+            deliver_bulk(node)
             await trio.sleep(1)
+        assert node.group.first_position == end
         node.send_now("T", b"next", "TIMER_DELAY_SEC\x013\x02UNIQ_KEY\x01L\x02")
         await trio.sleep(4)
     assert bodies(node) == [b"next"]

@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 import trio
 
-from broker.produce.reappend import ReappendLimiter
+from broker.produce.destinations import HALF
+from broker.produce.reappend import Reappend, propose_reappends
+from broker.service import ignore_result
 from broker.state.holds import NOTHING_NEEDED
 from broker.state.topics import HALF_TOPIC
 from broker.transactions.checkback import ROWS_MAX, CheckBackScheduler, TransactionAges
@@ -29,7 +31,7 @@ QUICK = {"transaction_check_interval_ms": 40, "transaction_timeout_ms": 4}
 async def running(rig: ProcessorRig) -> AsyncIterator[trio.Nursery]:
     """The node's services run, and what they log is committed."""
     resolver, sender = rig.broker.transactions.resolver, rig.broker.check_backs
-    scheduler = CheckBackScheduler(rig.state, resolver, sender, ReappendLimiter(rig.state))
+    scheduler = CheckBackScheduler(rig.state, resolver, sender)
 
     async def commit() -> None:
         while True:
@@ -176,14 +178,14 @@ async def test_check_backs_that_followers_send_count(tmp_path: Path) -> None:
     assert len(member.pushed) == 2
 
 
-async def test_half_messages_that_fill_several_segments_come_to_rest(tmp_path: Path) -> None:
+async def test_half_messages_that_fill_several_segments_are_not_copied(tmp_path: Path) -> None:
     rig = make_rig(tmp_path, segment_bytes=65_536)
     for key in "ABCDEF":
         ext = half_ext("T", key, CHECK_IMMUNITY_TIME_IN_SECONDS=3_600)
         assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, bytes(60_000)).code == ResponseCode.SUCCESS
     async with running(rig):
         await trio.sleep(0.4)
-    assert 6 < rig.state.queues.max_offset(HALF_TOPIC, 0) <= 12
+    assert rig.state.queues.max_offset(HALF_TOPIC, 0) == 6
 
 
 async def test_a_resent_message_is_transactional_only_if_its_producer_says_so_again(tmp_path: Path) -> None:
@@ -238,16 +240,16 @@ async def test_a_producer_may_ask_for_more_time(tmp_path: Path) -> None:
     assert {question.ext["msgId"] for question in member.pushed} == {"other"}
 
 
-async def test_an_old_half_message_moves_to_the_end_of_the_log(tmp_path: Path) -> None:
-    """Retention need not wait for it, and its producer need not know."""
-    rig = make_rig(tmp_path, segment_bytes=65_536)
+async def test_a_half_message_that_an_earlier_release_moved_is_ended_by_its_first_position(tmp_path: Path) -> None:
+    rig = make_rig(tmp_path)
     halves = [send_half(rig, key) for key in ("A", "B", "C")]
     end(rig, halves[1], ROLL_BACK)
-    for _ in range(3):
-        assert rig.send("T", bytes(60_000)).code == ResponseCode.SUCCESS
     begin_of_rest = rig.group.end_position
-    async with running(rig):
-        await wait_until(lambda: len(rig.state.transactions.moved) == 2)
+    positions = (int(half.ext["msgId"][16:], 16) for half in halves[::2])
+    records = [rig.state.reader.read_records(position, 1)[0] for position in positions]
+    copies = [Reappend(half, HALF, 0, half.properties, half.sys_flag, half.physical_offset) for half in records]
+    propose_reappends(rig.state, copies, [("half_moved", [(0, 3), (2, 4)])], ignore_result)
+    rig.group.commit()
     assert rig.state.trim_floor() >= begin_of_rest
     assert [end(rig, halves[number], COMMIT).code for number in (0, 0, 1, 2)] == [
         ResponseCode.SUCCESS,
@@ -261,17 +263,6 @@ async def test_an_old_half_message_moves_to_the_end_of_the_log(tmp_path: Path) -
     assert delivered[0].prepared_transaction_offset == first
     assert rig.state.trim_floor() == NOTHING_NEEDED
     assert rig.state.transactions.count_open(rig.state.queues.max_offset(HALF_TOPIC, 0)) == 0
-
-
-async def test_half_messages_that_are_large_together_move_one_by_one(tmp_path: Path) -> None:
-    """One entry of the log could not hold both."""
-    rig = make_rig(tmp_path, segment_bytes=65_536)
-    for key, size in (("A", 240 << 10), ("B", 4 << 20)):
-        ext = half_ext("T", key, padding="x" * 8_000)
-        assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, bytes(size)).code == ResponseCode.SUCCESS
-    rig.send("T", bytes(200_000))
-    async with running(rig):
-        await wait_until(lambda: len(rig.state.transactions.moved) == 2)
 
 
 async def test_a_half_message_that_a_full_disk_took_is_closed(tmp_path: Path) -> None:

@@ -37,16 +37,17 @@ async def test_neither_a_new_group_nor_a_reset_goes_back_to_what_all_groups_have
         assert await finish_all(mq, "new", start="first", pop=True) == [b"1", b"2"]
 
 
-async def test_the_floor_follows_the_first_unfinished_message_on_all_members(tmp_path):
+async def test_only_unfinished_messages_stay_visible_on_all_members(tmp_path):
     async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
         await declare(mq, 3, WORK, "g")
         async with mq.subscribe("jobs", group="g", pop=True) as inbox:
             first, second, third = [await receive(inbox) for _ in range(3)]
-            for acknowledged, floor in (([first, third], 1), ([second], 3)):
+            for acknowledged, pinned in (([first, third], [1]), ([second], [])):
                 for message in acknowledged:
                     await message.ack()
                 await trio.sleep(3 * SCAN_INTERVAL_S)
-                assert {node.state.queues.min_offset("jobs", 0) for node in cluster.nodes.values()} == {floor}
+                for queues in (node.state.queues for node in cluster.nodes.values()):
+                    assert (queues.min_offset("jobs", 0), list(queues.pinned("jobs", 0))) == (3, pinned)
         assert [(each.lag, each.expired) for each in await mq.admin.groups()] == [(0, 0)]
 
 

@@ -27,6 +27,7 @@ from dledger.store.format import Format
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import SegmentSpan
 from dledger.store.meta import Meta, MetaFile
+from dledger.store.retained import RetainedFiles
 from quorate.runtime.logs import get_logger
 from tests.support.dledger.driver import OldLog, cluster, meta_of
 from tests.support.dledger.toy import Node, ToyMachine, driver_of, lone_config
@@ -490,7 +491,8 @@ class Shelf:
 
     def __init__(self, segments: int) -> None:
         self.segments = [SegmentSpan(number * SEGMENT, 2 * number + 1, 2 * number + 2) for number in range(segments)]
-        self.first_position = 0
+        self.begin_position = self.first_position = 0
+        self.retained = RetainedFiles([], 0, 0)
         self.position_end = segments * SEGMENT
         self.durable_index = 2 * segments
         self.trims: list[int] = []
@@ -501,7 +503,7 @@ class Shelf:
     async def trim(self, position: int) -> None:
         await trio.lowlevel.checkpoint()
         self.trims.append(position)
-        self.first_position = position
+        self.begin_position = self.first_position = position
 
 
 def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int = 50) -> tuple[Retention, ToyMachine]:
@@ -525,6 +527,7 @@ def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int =
         applied=lambda: applied,
         leased=lambda: None,
         removed=lambda: None,
+        peers=cast(Any, None),
     )
     now[0] += alone_for
     return found, machine

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import TIMER_TOPIC, RequestCode
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL
 from tests.support.client.jobs import expire, fill, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -45,16 +47,17 @@ async def test_a_new_topic_gets_no_delayed_message_of_its_predecessor(tmp_path: 
             assert (await receive(inbox)).body == b"new"
 
 
-async def test_retention_does_not_carry_a_timer_message_past_the_deletion(tmp_path: Path) -> None:
-    async with whole_cluster(tmp_path) as (mq, _, cluster):
+async def test_a_rotation_does_not_carry_a_timer_message_past_the_deletion(tmp_path: Path) -> None:
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
         state = cluster.nodes["n0"].broker.state
         await fill(mq, 0)
-        await mq.send("jobs", "old", delay=4)
+        await mq.send("jobs", "old", delay=8)
         await mq.admin.delete_topic("jobs")
         await fill(mq, 0)
-        await mq.send("jobs", "new", delay=4)
-        state.reappend_before(state.raft.end_position)
-        await wait_until(lambda: state.timers.begin[0] == 2, what="both are handled for the trim")
+        await mq.send("jobs", "new", delay=8)
+        await mq.send("bulk", random.Random(0).randbytes(SEGMENT_BYTES * 3 // 4), delay=2)
+        await wait_until(lambda: state.timers.begin[0] == 3, what="the rotation")
+        assert state.queues.max_offset(TIMER_TOPIC, 0) == 4
         async with mq.subscribe("jobs", group="g", start="first") as inbox:
             assert (await receive(inbox)).body == b"new"
 
