@@ -30,7 +30,7 @@ from zlib import crc32
 from attrs import evolve
 
 from dledger.ages import LogAges
-from dledger.compaction import Compactor, PeerNeeds
+from dledger.compaction import LIVE_SHARE, Compactor, PeerNeeds
 from dledger.config import GroupConfig
 from dledger.core.types import Entry, EntryType
 from dledger.disk_health import DiskMonitor, Usage
@@ -459,8 +459,15 @@ class Retention:
         excess -= self._stored(now.first_position, safe)
         if plan is not None and is_loss and now.disk_excess(config) <= 0:  # a follower's files are not this node's
             excess = max(excess, *await live.live_bytes([safe, plan.position]))
-        has_hidden = excess <= 0 or await live.hide(excess)
-        return evolve(plan, position=safe) if plan is not None and has_hidden else plan
+        is_spared = excess <= 0 or await live.hide(excess) or await self._is_little_needed(live, safe)
+        return evolve(plan, position=safe) if plan is not None and is_spared else plan
+
+    async def _is_little_needed(self, live: LiveData, start: int) -> bool:
+        """Return whether compaction frees nearly as much as a forced trim, as on a disk that other programs fill."""
+        if not live.may_compact or self._disk.is_full:
+            return False
+        (nbytes,) = await live.live_bytes([start, max(start, self.limit(self._store.position_end))])
+        return nbytes <= LIVE_SHARE * self._segment_bytes
 
     def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> Plan | None:
         """Have the state machine copy the needed messages out of the segments that a limit deletes, or soon will.

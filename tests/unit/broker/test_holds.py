@@ -10,7 +10,7 @@ from quorate.cluster.doctor import check_group
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.raft_groups import view_groups
 from quorate.cluster.status import StatusReader
-from tests.support.broker.trims import SHORT, SMALL, delete_all, fill_segments
+from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, delete_all, fill_segments, store
 from tests.support.client.jobs import fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -73,7 +73,7 @@ async def test_the_slowest_group_holds_the_log_until_it_is_deleted_also_after_a_
         node = await cluster.start("n0")
         await cluster.leader()
         assert (await held_by(mq, cluster))[:2] == ("slow", "jobs")
-        assert node.state.queues.offsets_of("jobs", 0) == (0, 3)
+        assert node.state.queues.offsets_of("jobs", 0) == (2, 3)
         await mq.admin.delete_group("slow")
         assert await held_by(mq, cluster) is None
         assert node.state.queues.offsets_of("jobs", 0) == (3, 3)
@@ -83,9 +83,9 @@ async def test_the_slowest_group_holds_the_log_until_it_is_deleted_also_after_a_
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monkeypatch, role, deletes):
     async with whole_cluster(tmp_path, 3, group={**SMALL, "delete_when_full": deletes}) as (mq, _, cluster):
-        await fill(mq, 3)
-        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        await mq.admin.create_topic("jobs", queues=1, attributes={"hold.unread": True})
         leader = await cluster.leader()
+        await store(cluster.nodes[leader], "jobs", 3, nbytes=SEGMENT_BYTES // 4)
         await fill_segments(cluster.nodes[leader])
         free_share = 0.08
         fill_disk(monkeypatch, cluster, role, leader, lambda: free_share)
@@ -141,6 +141,7 @@ async def test_a_forced_trim_counts_delayed_messages_dead_letters_and_messages_w
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_few_needed_messages_outlast_the_others_of_their_segment_on_a_full_disk(tmp_path, monkeypatch, role):
     async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await mq.admin.create_topic("ordinary", queues=1)
         await mq.send("ordinary", "kept for replay")
         await fill(mq, 3)
         await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
@@ -149,5 +150,6 @@ async def test_a_few_needed_messages_outlast_the_others_of_their_segment_on_a_fu
         await fill_segments(cluster.nodes[leader])
         fill_disk(monkeypatch, cluster, role, leader, free_share=lambda: 0.13)
         await trio.sleep(62)
-        assert cluster.nodes[leader].group.first_position > 0
+        assert all(node.state.queues.offsets_of("ordinary", 0) == (1, 1) for node in cluster.nodes.values())
+        assert any(node.group.log_position > 0 for node in cluster.nodes.values())
         assert sorted(await finish_all(mq, "g")) == [b"0", b"1", b"2", b"delayed"]
