@@ -1,40 +1,22 @@
 """Release 0.5.0 moved old messages to the end of their queue. Its moves are still applied, and no consumer notices."""
 
 import shutil
-from functools import partial
 
 import pytest
 import trio
 
 import quorate
-from broker.produce.reappend import Reappend
 from broker.state.moves import MOVES_KEPT
-from broker.state.proposer import is_committed
 from quorate._admin.search import MessageQuery, MessageSearch
 from quorate.runtime.clock import next_tick
 from tests.support.broker.compaction import NO_WINDOW
+from tests.support.broker.moves import move
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, store
 from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
-
-
-async def move(node, topic, first=0, dropped=()):
-    """Log the entry with which a leader of release 0.5.0 moved the messages of queue 0 from offset `first` on."""
-    state, drafts = node.state, []
-    low, end = state.queues.offsets_of(topic, 0)
-    first = max(first, low)
-    for offset in (each for each in range(first, end) if each not in dropped):
-        (record,) = state.reader.read_records(state.queues.first_position(topic, 0, offset), 1)
-        origin = record.prepared_offset or (record.physical_offset if topic.startswith("%DLQ%") else 0)
-        copy = Reappend(record, record.topic, 0, record.properties, record.sys_flag, origin)
-        drafts.append(copy.draft(record.store_timestamp, record.store_host))
-    unused = Reappend(record._replace(body=b""), record.topic, 0, b"", 0)
-    drafts.insert(0, unused.draft(state.staging.last_store_ms, record.store_host))
-    ops = [("queue_moved", topic, 0, first, end, list(dropped)), ("topic_floor", topic, [[0, end + 1]], True)]
-    assert await is_committed(partial(state.proposer.propose_drafts, drafts, ops))
 
 
 @pytest.mark.parametrize("options", [{}, {"pop": True}, {"orderly": True}, {"broadcast": True}], ids=str)

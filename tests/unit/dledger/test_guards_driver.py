@@ -514,7 +514,7 @@ def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int =
 
     machine = ToyMachine()
     found = Retention(
-        cast(Any, SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0]))),
+        cast(Any, SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0], wall_ms=lambda: 0))),
         lone_config(),
         machine,
         get_logger("test"),

@@ -13,6 +13,7 @@ from quorate._consume import pop_member
 from quorate.errors import PullFailed
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import ConnectFailed, ConnectionLost
+from tests.support.broker.moves import move
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.events import Link
@@ -162,7 +163,8 @@ async def test_a_consumer_that_may_no_longer_acknowledge_loses_its_message(tmp_p
                 assert await redelivery_s(other, attempts=0) < 5
 
 
-async def test_an_ordered_message_that_was_moved_after_its_consumer_died_survives_a_restart(tmp_path):
+@pytest.mark.parametrize("how", ["compacted", "moved"])
+async def test_an_old_ordered_message_whose_consumer_died_survives_a_restart(tmp_path, how):
     join = {"group": "g", "start": "first", "pop": True, "orderly": True}
     async with whole_cluster(tmp_path, group=SHORT) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
         await declare(mq, 1, HELD, "g")
@@ -170,9 +172,12 @@ async def test_an_ordered_message_that_was_moved_after_its_consumer_died_survive
             worker = Worker(client, inbox, await receive(inbox))
             inbox.stop()
             worker.kill()
-            await trio.sleep(70)  # its heartbeat no longer keeps the queue from being moved
-            await pass_traffic(cluster.nodes["n0"])
-            await wait_until(lambda: not list(cluster.nodes["n0"].broker.state.tables.pop_leases), what="the move")
+            node = cluster.nodes["n0"]
+            await pass_traffic(node)
+            assert node.group.log_position > 0
+            if how == "moved":
+                await move(node, "jobs")
+                await wait_until(lambda: not list(node.state.tables.pop_leases), what="the end of the lease")
             await cluster.kill("n0")
             await cluster.start("n0")
             async with mq.subscribe("jobs", **join) as other:
