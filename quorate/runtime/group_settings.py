@@ -68,14 +68,17 @@ class LogSettings:
         True, "move leadership away from a node whose disk, CPU or network stays much slower than another voter's"
     )
     retention_hours: float = setting(
-        72.0, "age after which a log segment expires", "fileReservedTime", Range(0, 1_000_000, is_open=True)
+        72.0,
+        "age after which a message expires, unless its topic has a reserve.time",
+        "fileReservedTime",
+        Range(0, 1_000_000, is_open=True),
     )
     delete_hour: int = setting(
         4, "local hour at which expired segments are deleted; -1: any time", "deleteWhen", Range(-1, 23)
     )
     retention_bytes: int | None = setting(
         None,
-        "log size above which the oldest segments are deleted, even if not expired; at least four segments",
+        "log size above which the oldest messages are deleted, even if not expired; at least four segments",
         rule=Range(4 * SEGMENT_BYTES_MIN),
     )
     disk_watermarks: tuple[float, float, float] = setting(
