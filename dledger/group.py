@@ -195,6 +195,11 @@ class RaftGroup:
         """The end of the log, including uncommitted entries."""
         return self._driver.store.position_end if self._driver is not None else 0
 
+    def stored_from(self, position: int) -> int:
+        """Return the bytes that this node stores from `position` on. A retained file counts as a whole."""
+        retained = 0 if self._driver is None else self._driver.store.retained.bytes_from(position)
+        return retained + max(0, self.end_position - max(position, self.log_position))
+
     def statistics(self) -> GroupStatistics:
         """Return a snapshot of the group's status. Costs a few microseconds per peer. All values are zero before
         `run`."""

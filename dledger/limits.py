@@ -124,11 +124,9 @@ def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> P
     return Plan(position, False, reason) if position > now.first_position else None
 
 
-def retention_used(config: GroupConfig, age_ms: int, written_bytes: int) -> float:
-    """Return how near a message is to deletion by age or size, which is due at 1. `written_bytes` follow it."""
-    by_age = age_ms / (config.retention_hours * HOUR_MS)
-    if config.retention_bytes is None:
-        return by_age
+def size_used(config: GroupConfig, nbytes: int) -> float:
+    """Return the share that `nbytes` are of what `retention_bytes` keeps, which must be set."""
+    assert config.retention_bytes is not None
     # The size limit includes the preallocated segments, and the active one however little it holds.
     kept = config.retention_bytes - (AHEAD + 1) * config.segment_bytes
-    return max(by_age, written_bytes / max(kept, KEPT_CLOSED * config.segment_bytes))
+    return nbytes / max(kept, KEPT_CLOSED * config.segment_bytes)

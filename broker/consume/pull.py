@@ -506,7 +506,7 @@ class PullService:
 
         As in RocketMQ, this is assumed once the rest of the log is larger than 40 % of the host's memory.
         """
-        return self._raft.end_position - position > self._memory_reach
+        return self._raft.stored_from(position) > self._memory_reach
 
     # ------------------------------------------------------------------------------------------------ SQL92 filters
 

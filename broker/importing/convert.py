@@ -395,7 +395,10 @@ class _Conversion:
                 continue
             for key, value in list(config.attributes.items()):
                 reason = validate_attributes(TOPIC_ATTRIBUTES, {key: value}, {})
-                if key == RESERVE_TIME.name and value != str(RESERVE_TIME.default):
+                hours = RESERVE_TIME.of({key: value})
+                if hours >= self._destination.retention_hours:
+                    self._warn(f"topic {name} keeps messages for {hours:g} hours, all on the brokers' disks ({key})")
+                elif hours > 0:
                     reason = f"{key} would hide messages that Apache's local store keeps; set it after the import"
                 if reason is not None:
                     del config.attributes[key]

@@ -15,10 +15,9 @@ from broker.consume.lag import QueueLag, consumed_topics, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.unfinished import unfinished_messages
+from broker.retention.usage import RetentionUsage
 from broker.state.holds import QUEUES_PER_STEP
 from broker.stats import TOPIC_PUT_NUMS
-from dledger.limits import retention_used
-from quorate.remoting.attributes import RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, TAG
 from quorate.remoting.group_reports import (
     DELAYED_KEYS_MAX,
@@ -53,6 +52,7 @@ class GroupReporter:
         self._monotonic = broker.env.clock.monotonic
         self._reports: list[GroupReport] = []
         self.ages = MessageAges(broker)
+        self._usage = RetentionUsage(broker.state, broker.topic_retention.sizes)
         self._oldest: list[tuple[TopicReport | QueueReport, int | None]] = []
         """The log position of the oldest unfinished message of each report that gets an age."""
 
@@ -118,17 +118,9 @@ class GroupReporter:
         """Fill in the ages, and return the reports."""
         for report, position in self._oldest:
             report.age_ms = self.ages.age_ms(position)
-            if isinstance(report, TopicReport) and position is not None:
-                report.retention_used = self._retention_used(report.topic, report.age_ms or 0, position)
+            if isinstance(report, TopicReport) and report.retention_used is not None and not report.is_held:
+                report.retention_used = max(report.retention_used, self._usage.of_age(report.topic, report.age_ms or 0))
         return self._reports
-
-    def _retention_used(self, topic: str, age_ms: int, position: int) -> float:
-        if topic in self._state.holds:
-            return 0.0
-        config = self._state.topics.get(topic)
-        hours = RESERVE_TIME.of({} if config is None else config.attributes)
-        written = self._broker.raft.end_position - position
-        return max(retention_used(self._broker.config.group, age_ms, written), age_ms / (hours * 3_600_000))
 
     def _group_report(self, group: str) -> GroupReport:
         config, connected = self._state.groups.get(group), self._broker.clients.consumer_group(group)
@@ -213,8 +205,17 @@ class GroupReporter:
             yield
         config = self._state.topics.get(topic)
         report.is_stranded = config is not None and any(each.queue_id >= config.read_queue_nums for each in lagging)
-        self._oldest.append((report, self.ages.oldest_of(positions)))
+        self._oldest.append((report, oldest := self.ages.oldest_of(positions)))
+        if oldest is not None:
+            report.retention_used = 0.0 if report.is_held else (yield from self._size_used(topic, oldest))
         return lagging
+
+    def _size_used(self, topic: str, position: int) -> Generator[None, None, float]:
+        used = 0.0
+        for share in self._usage.of_topic_size(topic, position):
+            used += share
+            yield
+        return max(used, self._usage.of_log_size(topic, position))
 
     def _queue_report(self, group: str, topic: str, queue: QueueLag, first: int, window_s: float | None) -> QueueReport:
         """Return the report of one queue, without its age. `first` is the offset of its first unfinished message."""

@@ -123,8 +123,7 @@ class MessageMetrics:
         """Find the oldest retained message in a sample of the topics, because each queue may have to open a file."""
         queues, positions = self._state.queues, []
         for queue in list(queues.some(TOPICS_SAMPLED)) if self._broker.raft.is_serving else ():
-            if queue.min_offset < queue.max_offset:
-                positions.append(self._ages.position(queue.topic, queue.queue_id, queue.min_offset))
+            positions.append(self._ages.position(queue.topic, queue.queue_id, 0))
             yield 1
         self._oldest_message = self._ages.oldest_of(positions)
 
@@ -222,6 +221,10 @@ class MessageMetrics:
             text = "Age of the oldest open transaction's half message, or 0 if there is none."
             yield gauge("quorate_oldest_transaction_seconds", text, labels, age_ms and age_ms / 1000)
             yield from self._backlog_families(labels)
+            if (sizes := self._broker.topic_retention.sizes) is not None:
+                rows = _bounded(Counter({(topic,): nbytes for topic, nbytes in sizes.items()}), (OVERFLOW,))
+                text = "Estimated bytes of the messages that a topic keeps, as leader."
+                yield gauges("quorate_topic_size_bytes", text, labels, ["topic"], rows)
 
     def _traffic_families(self, labels: Labels) -> Iterator[Metric]:
         stats = self._broker.stats

@@ -96,8 +96,7 @@ def _families(broker: BrokerContext, messages: MessageMetrics) -> Iterator[Metri
 
 def _storage_families(broker: BrokerContext, labels: Labels) -> Iterator[Metric]:
     raft, state = broker.raft, broker.state
-    retained = max(0, raft.end_position - raft.first_position)
-    yield gauge("rocketmq_storage_size", "Size of the retained log in bytes.", labels, retained)
+    yield gauge("rocketmq_storage_size", "Bytes of the log and the retained files.", labels, raft.stored_from(0))
     try:
         free, total = broker.env.files.free_space(broker.config.data_dir)
         used = total - free
@@ -154,10 +153,12 @@ def _position_families(statistics: GroupStatistics, labels: Labels) -> Iterator[
         ("commit_index", "Last entry known to be committed.", statistics.commit_index),
         ("applied_index", "Last entry applied.", statistics.applied_index),
         ("entries_count", "Number of retained entries.", max(0, statistics.last_index - statistics.first_index + 1)),
+        ("entry_store_size", "Bytes of the log's entries.", max(0, statistics.end_position - statistics.log_position)),
+        ("retained_bytes", "Bytes of the files that compaction has left of older segments.", statistics.retained_bytes),
         (
-            "entry_store_size",
-            "Size of the retained entries in bytes.",
-            max(0, statistics.end_position - statistics.first_position),
+            "retained_damaged",
+            "Retained files that are damaged or missing, and await repair.",
+            statistics.retained_damaged,
         ),
         ("trimmed_position", "Log position up to which retention has trimmed.", statistics.trimmed_position),
         ("waiting_records", "Messages waiting to be committed.", statistics.waiting_records),

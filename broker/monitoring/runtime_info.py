@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from broker.retention.usage import RetentionUsage
 from broker.state.topics import dlq_topic
-from dledger.limits import retention_used
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, VERSION, version_name
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from dledger.machine import GroupStatistics
 
 GIBIBYTE = 1024**3
+LARGEST_TOPICS = 3
 
 
 def runtime_info(broker: BrokerContext) -> dict[str, str]:
@@ -142,6 +145,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
         "raftEndPosition": str(statistics.end_position),
         "raftPeers": msgspec.json.encode(peers).decode(),
         "raftHeldBy": msgspec.json.encode(held_by(broker)).decode(),
+        "raftLargestTopics": msgspec.json.encode(largest_topics(broker, statistics)).decode(),
         "raftHealth": msgspec.json.encode(statistics.health).decode(),
         "raftState": statistics.state,
         "raftWaitsFor": statistics.waits_for,
@@ -176,24 +180,30 @@ def _duration(seconds: int) -> str:
     return f"[ {days} days, {hour} hours, {minute} minutes, {second} seconds ]"
 
 
+def largest_topics(broker: BrokerContext, statistics: GroupStatistics) -> dict[str, int]:
+    """Return the bytes of the largest topics, if this node's disk has reached its first watermark."""
+    sizes = broker.topic_retention.sizes if statistics.disk_usage >= statistics.disk_watermarks[0] else None
+    return dict(Counter(sizes).most_common(LARGEST_TOPICS))
+
+
 def held_by(broker: BrokerContext) -> dict[str, Any] | None:
     """Describe the oldest message that a held topic keeps, with the fields of `quorate.cluster.raft_groups.HeldBy`."""
-    holds = broker.state.holds
-    if holds.oldest is None:
+    holds, sizes = broker.state.holds, broker.topic_retention.sizes
+    if holds.oldest is None or sizes is None:
         return None
     (position, topic, group, _queue_id, _offset), store_ms = holds.oldest
     obstacle = None
     if group is None and not holds.are_subscribers_known(topic):
         obstacle = "they count as unread until all Raft groups have reported the topic's consumer groups"
-    nbytes = max(0, broker.raft.end_position - position)
     age_ms = None if store_ms is None else max(0, broker.env.clock.wall_ms() - store_ms)
-    used = retention_used(broker.config.group, age_ms or 0, nbytes)
+    usage = RetentionUsage(broker.state, sizes)
+    by_size = max(usage.of_log_size(topic, position), sum(usage.of_topic_size(topic, position)))
     return {
         "group": group,
         "topic": topic,
-        "bytes": nbytes,
+        "bytes": sizes.get(topic, 0),
         "age_ms": age_ms,
         "has_dead_letters": topic == dlq_topic(group or ""),
-        "is_overdue": used >= 1,
+        "is_overdue": max(by_size, usage.of_age(topic, age_ms or 0)) >= 1,
         "obstacle": obstacle,
     }

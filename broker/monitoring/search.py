@@ -142,9 +142,13 @@ class Search:
         wanted = self._limit + 1
         positions: list[int] = []
         for queue_id in queues.queues_of(query.topic):
+            pinned = queues.pinned_positions(query.topic, queue_id)
             first, end = queues.min_offset(query.topic, queue_id), queues.max_offset(query.topic, queue_id)
             if has_moves:  # moved messages keep their times, which then ascend only within each queue
-                first, end = [await self._offset_since(queue_id, ms) for ms in (query.begin_ms, query.end_ms + 1)]
+                span = [await self._first_position_since(ms, [queue_id]) for ms in (query.begin_ms, query.end_ms + 1)]
+                first, end = [self._offset_at(queue_id, position) for position in span]
+                pinned = [position for position in pinned if span[0] <= position < span[1]]
+            positions += (position for position in pinned if (position >= boundary) == query.is_forward)
             at = bisect_left(range(end), boundary, first, key=partial(self._position_of, queue_id))
             start = at if query.is_forward else max(first, at - wanted)
             units = queues.units(
@@ -162,9 +166,8 @@ class Search:
         if len(positions) == wanted:
             self.cursor = positions[-1]  # some of the messages were unreadable or purged
 
-    async def _offset_since(self, queue_id: int, time_ms: int) -> int:
-        """Return the offset of a queue's first message stored at or after `time_ms`, or the queue's end."""
-        position = await self._first_position_since(time_ms, [queue_id])
+    def _offset_at(self, queue_id: int, position: int) -> int:
+        """Return the offset of a queue's first unpinned message at or after `position`, or the queue's end."""
         first, end = self._state.queues.offsets_of(self._query.topic, queue_id)
         return bisect_left(range(end), position, first, key=partial(self._position_of, queue_id))
 
@@ -181,10 +184,12 @@ class Search:
         topic, queues, log = self._query.topic, self._state.queues, self._state.raft
         older, newer = -1, LOG_END
         for queue_id in queue_ids:
-            low, high = queues.min_offset(topic, queue_id), queues.max_offset(topic, queue_id)
+            first, high = queues.min_offset(topic, queue_id), queues.max_offset(topic, queue_id)
+            pinned = queues.pinned_positions(topic, queue_id)
+            low = first - len(pinned)  # they are searched as if they directly preceded the first offset
             while low < high:
                 middle = (low + high) // 2
-                position = self._position_of(queue_id, middle)
+                position = pinned[middle - first] if middle < first else self._position_of(queue_id, middle)
                 if older < position < newer:
                     head = log.read(position, STORE_TIMESTAMP_END) or await log.read_cold(position, STORE_TIMESTAMP_END)
                     if head is not None and store_timestamp_of(head) >= time_ms:

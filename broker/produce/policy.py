@@ -12,6 +12,7 @@ from quorate.remoting.attributes import (
     CELERY_QUEUE,
     HOLD_UNREAD,
     MAX_MESSAGE_BYTES,
+    RESERVE_BYTES,
     RESERVE_TIME,
     TOPIC_ATTRIBUTES,
     WORK_QUEUE,
@@ -31,7 +32,7 @@ from quorate.remoting.message_types import (
 _PRIORITY = PROPERTY_PRIORITY.encode() + b"\x01"
 _SHARDING_KEY = PROPERTY_SHARDING_KEY.encode() + b"\x01"
 _KNOWN_TO_FAST_PATH = {TYPE_ATTRIBUTE} | {
-    each.name for each in (MAX_MESSAGE_BYTES, HOLD_UNREAD, WORK_QUEUE, RESERVE_TIME, CELERY_QUEUE)
+    each.name for each in (MAX_MESSAGE_BYTES, HOLD_UNREAD, WORK_QUEUE, RESERVE_TIME, RESERVE_BYTES, CELERY_QUEUE)
 }
 """The attributes that the fast path enforces, or that do not concern sends. Any other turns it off for a topic."""
 

@@ -25,7 +25,7 @@ from zlib import crc32
 import attrs
 import msgspec
 
-from broker.monitoring.runtime_info import held_by
+from broker.monitoring.runtime_info import held_by, largest_topics
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, respond_when_logged, start_job
 from broker.service import Failure
@@ -318,6 +318,7 @@ def description(broker: BrokerContext, *, is_brief: bool = False) -> dict[str, A
         **attrs.asdict(statistics, filter=lambda field, _: field.name not in left_out, value_serializer=_plain),
         "draining": broker.state.topics.is_draining,
         "held_by": held_by(broker),
+        "largest_topics": largest_topics(broker, statistics),
         "tables": broker.state.statistics(),
         "delivered_messages": broker.stats.transferred.total,
         "changed_properties": sorted(broker.settings.overrides),

@@ -24,6 +24,7 @@ from broker.consume.lag import queue_lags
 from broker.jobs import TOO_MANY_READS
 from broker.remoting.incremental import STEPS_AT_ONCE
 from broker.remoting.responses import Client, failure_response, start_job
+from broker.retention.visible import SAMPLES, queue_bytes
 from broker.stats import GROUP_GET_NUMS, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE
 from broker.storage.queue_state import QueueState
 from broker.storage.records import STORE_TIMESTAMP_END, UNIT, UNIT_BYTES, store_timestamp_of
@@ -127,6 +128,7 @@ class TopicReportProcessor:
             work.consumers_left -= len(described)
             consumers = [await self._consumer(config, each, work) for each in described]
             report = self._report(config, await self._ranges(config, work), consumers)
+            report.figures.stored_bytes = await self._bytes_of(name, work)
             if len(consumers) < len(its_groups):
                 report.figures.consumer_groups = len(its_groups)
                 report.figures.out_rate = report.figures.max_lag = None
@@ -135,17 +137,31 @@ class TopicReportProcessor:
 
     def _report(self, config: TopicConfig, queues: list[QueueRange], consumers: list[TopicConsumer]) -> TopicReport:
         oldest_ms, newest_ms = retained_span(queues)
+        topic = config.topic_name
+        pinned = sum(len(self._queues.pinned(topic, queue_id)) for queue_id in self._queues.pins.get(topic, ()))
         figures = TopicFigures(
-            messages=sum(queue.messages for queue in queues),
+            messages=pinned + sum(queue.messages for queue in queues),
             oldest_ms=oldest_ms,
             newest_ms=newest_ms,
-            in_rate=self._rate(TOPIC_PUT_NUMS, config.topic_name),
-            in_bytes_rate=self._rate(TOPIC_PUT_SIZE, config.topic_name),
+            in_rate=self._rate(TOPIC_PUT_NUMS, topic),
+            in_bytes_rate=self._rate(TOPIC_PUT_SIZE, topic),
             out_rate=sum(each.rate for each in consumers),
             consumer_groups=len(consumers),
             max_lag=largest_lag(consumers),
         )
         return TopicReport(config=config, figures=figures, queues=queues, consumers=consumers)
+
+    async def _bytes_of(self, topic: str, work: _Work) -> int | None:
+        """Estimate a topic's size now, so that it agrees with the number of messages."""
+        nbytes = 0
+        for queue_id in self._queues.queues_of(topic):
+            try:
+                queue = self._queues.get(topic, queue_id)
+                nbytes += 0 if queue is None else queue_bytes(self._queues, queue)
+            except OSError:
+                return None  # the queue is being rebuilt, or no file descriptor is available
+            await work.step(SAMPLES)
+        return nbytes
 
     def _rate(self, name: str, key: str) -> float:
         return self._broker.stats.recent_rate(name, key, self._broker.env.clock.monotonic())
@@ -220,12 +236,13 @@ class TopicReportProcessor:
     async def _newest_positions(self, topic: str, count: int) -> list[int]:
         """Return the log positions of the topic's last `count` messages, newest first."""
         work, last = _Work(), {}
+        positions: list[int] = []
         for queue_id in self._queues.queues_of(topic):
             queue = self._queues.get(topic, queue_id)
             if queue is not None and queue.min_offset < queue.max_offset:
                 last[queue_id] = UNIT.unpack(queue.tail[-UNIT_BYTES:])[0] if queue.tail else queue.last_position
+            positions += self._queues.pinned_positions(topic, queue_id)
             await work.step()
-        positions: list[int] = []
         # Only the queues that were written last can hold the newest messages.
         for queue_id in nlargest(count, last, key=last.__getitem__):
             low, high = self._queues.offsets_of(topic, queue_id)

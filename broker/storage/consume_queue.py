@@ -237,6 +237,10 @@ class QueueTable:
             return {offset: unit for offset, unit in pins.items() if int.from_bytes(unit[:8]) >= self.trimmed_to}
         return pins
 
+    def pinned_positions(self, topic: str, queue_id: int) -> list[int]:
+        """Return the ascending log positions of a queue's pinned messages."""
+        return [int.from_bytes(unit[:8]) for unit in self.pinned(topic, queue_id).values()]
+
     def is_hidden(self, topic: str, queue_id: int, offset: int) -> bool:
         """Return whether the message at an offset lies below the floor, and is not pinned."""
         return offset < self.floor(topic, queue_id) and offset not in self.pins.get(topic, {}).get(queue_id, ())

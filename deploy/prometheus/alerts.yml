@@ -54,8 +54,18 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node_id }} in Raft group {{ $labels.group }} is more than 80 % full."
           description: >-
-            Enlarge the disk, or lower `retention_hours` or `retention_bytes`. Above the second of the
-            `disk_watermarks` (85 % by default), messages are deleted even if nobody has consumed them.
+            Enlarge the disk, or lower the retention of the largest topics, which `quorate doctor` names. Above the
+            second of the `disk_watermarks` (85 % by default), messages are deleted even if nobody has consumed them.
+
+      - alert: QuorateRetainedFileDamaged
+        expr: dledger_retained_damaged > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node_id }} of Raft group {{ $labels.group }} cannot read some old messages, or repair them."
+          description: >-
+            Keep its files, and start all members of the Raft group. If none has an intact copy, follow
+            docs/guides/recovery.md.
 
       - alert: QuorateSendsRejected
         expr: >-
@@ -109,7 +119,7 @@ groups:
           summary: "Retention has deleted messages of {{ $labels.topic }} that {{ $labels.consumer_group }} had not read."
           description: >-
             Run `quorate group describe {{ $labels.consumer_group }}` and `quorate doctor`. Start or add consumers, free
-            disk space, or raise `retention_hours` or `retention_bytes`. If the consumer group is unused, delete it.
+            disk space, or raise the retention of the topic or its Raft group. If the consumer group is unused, delete it.
 
       - alert: QuorateDelayedMessagesLate
         expr: rocketmq_timer_dequeue_latency_milliseconds / 1000 > 30

@@ -271,7 +271,8 @@ class RetainedFiles:
         self.files = [infos[info] if info in infos else RetainedFile(info) for info in cover(infos, start, end)]
         self._ends = [file.info.end for file in self.files]
         self._cache: deque[tuple[RetainedFile, int, Block]] = deque(maxlen=BLOCKS_CACHED)
-        self.nbytes = sum(file.info.nbytes for file in self.files)
+        self._bytes_before = [0, *accumulate(file.info.nbytes for file in self.files)]
+        self.nbytes = self._bytes_before[-1]
 
     @classmethod
     def open(cls, files: Files, folder: str, start: int, end: int) -> RetainedFiles:
@@ -287,6 +288,10 @@ class RetainedFiles:
     def damaged(self) -> int:
         """The number of files that await repair."""
         return sum(file.is_damaged for file in self.files)
+
+    def bytes_from(self, position: int) -> int:
+        """Return the size of the files that end after `position`."""
+        return self.nbytes - self._bytes_before[bisect_right(self._ends, position)]
 
     def remove_others(self, files: Files, folder: str) -> None:
         """Delete the unfinished and superseded files that a crash has left. Blocks. Raises OSError."""

@@ -26,6 +26,7 @@ from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.remoting.message import MessageExt
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.topic_reports import (
+    SUMMARIES_MAX,
     QueueRange,
     TopicConsumer,
     TopicFigures,
@@ -84,6 +85,7 @@ class TopicState:
         is_complete = all(len(each.consumers) >= (each.figures.consumer_groups or 0) for each in self.reports.values())
         return TopicFigures(
             messages=sum(part.messages for part in parts),
+            stored_bytes=total_of(part.stored_bytes for part in parts),
             oldest_ms=oldest_ms,
             newest_ms=newest_ms,
             in_rate=total_of(part.in_rate for part in parts),
@@ -100,6 +102,19 @@ class TopicReader(ClusterReader):
     async def summaries(self, topics: Sequence[str]) -> dict[str, TopicState]:
         """Return the state of at most `SUMMARIES_MAX` topics, without their queues and consumer groups."""
         return _by_topic(await self._reports(RequestCode.TOPIC_SUMMARIES, {"topicList": ";".join(topics)}))
+
+    async def sizes(self, topics: Sequence[str]) -> dict[str, int | None]:
+        """Return the estimated bytes of each topic. None is known unless all Raft groups report them."""
+        found: dict[str, int | None] = {}
+        for start in range(0, len(topics), SUMMARIES_MAX):
+            states = await self.summaries(topics[start : start + SUMMARIES_MAX])
+            found |= {name: state.figures().stored_bytes for name, state in states.items()}
+        return {name: None if self.unavailable or self.outdated else found.get(name) for name in topics}
+
+    async def size(self, topic: str, raft_groups: Iterable[str]) -> int | None:
+        """Return the estimated bytes of a topic, or None unless all its `raft_groups` report them."""
+        state = _by_topic(await self._reports(RequestCode.TOPIC_DESCRIBE, {"topic": topic})).get(topic)
+        return state.figures().stored_bytes if state and state.reports.keys() >= set(raft_groups) else None
 
     async def busiest(self, count: int) -> list[str]:
         """Return the names of the `count` topics that currently receive the most messages, the busiest first."""

@@ -22,7 +22,7 @@ SEND_S: Final = 10.0
 """The timeout of a send. It outlasts an election, so that the broker can recognize the retries."""
 BROADCAST_HOURS: Final = 1
 EVENT_HOURS: Final = 0.1
-"""Celery's events are too many to be moved, so they keep the log for as long as they last."""
+"""Celery's events are many, and only a running monitor reads them."""
 CREATION_GRACE_S: Final = 2.0
 """How long the other Raft groups may take once one has created a topic. That one passes it on to the rest."""
 RECHECK_S: Final = 5.0
@@ -188,7 +188,7 @@ class Topics:
         except RequestRefused as error:
             if not any(each in error.remark for each in optional):
                 raise
-            # The Raft group is being upgraded, or its log's own retention is shorter.
+            # The Raft group is being upgraded, or runs 0.5.0 with a shorter retention of its own.
             await admin._declare_topic(name, config, needed)
         if self._is_queue[topic]:
             with suppress(AccessDenied):  # the first worker then subscribes the group

@@ -27,6 +27,7 @@ from quorate.cli.target import (
 )
 from quorate.cluster.config import DEFAULT_NAME, ClusterConfig
 from quorate.cluster.layout import RunningNode
+from quorate.cluster.raft_groups import largest_text
 from quorate.cluster.security_status import SecurityStatus, nodes_by, read_security
 from quorate.cluster.status import NodeStatus, read_broker_status, read_namesrv_status
 from quorate.runtime.env import Env
@@ -178,3 +179,5 @@ def _print_tables(statuses: list[NodeStatus]) -> None:
             click.echo(f"{one.name} has delays: {one.health.text}")
         if one.is_leader and one.held_by is not None:
             click.echo(f"{one.group}: {one.held_by.text}")
+    for group, topics in {one.group: one.largest_topics for one in statuses if one.largest_topics}.items():
+        click.echo(f"{group}: {largest_text(topics)}")

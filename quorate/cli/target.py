@@ -273,9 +273,9 @@ def credentials_for(files: Files, config: ClusterConfig | None) -> Credentials:
 def attribute_options(declared: Declared) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Add an option for each attribute that declares one. The command gets the given values as `attributes`."""
 
-    def collect(attribute: Attribute[Any], context: click.Context, _option: click.Parameter, given: object) -> None:
+    def collect(attribute: Attribute[Any], context: click.Context, _option: click.Parameter, given: Any) -> None:
         attributes = context.params.setdefault("attributes", {})
-        text = None if given is None else str(given).lower()
+        text = str(given).lower() if isinstance(given, bool) else given
         if text is not None and attribute.parse(text) is None:
             raise click.BadParameter(f"use {attribute.values_text}")
         if text is not None:

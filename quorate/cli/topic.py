@@ -11,7 +11,9 @@ import click
 import quorate
 from quorate._admin.drain import takes_sends
 from quorate._admin.tasks import queue_names
+from quorate._admin.topic_reports import TopicReader
 from quorate._admin.topics import cluster_topics, declared_attributes
+from quorate._admin.units import size
 from quorate.cli.connect import check_reachable, connected, fail_if_incomplete, incomplete_text, unregistered_groups
 from quorate.cli.exits import NOBODY_REACHED, Failure, confirm, print_json, print_result
 from quorate.cli.lazy import LazyGroup
@@ -35,10 +37,10 @@ PERMISSIONS = {"read-write": PERM_READ_WRITE, "read": PERM_READ, "write": PERM_W
     aliases={"ls": "list", "rm": "delete"},
     epilog="""\b
 Examples:
-  quorate topic list
+  quorate topic list --sizes
   quorate topic create orders --queues 8
   quorate topic create jobs --type priority --queues 3
-  quorate topic create audit --group broker-b
+  quorate topic create audit --group broker-b --retention-hours 8760
   quorate topic create tasks --work-queue
   quorate topic route orders --json
   quorate topic purge orders --before 2h
@@ -51,8 +53,9 @@ def topic() -> None:
 
 @topic.command("list")
 @click.option("--all", "with_system", is_flag=True, help="Include retry, dead-letter and system topics.")
+@click.option("--sizes", "with_sizes", is_flag=True, help="Estimate the bytes that each keeps, and sort by them.")
 @remote_command
-async def list_topics(with_system: bool, target: Target, as_json: bool) -> None:
+async def list_topics(with_system: bool, with_sizes: bool, target: Target, as_json: bool) -> None:
     """List topics."""
     async with connected(target) as mq:
         names = await mq.admin.topics()
@@ -64,11 +67,20 @@ async def list_topics(with_system: bool, target: Target, as_json: bool) -> None:
             names = [name for name in names if name not in reserved and not is_system(name)]
         # A pipe gets one bare name on each line.
         queues = await queue_names(mq.admin, names if as_json or sys.stdout.isatty() else (), unavailable)
-    lines = (f"{name}  (Celery queue {printable(queue)})" if (queue := queues.get(name)) else name for name in names)
-    documents = [{"topic": name, **queue_field(queues.get(name))} for name in names]
+        sizes = await TopicReader(mq.admin, unavailable).sizes(names) if with_sizes else {}
+    names = sorted(names, key=lambda name: -(sizes.get(name) or 0))
+    lines = [f"{name}  (Celery queue {printable(queue)})" if (queue := queues.get(name)) else name for name in names]
+    documents: list[dict[str, Any]] = [{"topic": name, **queue_field(queues.get(name))} for name in names]
+    if with_sizes:
+        documents = [each | {"bytes": sizes[each["topic"]]} for each in documents]
+        lines = [f"{_size_text(sizes[name]):>11}  {line}" for name, line in zip(names, lines, strict=True)]
     print_result(documents, "\n".join(lines) or "no topics yet", as_json)
     if unavailable:
         click.echo(f"quorate: {incomplete_text(unavailable)}", err=True)
+
+
+def _size_text(nbytes: int | None) -> str:
+    return "unknown" if nbytes is None else size(nbytes)
 
 
 @topic.command()
@@ -181,11 +193,12 @@ def _print_removed_queues(name: str, shrunk: Sequence[QueueData]) -> None:
 @click.argument("name")
 @remote_command
 async def describe(name: str, target: Target, as_json: bool) -> None:
-    """Show the number of queues, the type and the other attributes of topic NAME."""
+    """Show the number of queues, the size, the type and the other attributes of topic NAME."""
     async with connected(target) as mq:
         config = await mq.admin.topic_config(name)
-        others = sorted((await mq.admin.route(name)).members)[1:]
-        configs = await mq.admin._ask_each_group(lambda group: mq.admin._config_in(group, name, None), {}, others)
+        hosts = sorted((await mq.admin.route(name)).members)
+        nbytes = await TopicReader(mq.admin, {}).size(name, hosts)
+        configs = await mq.admin._ask_each_group(lambda group: mq.admin._config_in(group, name, None), {}, hosts[1:])
         celery_queue = (await queue_names(mq.admin, [name])).get(name)
     differing = {
         group: each.attributes
@@ -193,7 +206,7 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
         if each and each.attributes != config.attributes
     }
     kind = topic_type(config.attributes).lower()
-    text = f"topic {name}, {config.write_queue_nums} queues per Raft group, type {kind}"
+    text = f"topic {name}, size {_size_text(nbytes)}, {config.write_queue_nums} queues per Raft group, type {kind}"
     further: dict[str, object] = {}
     if config.read_queue_nums != config.write_queue_nums:
         further["read_queues"] = config.read_queue_nums
@@ -208,7 +221,8 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
     further |= {"other_attributes": differing} if differing else {}
     for group, own in differing.items():
         text += f"; in {group}: {', '.join(f'{key}={value}' for key, value in own.items()) or 'no attributes'}"
-    print_result({"topic": name, "queues": config.write_queue_nums, "type": kind, **further}, text, as_json)
+    document = {"topic": name, "queues": config.write_queue_nums, "type": kind, "bytes": nbytes, **further}
+    print_result(document, text, as_json)
 
 
 @topic.command()

@@ -10,7 +10,7 @@ from attrs import asdict, frozen
 
 from quorate.cluster.config import VIP_PORT_BELOW, ClusterConfig, GroupSection, is_loopback, promise_of
 from quorate.cluster.hints import command
-from quorate.cluster.raft_groups import GroupView, HeldBy, NodeView, RaftReport, with_cause
+from quorate.cluster.raft_groups import GroupView, HeldBy, NodeView, RaftReport, largest_text, with_cause
 from quorate.cluster.status import NodeStatus
 from quorate.runtime.hosts import split_address
 from quorate.runtime.limits import OPEN_FILES_RECOMMENDED, OPEN_FILES_RESERVED, can_lock_memory
@@ -177,7 +177,7 @@ def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
                 about,
                 "warning",
                 f"retention will soon delete its oldest unread messages in {', '.join(group.expiring_topics)}",
-                "start or add consumers, raise retention_hours or retention_bytes, or delete the group if it is unused",
+                "start or add consumers, raise the retention of the topic or its Raft group, or delete an unused group",
             )
         if group.expired_by_topic:
             text = f"retention has deleted {sum(count for _, count in group.expired_by_topic):,} of its messages unread"
@@ -254,9 +254,13 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
         else:
             raft = node.raft
             text = f"{raft.role}, committed {raft.commit_index:,}, disk {raft.disk_usage:.0%}"
-            yield from list(_node_problems(node.name, raft)) or [Finding(node.name, "ok", text)]
+            problems = [*_check_retained(node.name, raft), *_node_problems(node.name, raft)]
+            yield from problems or [Finding(node.name, "ok", text)]
     if best.raft.held_by is not None:
         yield _hold(group.name, best.raft.held_by, best.raft)
+    if largest := group.largest_topics:
+        limit = command("topic", "create", "NAME", "--retention-bytes", "SIZE")
+        yield Finding(group.name, "warning", largest_text(largest), f"free up disk space, or limit a topic: {limit}")
     if voters:
         yield from _check_guarantee(group, voters, section)
     yield from _check_clocks(group, best)
@@ -270,7 +274,7 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
 
 
 def _hold(about: str, held: HeldBy, report: RaftReport) -> Finding:
-    """Name what holds the log, and warn once the hold keeps more than retention would, or the disk is filling up."""
+    """Name the oldest held message, and warn once retention would otherwise delete it, or the disk is filling up."""
     if not held.is_overdue and report.disk_usage < report.disk_watermarks[0]:
         return Finding(about, "ok", held.text)
     if held.group is None:
@@ -405,6 +409,17 @@ def _non_member(node: NodeView, section: GroupSection | None) -> Finding:
         "is running, but is not a member of the group: it was removed, or has not been added yet",
         f"stop it, or: {command('raft', 'add-node', node.name, '--peer', peer)}",
     )
+
+
+def _check_retained(about: str, report: RaftReport) -> Iterator[Finding]:
+    if count := report.retained_damaged:
+        yield Finding(
+            about,
+            "bad",
+            f"a retained file is damaged or missing ({count:,} in all), so it cannot serve some old messages",
+            "keep its files, and start all other nodes, from which it repairs itself; messages that none of them has "
+            "can only come from a backup (quorate restore)",
+        )
 
 
 def _node_problems(about: str, report: RaftReport) -> Iterator[Finding]:

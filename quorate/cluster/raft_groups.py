@@ -22,20 +22,20 @@ ASK_WITHIN_S = 2.0
 
 
 class HeldBy(msgspec.Struct, kw_only=True, frozen=True):
-    """The oldest message that a held topic keeps, and with it the rest of the log."""
+    """The oldest message that a held topic keeps."""
 
     group: str | None
     """The consumer group that has yet to finish it, or None if no group reads its topic."""
     topic: str
     bytes: int
-    """The size of the log from that message on."""
+    """The estimated size of that topic. Release 0.5.0 reports the size of the log from that message on."""
     age_ms: int | None
     has_dead_letters: bool
     """Whether the message is a dead letter of the group."""
     is_overdue: bool
     """Whether retention would otherwise delete it."""
     obstacle: str | None = None
-    """Why the messages were not moved to the end of the log, if that was tried."""
+    """What else keeps the messages, if anything does."""
 
     @property
     def text(self) -> str:
@@ -45,8 +45,14 @@ class HeldBy(msgspec.Struct, kw_only=True, frozen=True):
             who = f"consumer group {self.group}"
             what = "its dead letters" if self.has_dead_letters else f"unread messages in {self.topic}"
         since = "" if self.age_ms is None else f", the oldest stored {duration(self.age_ms)} ago"
-        why = "" if self.obstacle is None else f"; they are not moved, because {self.obstacle}"
-        return f"{who} holds {size(self.bytes)} of the log with {what}{since}{why}"
+        taken = f"; the topic takes about {size(self.bytes)}" if self.bytes else ""
+        return f"{who} holds {what}{since}{taken}" + (f"; {self.obstacle}" if self.obstacle else "")
+
+
+def largest_text(topics: Mapping[str, int]) -> str:
+    """Describe `RaftReport.largest_topics`."""
+    sizes = ", ".join(f"{name} ({size(nbytes)})" for name, nbytes in topics.items())
+    return f"a disk is filling up, and the topics that take the most are {sizes}"
 
 
 class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
@@ -79,6 +85,7 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     first_position: int = 0
     committed_position: int = 0
     end_position: int = 0
+    retained_damaged: int = 0
     connected: dict[str, bool] = {}
     handshake_errors: dict[str, str | None] = {}
     peer_state: dict[str, str] = {}
@@ -99,6 +106,8 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     open_files_max: int | None = None
     draining: bool = False
     held_by: HeldBy | None = None
+    largest_topics: dict[str, int] = {}
+    """The estimated bytes of the largest topics. Empty unless the node's disk has reached its first watermark."""
     tables: dict[str, int] = {}
     delivered_messages: int | None = None
     settings: dict[str, Any] = {}
@@ -173,6 +182,11 @@ class GroupView:
         This is the leader if there is one, and otherwise the node with the most up-to-date log.
         """
         return self.leader or max(self.responding, key=lambda node: newness(node.raft), default=None)
+
+    @property
+    def largest_topics(self) -> Mapping[str, int]:
+        """The bytes of the largest topics, if the disk of any node is filling up."""
+        return max((node.raft.largest_topics for node in self.nodes), key=len, default={})
 
     def node(self, node_id: str) -> NodeView | None:
         return next((node for node in self.nodes if node.node_id == node_id), None)

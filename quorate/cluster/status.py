@@ -79,6 +79,7 @@ class NodeStatus:
     messages_out: int | None = None
     group_uuid: str | None = None
     held_by: HeldBy | None = None
+    largest_topics: Mapping[str, int] | None = None
     health: Health | None = None
     is_ready: bool = True
     """False until a node with the role of leader has applied the first log entry of its term."""
@@ -129,7 +130,7 @@ def _report_in(info: Mapping[str, str]) -> RaftReport:
     fields |= {key: fields.get(key, "").replace(";", " ").split() for key in ("members", "learners")}
     peers = msgspec.json.decode(fields.get("peers", "{}"))
     fields["held_by"] = msgspec.json.decode(fields.get("held_by", "null"))
-    fields["health"] = msgspec.json.decode(fields.get("health", "{}"))
+    fields |= {key: msgspec.json.decode(fields.get(key, "{}")) for key in ("health", "largest_topics")}
     fields["connected"] = {name: peer["connected"] for name, peer in peers.items()}
     fields["handshake_errors"] = {name: peer.get("handshake_error") for name, peer in peers.items()}
     return msgspec.convert(fields, RaftReport, strict=False)
@@ -156,6 +157,7 @@ def _from_runtime_info(node: RunningNode, info: Mapping[str, str]) -> NodeStatus
         messages_out=int(info["msgGetTotalTodayNow"]),
         group_uuid=raft.group_uuid,
         held_by=raft.held_by,
+        largest_topics=raft.largest_topics or None,
         health=raft.health,
     )
     if not raft.members:

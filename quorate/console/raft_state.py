@@ -92,7 +92,8 @@ class GroupState:
     """The number of voters that respond and can acknowledge entries."""
     is_draining: bool
     held_by: HeldBy | None = None
-    """What keeps the log from being deleted, according to the leader."""
+    """The oldest held message, according to the leader."""
+    largest_topics: Mapping[str, int] | None = None
     members: tuple[MemberState, ...]
     silent: Mapping[str, str]
     """The registered addresses that have never responded, so that their node is unknown, each with the reason."""
@@ -135,6 +136,7 @@ def group_of(name: str, sources: Sequence[Source]) -> GroupState:
         available=sum(member.is_available for member in voters),
         is_draining=newest.draining,
         held_by=None if leader is None else leader.held_by,
+        largest_topics=view.largest_topics,
         members=members,
         silent={each.address: each.reason for each in sources if each.node_id is None},
         stored=max((report.tables["put_messages_total"] for report in reports), default=None),

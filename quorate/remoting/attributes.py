@@ -69,6 +69,19 @@ class Hours(Attribute[float]):
 
 
 @frozen
+class Size(Attribute[int]):
+    """A number of bytes, which may have a binary unit."""
+
+    @property
+    def values_text(self) -> str:
+        return "bytes, or a whole number of KiB, MiB, GiB or TiB such as 10GiB"
+
+    def parse(self, text: str) -> int | None:
+        found = re.fullmatch(r"([0-9]{1,18})(?:([KMGT])iB)?", text)
+        return int(found[1]) << 10 * " KMGT".index(found[2] or " ") if found else None
+
+
+@frozen
 class EscapedName(Attribute[str]):
     """A name of up to 255 bytes, in which `%XX` stands for a byte."""
 
@@ -121,10 +134,10 @@ RESERVE_TIME: Final = Hours(
     "--retention-hours",
     since=5,
 )
-RESERVE_BYTES: Final = Attribute(
+RESERVE_BYTES: Final = Size(
     "reserve.bytes",
     0,
-    range(1 << 62),
+    (),
     "The size above which each Raft group deletes the topic's oldest messages. 0 means no limit.",
     "--retention-bytes",
     since=7,

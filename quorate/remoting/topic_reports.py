@@ -46,6 +46,8 @@ class TopicFigures(msgspec.Struct, kw_only=True):
     """The size, traffic and lag of a topic."""
 
     messages: int = 0
+    stored_bytes: int | None = None
+    """An estimate of the size of those messages in one replica."""
     oldest_ms: int | None = None
     newest_ms: int | None = None
     in_rate: float | None = None

@@ -46,7 +46,7 @@ def _expiry(group: GroupProgress) -> Iterator[Finding]:
     totals = group.totals
     if totals.expiring_topics:
         evidence = f"The oldest unfinished message of {_names(totals.expiring_topics)} is near the retention limit."
-        advice = "Let the group catch up, or raise retention_hours or retention_bytes."
+        advice = "Let the group catch up, or raise the retention of the topic or its Raft group."
         yield Finding("expiring", "Retention will soon delete unread messages.", evidence, advice)
     if totals.expired_by_topic:
         parts = [f"{plural(count, 'message')} of {topic}" for topic, count in totals.expired_by_topic]

@@ -143,9 +143,9 @@ async def test_a_topic_gets_a_type_and_keeps_it(tmp_path: Path) -> None:
         async def described() -> object:
             return json.loads((await command("topic", "describe", "orders", "--json")).stdout)
 
-        assert await described() == {"topic": "orders", "queues": 2, "type": "mixed"}
+        assert await described() == {"topic": "orders", "queues": 2, "type": "mixed", "bytes": 0}
         assert (await command("topic", "create", "orders", "--type", "fifo")).exit_code == 0
-        assert await described() == {"topic": "orders", "queues": 2, "type": "fifo"}
+        assert await described() == {"topic": "orders", "queues": 2, "type": "fifo", "bytes": 0}
         assert (await command("topic", "create", "orders", "--queues", "3")).exit_code == 0
         for name, reason in (("lite", "no lite topics"), ("loud", "use one of mixed, normal")):
             rejected = await command("topic", "create", "orders", "--type", name)

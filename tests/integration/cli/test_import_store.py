@@ -211,6 +211,14 @@ def test_unsupported_state_is_reported(store: Path) -> None:
     assert "bans of a consumer group from single topics: 1" in warnings
 
 
+@pytest.mark.parametrize(("hours", "warning"), [(1, "would hide messages"), (8760, "keeps messages for 8760 hours")])
+def test_only_a_longer_retention_of_a_topic_is_imported(store: Path, hours: int, warning: str) -> None:
+    file, attributes = store / "config" / "topics.json", f'"orders":{{"attributes":{{"reserve.time":"{hours}"}}'
+    file.write_text(file.read_text().replace('"orders":{\n\t\t\t"attributes":{}', attributes))
+    (found,) = (each for each in imported(store)["warnings"] if "reserve.time" in each)
+    assert warning in found and found.startswith("not imported") == (hours == 1)
+
+
 def test_a_delay_level_that_is_no_number_is_explained(store: Path) -> None:
     (store / "config" / "delayOffset.json").write_text('{"offsetTable":{"x":1}}')
     assert "delayOffset.json cannot be parsed" in refusal(store, CHECK_FAILED)

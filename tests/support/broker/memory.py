@@ -269,6 +269,9 @@ class MemoryGroup:
 
     # ---------------------------------------------------------------------------------------------------------- reading
 
+    def stored_from(self, position: int) -> int:
+        return max(0, self.end_position - max(position, self.first_position))
+
     def count_retained(self, start: int, end: int) -> int:
         return 0
 

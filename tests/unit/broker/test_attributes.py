@@ -20,7 +20,7 @@ def set_attribute(rig, change):
     ("change", "named"),
     [
         ("message.type=LITE", "FIFO"),
-        ("reserve.bytes=1GB", "0 to "),
+        ("reserve.bytes=1GB", "such as 10GiB"),
         ("reserve.time=0", "hours above 0"),
         ("hold.unread=yes", "true"),
         ("max.message.bytes=1MB", "0 to 2147483647"),
