@@ -57,7 +57,7 @@ _FAILURES = (LoadFailed, QuorateFailed, wire.WireError, wire.Rejected, OSError)
 _TOPIC = "load"
 _RAMP_S = 0.15
 """The time for which each load runs before it is measured, so that its connections are open and its windows full."""
-_SUSPENDABLE = "election_timeout_ms_min = 20000\nelection_timeout_ms_max = 30000"
+SUSPENDABLE = "election_timeout_ms_min = 20000\nelection_timeout_ms_max = 30000"
 """The settings with which a Raft group keeps its leader although it is suspended between measurements."""
 _WRITTEN_PER_S = 700 << 20
 """An upper estimate of the bytes that three replicas write in a second."""
@@ -281,7 +281,7 @@ class PairedRun:
         rate = {RATE: 1 - _SLOWDOWN_MAX, CPU: None}
         latency = dict.fromkeys((LATENCY, TAIL_LATENCY), 1 + _SLOWDOWN_MAX)
         goals: _Goals = {"sends": rate, "one in flight": latency, "pulls": rate, "batches": rate}
-        with with_group_settings(_SUSPENDABLE) as config:
+        with with_group_settings(SUSPENDABLE) as config:
 
             def start(checkout: Path | None) -> AbstractContextManager[_Loads]:
                 options = [*self.ours_options, config]
