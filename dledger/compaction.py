@@ -2,11 +2,12 @@
 
 A round has four steps:
 
-1. Choose old segments and retained files that are mostly garbage.
-2. Copy their live ranges into new retained files (`dledger.store.retained`), under temporary names.
-3. Wait until both checkpoints cover the index at which the ranges were listed. A restart may use either checkpoint, and
-   an older one would show messages that the files lack.
-4. Rename the files, and delete what they replace.
+1. Choose old segments and retained files that are mostly garbage, and list their live ranges.
+2. Wait until both checkpoints cover the index of that listing. A restart may use either checkpoint, and an older one
+   would show messages that the new files lack.
+3. Copy the live ranges into a new retained file (`dledger.store.retained`), and sync it. If they have become fewer,
+   wait for the checkpoints again.
+4. Rename the file, and delete what it replaces. Steps 3 and 4 take one file at a time, so they need little space.
 
 A damaged retained file is repaired by the same steps, with the unreadable ranges fetched from a peer.
 """
@@ -23,7 +24,6 @@ from dledger.config import GroupConfig
 from dledger.disk_health import DiskMonitor
 from dledger.machine import LiveData, StateMachine
 from dledger.store.log_store import LogStore
-from dledger.store.manifest import RetainedInfo
 from dledger.store.retained import BLOCK_BYTES, Block, Range, RetainedWriter
 from dledger.wake_up import WakeUp
 from quorate.runtime.env import Env
@@ -35,7 +35,8 @@ LIVE_SHARE_TIGHT = 0.9
 """The same while space is short and needed messages prevent a trim."""
 FILES_PER_SEGMENT = 4
 """Neighbours are merged up to this fraction of a segment."""
-FILES_PER_ROUND = 16
+SEGMENTS_PER_ROUND = 8
+"""A round ends once it has chosen this much live data from the log."""
 HEADROOM_PARTS = 4
 """Garbage may take this fraction of the free space while it is still useful, or to save checkpoints."""
 CHECKPOINT_SECONDS = 5.0
@@ -162,8 +163,14 @@ class Compactor:
 
     # Choosing.
 
+    @property
+    def _is_short(self) -> bool:
+        """Whether a limit is near. A round takes seconds, so it must begin before the limit is reached."""
+        store = self._store
+        return HEADROOM_PARTS * self._headroom() <= store.retained.nbytes + store.position_end - store.first_position
+
     def _share(self) -> float:
-        is_tight = self._headroom() <= 0 and self._machine.trim_floor() < self._limit()
+        is_tight = self._is_short and self._machine.trim_floor() < self._limit()
         return LIVE_SHARE_TIGHT if is_tight else LIVE_SHARE
 
     def _end(self) -> int:
@@ -189,7 +196,7 @@ class Compactor:
         """Return the retained files to rewrite, with their live bytes."""
         spans, began = list(self._store.retained.spans()), self._clock.monotonic()
         state = self.live.changes, share
-        is_due = state != self._files_checked and (began >= self._survey_at or self._headroom() <= 0)
+        is_due = state != self._files_checked and (began >= self._survey_at or self._is_short)
         if not spans or not (is_due or self._store.retained.damaged):
             return []
         sizes = await self.live.live_bytes([spans[0][0], *(end for _start, end, _file in spans)])
@@ -214,7 +221,7 @@ class Compactor:
             return []
         found: list[Piece] = []
         size, rest = await self.live.live_bytes([start, start + nbytes, end])
-        budget = FILES_PER_ROUND * nbytes // FILES_PER_SEGMENT
+        budget = SEGMENTS_PER_ROUND * nbytes
         while budget > 0 and (size <= share * nbytes or size + rest <= share * (end - start)):
             found.append(Piece(start, start + nbytes, size))
             start, budget = start + nbytes, budget - size
@@ -234,61 +241,98 @@ class Compactor:
 
     async def _round(self) -> bool:
         """Rewrite some files, and return whether any were replaced."""
-        share, env, store = self._share(), self._env, self._store
+        share, done = self._share(), 0
         chosen = [*await self._sparse_files(share), *await self._sparse_segments(share)]
         files = [file for file in self._files() if self._is_free(file) and self._is_intact(file)]
         pieces = merged(list(filter(self._is_free, chosen)), files, self._segment_bytes // FILES_PER_SEGMENT)
-        writers: list[RetainedWriter] = []
-        written: list[tuple[str, RetainedInfo]] = []
-        space, end = self._disk.usage.free // 2, store.first_position
         try:
-            for piece in pieces:
-                if len(written) >= FILES_PER_ROUND or (written and piece.nbytes > space) or piece.start > end:
-                    continue
-                if (info := await self._write(piece, writers)) is not None:
-                    written.append((writers[-1].path, info))
-                    space, end = space - info.nbytes, max(end, piece.end)
-            done = await self._publish(written) if written else 0
-        finally:
-            with trio.CancelScope(shield=True):
-                for writer in writers:
-                    await env.run_in_thread(writer.discard)
+            listed = [each for piece in pieces if (each := await self._listed(piece, share)) is not None]
+            if listed and await self._is_covered(listed[-1][1]):
+                for piece, index in listed:
+                    if piece.start <= self._store.first_position and self._is_free(piece):
+                        done += await self._rewrite(piece, index)
+        except OSError as error:
+            self._postpone(error)
         self._is_stuck = not done and len(pieces) > 0
-        if done:
-            await self._disk.refresh_usage()
         return done > 0
+
+    def _postpone(self, error: OSError) -> None:
+        if not self.live.is_transient(error):
+            raise error
+        self._log.warning("compaction is postponed", error=str(error))
 
     def _is_intact(self, piece: Piece) -> bool:
         return not any(file.is_damaged for _start, _end, file in self._store.retained.spans(piece.start, piece.end))
 
-    async def _write(self, piece: Piece, writers: list[RetainedWriter]) -> RetainedInfo | None:
-        """Write the file for `piece`, and add its writer to `writers`. Return None if that is impossible or useless."""
-        run_in_thread, state = self._env.run_in_thread, (self.live.changes, self._share())
-        try:
-            writer = await run_in_thread(RetainedWriter, self._env.files, self._folder, piece.start, piece.end)
-            writers.append(writer)
-            index = await self.live.list_ranges(piece.start, piece.end, partial(self._copy, writer))
-            info: RetainedInfo = await run_in_thread(writer.finish, index)
-        except _Unreadable as error:
-            if self._clock.monotonic() >= self._alarm_at and self._is_free(piece):
-                self._alarm_at = self._clock.monotonic() + ALARM_SECONDS
-                self._log.error(
-                    "a retained file is damaged, and no peer can supply its messages; they cannot be read",
-                    position=error.args[0],
-                    way_out="start the other nodes, restore a backup, or purge the topic",
-                )
-            return None
-        except OSError as error:
-            if not self.live.is_transient(error):
-                raise
-            self._log.warning("compaction is postponed", error=str(error))
-            return None
+    async def _listed(self, piece: Piece, share: float) -> tuple[Piece, int] | None:
+        """Return the piece with its exact size and the index of that listing, or None if a rewrite gains nothing."""
+        state, nbytes = (self.live.changes, share), 0
+
+        async def add(parts: list[tuple[int, int]]) -> None:
+            nonlocal nbytes
+            nbytes += sum(size for _position, size in parts)
+            await trio.lowlevel.checkpoint()
+
+        index = await self.live.list_ranges(piece.start, piece.end, add)
         old = [file for _start, _end, file in self._store.retained.spans(piece.start, piece.end)]
-        is_rewrite = len(old) == 1 and piece.end <= self._store.first_position and not old[0].is_damaged
-        if is_rewrite and writer.data_bytes >= old[0].data_bytes:
+        is_one_file = len(old) == 1 and piece.end <= self._store.first_position
+        if is_one_file and not old[0].is_damaged and nbytes >= old[0].data_bytes:
             old[0].checked = state  # the estimate was wrong
             return None
-        return info
+        return piece._replace(nbytes=nbytes), index
+
+    async def _is_covered(self, index: int) -> bool:
+        """Wait until both checkpoints cover `index`. Return False if that takes too long."""
+        clock = self._clock
+        ask_at = began = clock.monotonic()
+        while self._covered() < index:
+            if clock.monotonic() >= began + WAIT_SECONDS_MAX:
+                return False
+            if self._is_hurried or clock.monotonic() >= ask_at:
+                ask_at = clock.monotonic() + CHECKPOINT_SECONDS
+                self._machine.checkpoint_soon()
+            await clock.sleep(POLL_SECONDS)
+        return True
+
+    async def _rewrite(self, piece: Piece, index: int) -> bool:
+        """Replace a piece that was listed at `index`, which both checkpoints cover. Return whether that was done."""
+        run_in_thread = self._env.run_in_thread
+        writer = await run_in_thread(RetainedWriter, self._env.files, self._folder, piece.start, piece.end)
+        try:
+            latest = await self.live.list_ranges(piece.start, piece.end, partial(self._copy, writer))
+            # Live ranges only become fewer, so the same size means the same ranges.
+            info = await run_in_thread(writer.finish, index if writer.data_bytes == piece.nbytes else latest)
+            is_repair = not self._is_intact(piece)
+            if not await self._is_covered(info.index) or not self._is_free(piece):
+                return False
+            if not await self._store.replace(piece.start, piece.end, (writer.path, info)):
+                return False
+        except _Unreadable as error:
+            self._report_unreadable(error.args[0])
+            return False
+        except OSError as error:
+            self._postpone(error)  # a smaller file may still fit
+            return False
+        finally:
+            with trio.CancelScope(shield=True):
+                await run_in_thread(writer.discard)
+        self._counters["compactions"] += 1
+        self._counters["compacted_bytes"] += info.nbytes
+        if is_repair:
+            self._counters["retained_repairs"] += 1
+            self._log.warning("a damaged retained file was replaced", start=piece.start, end=piece.end)
+        self._removed()
+        await self._disk.refresh_usage()
+        return True
+
+    def _report_unreadable(self, position: int) -> None:
+        if self._clock.monotonic() >= self._alarm_at and position >= self._trimmed():
+            self._alarm_at = self._clock.monotonic() + ALARM_SECONDS
+            self._log.error(
+                "a retained file is damaged, and no peer can supply its messages; they cannot be read",
+                position=position,
+                way_out="start the other nodes, restore a backup, or purge the topic",
+            )
 
     async def _copy(self, writer: RetainedWriter, parts: list[tuple[int, int]]) -> None:
         """Add live (position, size) ranges to a new file, and then pause for as long unless that is urgent."""
@@ -312,33 +356,7 @@ class Compactor:
     def _is_hurried(self) -> bool:
         store = self._store
         is_large = HEADROOM_PARTS * (store.position_end - store.first_position) > self._headroom()
-        return is_large or store.retained.damaged > 0
-
-    async def _publish(self, written: Sequence[tuple[str, RetainedInfo]]) -> int:
-        """Put the files into place once that is safe, and return how many were."""
-        clock, store = self._clock, self._store
-        index, began = written[-1][1].index, clock.monotonic()
-        ask_at = began
-        while self._covered() < index:
-            if clock.monotonic() >= began + WAIT_SECONDS_MAX:
-                return 0
-            if self._is_hurried or clock.monotonic() >= ask_at:
-                ask_at = clock.monotonic() + CHECKPOINT_SECONDS
-                self._machine.checkpoint_soon()
-            await clock.sleep(POLL_SECONDS)
-        done = 0
-        for path, info in written:
-            piece = Piece(info.start, info.end, info.nbytes)
-            is_repair = not self._is_intact(piece)
-            if self._is_free(piece) and await store.replace(info.start, info.end, (path, info)):
-                done += 1
-                self._counters["compactions"] += 1
-                self._counters["compacted_bytes"] += info.nbytes
-                self._counters["retained_repairs"] += is_repair
-                if is_repair:
-                    self._log.warning("a damaged retained file was replaced", start=info.start, end=info.end)
-                self._removed()
-        return done
+        return is_large or self._is_short or store.retained.damaged > 0
 
     async def drop_before(self, position: int) -> None:
         """Delete this node's copy of old positions that a peer has. An install or a repair fetches them again."""

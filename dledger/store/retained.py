@@ -205,7 +205,11 @@ class RetainedWriter:
         self._columns = [array("Q") for _ in range(_COLUMNS)]
         self._waiting: list[Range] = []
         self._waiting_bytes = self._size = self._synced = self._count = 0
-        self.data_bytes = 0
+        self._written_bytes = 0
+
+    @property
+    def data_bytes(self) -> int:
+        return self._written_bytes + self._waiting_bytes
 
     def add(self, ranges: Iterable[Range]) -> None:
         """Append ranges, which must ascend and lie within the file's positions."""
@@ -220,7 +224,7 @@ class RetainedWriter:
         self._file.pwrite(content, self._size)
         self._size += len(content)
         self._count += len(self._waiting)
-        self.data_bytes += self._waiting_bytes
+        self._written_bytes += self._waiting_bytes
         row = self._waiting[0][0], self._size, self._count, crc32(content)
         for column, value in zip(self._columns, row, strict=True):
             column.append(value)

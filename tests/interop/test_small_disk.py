@@ -32,7 +32,7 @@ import base64, os
 from {celery_app.__name__} import app
 app.tasks["wait_late"].delay("long")
 for number in range({BACKLOG_TASKS}):
-    padding = base64.b85encode(os.urandom({TASK_BYTES})).decode()
+    padding = base64.b64encode(os.urandom({TASK_BYTES * 3 // 4})).decode()
     app.tasks["run"].apply_async([f"backlog{{number}}"], {{"padding": padding}}, queue="backlog")
 """
 
@@ -65,7 +65,8 @@ def test_twenty_disks_of_tasks_pass_a_running_task_a_backlog_and_an_audit_topic(
         task_load(running, tmp_path) as load,
     ):
         running.run_json("topic", "create", "audit", "--retention-hours", "8760")
-        with program(url_of(running.namesrv), tmp_path, [sys.executable, "-c", _SEND_LASTING_TASKS]) as sender:
+        command = [sys.executable, "-c", _SEND_LASTING_TASKS]
+        with load.slowed(), program(url_of(running.namesrv), tmp_path, command) as sender:
             assert sender.wait(WAIT_S) == 0
         peak = 0
 
