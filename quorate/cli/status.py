@@ -179,5 +179,5 @@ def _print_tables(statuses: list[NodeStatus]) -> None:
             click.echo(f"{one.name} has delays: {one.health.text}")
         if one.is_leader and one.held_by is not None:
             click.echo(f"{one.group}: {one.held_by.text}")
-    for group, topics in {one.group: one.largest_topics for one in statuses if one.largest_topics}.items():
-        click.echo(f"{group}: {largest_text(topics)}")
+    for name, topics in {one.group: one.largest_topics for one in statuses if one.largest_topics}.items():
+        click.echo(f"{name}: {largest_text(topics)}")

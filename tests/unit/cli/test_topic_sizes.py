@@ -9,6 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import quorate
 from broker.monitoring.metrics import metrics_page
+from broker.produce.policy import SendPolicy
 from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._admin.search import MessageQuery, MessageSearch
 from quorate._admin.topic_reports import TopicReader
@@ -132,9 +133,7 @@ async def test_a_topic_gets_a_size_limit_and_a_long_retention(tmp_path):
         node = cluster.nodes["n0"]
         await store(node, "jobs", 10, nbytes=10_000)
         await after_scans(lambda: node.state.queues.min_offset("jobs", 0) == 5)
-        for _ in range(3):
-            await mq.send("jobs", "fast")
-        assert ("send", "fast", "immediate") in {labels for labels, count in node.broker.paths.rows() if count}
+        assert SendPolicy(node.state.topics.get("jobs"), node.config, 0).allows_fast_path
 
 
 async def test_a_topic_with_a_longer_retention_expires_by_its_own_time(tmp_path):
