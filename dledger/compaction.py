@@ -35,7 +35,7 @@ LIVE_SHARE_TIGHT = 0.9
 """The same while space is short and needed messages prevent a trim."""
 FILES_PER_SEGMENT = 4
 """Neighbours are merged up to this fraction of a segment."""
-SEGMENTS_PER_ROUND = 8
+SEGMENTS_PER_ROUND = 32
 """A round ends once it has chosen this much live data from the log."""
 HEADROOM_PARTS = 4
 """Garbage may take this fraction of the free space while it is still useful, or to save checkpoints."""

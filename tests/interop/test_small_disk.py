@@ -25,7 +25,9 @@ DISKS = 20
 AUDIT_SHARE = 0.02
 AUDIT_BYTES = 4096
 BACKLOG = "celery-queue-backlog"
-BACKLOG_TASKS = DISK_BYTES // 4 // TASK_BYTES
+STORED_BYTES = TASK_BYTES * 4 // 3
+"""The size of a task in the log, because kombu encodes it in Base64."""
+BACKLOG_TASKS = DISK_BYTES // 4 // STORED_BYTES
 CONFIG = config_with(segment_bytes=5 << 20)
 _SEND_LASTING_TASKS = f"""
 import base64, os
@@ -75,11 +77,11 @@ def test_twenty_disks_of_tasks_pass_a_running_task_a_backlog_and_an_audit_topic(
             peak = max(peak, *(used_bytes(running, name) for name in BROKERS))
             # Clients retry a rejected send for some seconds, so they might not notice a short rejection.
             assert peak < DISK_BYTES * 0.9, f"a disk reached the watermark for rejections after {load.sent} tasks"
-            while len(audited) * AUDIT_BYTES < load.sent * TASK_BYTES * AUDIT_SHARE:
+            while len(audited) * AUDIT_BYTES < load.sent * STORED_BYTES * AUDIT_SHARE:
                 body = random.Random(len(audited)).randbytes(AUDIT_BYTES)
                 mq.send("audit", body)
                 audited.append(crc32(body))
-            return load.sent * TASK_BYTES >= disks * DISK_BYTES
+            return load.sent * STORED_BYTES >= disks * DISK_BYTES
 
         for disks in range(1, DISKS + 1):
             load.wait_for(lambda disks=disks: has_passed(disks), f"tasks of {disks} times the disk's size")
