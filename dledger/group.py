@@ -392,6 +392,13 @@ class RaftGroup:
         """
         return None if self._driver is None else await self._driver.store.ranges_from(position, end)
 
+    async def read_retained_file(self, file_id: int, offset: int, nbytes: int) -> bytes | None:
+        """Return verified bytes of a retained file that `manifest` lists, or None if it is gone or damaged."""
+        store = None if self._driver is None else self._driver.store
+        return (
+            None if store is None else await store.in_retained(lambda files: files.read_file(file_id, offset, nbytes))
+        )
+
     def count_retained(self, start: int, end: int) -> int:
         """Return an upper bound of the number of ranges that compaction has kept in [start, end)."""
         retained = None if self._driver is None else self._driver.store.retained
@@ -534,6 +541,11 @@ class RaftGroup:
         """
         if self._life.fetch_server is not None:
             self._life.fetch_server.lease(holder, position, seconds)
+
+    async def wait_for_replacements(self) -> None:
+        """Wait for a trim or compaction that began before `hold_segments` was called, and so does not honor it."""
+        if self._driver is not None:
+            await self._driver.store.wait_for_replacements()
 
     def trim_to(self, position: int, *, is_forced: bool = False) -> int:
         """Make all members delete their log before `position`, and return the position that is actually used.

@@ -10,8 +10,8 @@
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
 | RAFT_DRAIN | `draining` | - |
 | RAFT_DRAIN_STATUS | - | `DrainStatus` |
-| RAFT_BACKUP_MANIFEST | - | the log's range, its closed segments, and the checkpoint |
-| RAFT_BACKUP_CHUNK | `position`, or `checkpoint_index` and `offset`; `nbytes` | the bytes; header field `crc32` |
+| RAFT_BACKUP_MANIFEST | `with_retained` | the log's range, closed segments, retained files and checkpoint |
+| RAFT_BACKUP_CHUNK | `nbytes`; `position`, or `offset` in `checkpoint_index` or `retained_id` | bytes; field `crc32` |
 
 An error response gives the reason in its remark.
 """
@@ -33,6 +33,7 @@ from broker.state.proposer import is_committed
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.errors import LedgerError, NotLeader
 from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
+from dledger.store.incoming import retained_problem
 from quorate.remoting.bodies import DrainStatus, decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -49,7 +50,7 @@ CHUNK_BYTES_MAX: Final = 1024 * 1024
 BACKUP_IDLE_S: Final = 600.0
 """How long the checkpoint of an abandoned backup is kept in memory."""
 BACKUP_LEASE_S: Final = 60.0
-"""After each RAFT_BACKUP_CHUNK request, the log segments still to be copied are protected from deletion this long."""
+"""After each RAFT_BACKUP_CHUNK request, the files still to be copied are neither deleted nor compacted this long."""
 
 
 class TransferBody(msgspec.Struct):
@@ -70,10 +71,16 @@ class DeleteExpiredBody(msgspec.Struct):
     position: int | None = None
 
 
+class BackupManifestBody(msgspec.Struct):
+    with_retained: bool = False
+    """Whether the client copies retained files. Releases before 0.6.0 would omit them."""
+
+
 class BackupChunkBody(msgspec.Struct):
     nbytes: int
     position: int | None = None
     checkpoint_index: int | None = None
+    retained_id: int | None = None
     offset: int = 0
 
 
@@ -222,18 +229,26 @@ class RaftProcessor:
     # ---------------------------------------------------------------------------------------------------------- backup
 
     def backup_manifest(self, request: Command, conn: Client) -> bytes | None:
-        """Handle RAFT_BACKUP_MANIFEST: list the log segments and the checkpoint that a backup must copy."""
-        return self._in_job(self._backup_manifest, request, conn, None)
+        """Handle RAFT_BACKUP_MANIFEST: list the files and the checkpoint that a backup must copy."""
+        body = decode_strict_request(request.body, BackupManifestBody)
+        return self._in_job(self._backup_manifest, request, conn, body.with_retained)
 
-    async def _backup_manifest(self, request: Command, conn: Client, _nothing: None) -> bytes:
+    async def _backup_manifest(self, request: Command, conn: Client, with_retained: bool) -> bytes:
         run_in_thread = self._broker.env.run_in_thread
+        # The files stop changing first, so that the checkpoint is at least as new as each of them.
+        self._hold(conn, self._raft.first_position)
+        await self._raft.wait_for_replacements()
         found = await run_in_thread(read_checkpoint, self._broker.env.files, self._raft.config.data_dir)
         self._backup = None if found is None else (found.index, await run_in_thread(pack_checkpoint, found))
         self._backup_at = self._clock.monotonic()
         manifest = self._raft.manifest()
-        self._hold(conn, self._raft.first_position)
         if manifest is None:
-            return _reject(request, "the log is not served now", ResponseCode.SERVICE_NOT_AVAILABLE)
+            return self._end_backup(request, conn, "the log is not served now", ResponseCode.SERVICE_NOT_AVAILABLE)
+        if manifest.base.retained_span and not with_retained:
+            remark = "the log is compacted, and this client would omit its retained files; use Quorate 0.6.0 or later"
+            return self._end_backup(request, conn, remark)
+        if problem := retained_problem(manifest, 0 if found is None else found.index):
+            return self._end_backup(request, conn, f"{problem}; back up another node, or wait for this one's repair")
         statistics = self._raft.statistics()
         config = self._broker.config
         names = ("first_index", "commit_index", "first_position", "committed_position")
@@ -250,6 +265,7 @@ class RaftProcessor:
                     manifest.base, filter=lambda field, value: bool(value) or field.name != "retained_span"
                 ),
                 "segments": [attrs.asdict(segment) for segment in manifest.segments],
+                "retained": [attrs.asdict(info) for info in manifest.retained],
                 **{name: getattr(statistics, name) for name in names},
                 "checkpoint": None
                 if backup is None
@@ -258,16 +274,18 @@ class RaftProcessor:
         )
 
     def backup_chunk(self, request: Command, conn: Client) -> bytes | None:
-        """Handle RAFT_BACKUP_CHUNK: return committed bytes of one log segment, or a part of the checkpoint."""
+        """Handle RAFT_BACKUP_CHUNK: return a part of a committed segment, a retained file or the checkpoint."""
         body = decode_strict_request(request.body, BackupChunkBody)
         if not 0 < body.nbytes <= CHUNK_BYTES_MAX or body.offset < 0:
             remark = f"a chunk has 1 to {CHUNK_BYTES_MAX} bytes, from an offset of 0 or more"
             return _reject(request, remark, ResponseCode.INVALID_PARAMETER)
-        if (body.position is None) == (body.checkpoint_index is None):
-            remark = "a chunk needs exactly one of position (log) and checkpoint_index (checkpoint)"
+        if (body.position, body.checkpoint_index, body.retained_id).count(None) != 2:
+            remark = "a chunk needs exactly one of position (log), checkpoint_index and retained_id"
             return _reject(request, remark, ResponseCode.INVALID_PARAMETER)
         if body.position is not None:
             return self._in_job(self._log_chunk, request, conn, (body.position, body.nbytes))
+        if body.retained_id is not None:
+            return self._in_job(self._retained_chunk, request, conn, (body.retained_id, body.offset, body.nbytes))
         if self._backup is None or self._backup[0] != body.checkpoint_index:
             return _reject(
                 request, f"checkpoint {body.checkpoint_index} is no longer available: request the manifest again"
@@ -275,9 +293,21 @@ class RaftProcessor:
         self._backup_at = self._clock.monotonic()
         return _chunk(request, self._backup[1][body.offset : body.offset + body.nbytes])
 
-    def _hold(self, conn: Client, position: int) -> None:
-        """Postpone the deletion of the log segments from `position` on, because a backup is copying them."""
-        self._raft.hold_segments(f"backup to {conn.peer_text}", position, BACKUP_LEASE_S)
+    def _hold(self, conn: Client, position: int, seconds: float = BACKUP_LEASE_S) -> None:
+        """Postpone the deletion and compaction of the files from `position` on, because a backup is copying them."""
+        self._raft.hold_segments(f"backup to {conn.peer_text}", position, seconds)
+
+    def _end_backup(self, request: Command, conn: Client, remark: str, code: int = ResponseCode.SYSTEM_ERROR) -> bytes:
+        """Reject a request, and end the backup's lease, which would delay the repair of a retained file."""
+        self._hold(conn, self._raft.first_position, 0.0)
+        return _reject(request, remark, code)
+
+    async def _retained_chunk(self, request: Command, conn: Client, where: tuple[int, int, int]) -> bytes:
+        self._hold(conn, self._raft.first_position)
+        data = await self._raft.read_retained_file(*where)
+        if data is None:
+            return self._end_backup(request, conn, f"the retained file {where[0]:016x} is damaged or gone")
+        return _chunk(request, data)
 
     async def _log_chunk(self, request: Command, conn: Client, where: tuple[int, int]) -> bytes:
         self._hold(conn, where[0])

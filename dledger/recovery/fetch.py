@@ -31,7 +31,7 @@ from dledger.store.faults import FaultyRange
 from dledger.store.incoming import encode_manifest
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import Manifest, SegmentInfo
-from dledger.store.retained import BLOCK_BYTES, Block, Range, RetainedFiles, pack_block
+from dledger.store.retained import BLOCK_BYTES, Block, Range, pack_block
 from dledger.transport.link import BULK_PIECE_BYTES_MAX, Link
 from dledger.transport.peers import Peers
 from dledger.transport.wire import Fetch, Fetched, FetchKind, FetchStatus
@@ -182,11 +182,7 @@ class LogSource:
         return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=manifest.retained_range[0])
 
     async def _retained(self, file_id: int, offset: int, nbytes: int) -> FetchResponse:
-        def read(retained: RetainedFiles) -> bytes | None:
-            file = next((each for each in retained.files if each.info.id == file_id and not each.is_damaged), None)
-            return None if file is None or offset + nbytes > file.info.nbytes else file.read_verified(nbytes, offset)
-
-        data = await self._store.in_retained(read)
+        data = await self._store.in_retained(lambda retained: retained.read_file(file_id, offset, nbytes))
         if data is None:
             return FetchResponse(FetchStatus.GONE, reason="no such retained file")
         return FetchResponse(FetchStatus.OK, data)

@@ -589,6 +589,11 @@ class LogStore(LogReader):
         await self._delete(unused)
         return unused is not None
 
+    async def wait_for_replacements(self) -> None:
+        """Wait until the calls of `trim` and `replace` that have begun are reflected in the manifest."""
+        async with self._creating:
+            pass
+
     def _name_retained(self, temporary: str, info: RetainedInfo) -> RetainedFile:
         files, folder = self._env.files, f"{self._folder}/{RETAINED_FOLDER}"
         files.rename(temporary, f"{folder}/{info.name}")

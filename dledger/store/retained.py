@@ -107,14 +107,13 @@ class RetainedFile:
     def open(cls, files: Files, path: str) -> RetainedFile:
         """Read the block index of the file at `path`, which must have the name of a retained file. Blocks."""
         name = path.rpartition("/")[2]
-        found = cls(RetainedInfo(int(name[:20]), int(name[21:41])), path, files.open(path))
+        file = files.open(path)
+        found = cls(RetainedInfo(int(name[:20]), int(name[21:41])), path, file)
         with suppress(RetainedDamaged):
-            found._load()
+            found._load(file.size())
         return found
 
-    def _load(self) -> None:
-        assert self.file is not None
-        nbytes = self.file.size()
+    def _load(self, nbytes: int) -> None:
         magic, version, start, end, index, data_bytes, blocks, file_id = _TRAILER.unpack(
             self.read_raw(_TRAILER.size, nbytes - _TRAILER.size)
         )
@@ -159,11 +158,10 @@ class RetainedFile:
 
     def block(self, number: int, *, may_wait: bool = True) -> Block | None:
         """Read and verify a block. Without `may_wait`, return None unless it is in the page cache. Raises OSError."""
-        assert self.file is not None
-        offset = self._ends[number - 1] if number else 0
+        file, offset = self.file, self._ends[number - 1] if number else 0
         nbytes = self._ends[number] - offset
         try:
-            content = self.read_raw(nbytes, offset) if may_wait else self.file.pread_nowait(nbytes, offset)
+            content = self.read_raw(nbytes, offset) if may_wait or file is None else file.pread_nowait(nbytes, offset)
         except OSError as error:
             if error.errno not in UNREADABLE:
                 raise
@@ -189,6 +187,30 @@ class RetainedFile:
     def close(self) -> None:
         if self.file is not None:
             self.file.close()
+
+
+class _Copy(RetainedFile):
+    """The content of a retained file in memory."""
+
+    def __init__(self, info: RetainedInfo, content: Buffer) -> None:
+        super().__init__(info, info.name)
+        self._content = memoryview(content)
+        self._load(len(self._content))
+
+    def read_raw(self, nbytes: int, offset: int) -> bytes:
+        if not 0 <= offset <= len(self._content) - nbytes:
+            raise RetainedDamaged(self.path)
+        return bytes(self._content[offset : offset + nbytes])
+
+
+def is_copy_of(info: RetainedInfo, content: Buffer) -> bool:
+    """Return whether `content` is the whole, intact file that `info` describes."""
+    try:
+        copy = _Copy(info, content)
+        copy.verify()
+    except RetainedDamaged:
+        return False
+    return copy.info == info
 
 
 class RetainedWriter:
@@ -339,6 +361,11 @@ class RetainedFiles:
                 found.append(data)
                 position, size = position + len(data), size - len(data)
         return b"".join(found)
+
+    def read_file(self, file_id: int, offset: int, nbytes: int) -> bytes | None:
+        """Return verified bytes of a file for a copy of it, or None if it is gone or damaged. Raises OSError."""
+        file = next((each for each in self.files if each.info.id == file_id and not each.is_damaged), None)
+        return None if file is None or offset + nbytes > file.info.nbytes else file.read_verified(nbytes, offset)
 
     def read_each(self, parts: Iterable[tuple[int, int]]) -> list[bytes | None]:
         """Read each (position, size) range, or None for one that is damaged or was not kept. Raises OSError."""

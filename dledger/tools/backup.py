@@ -1,9 +1,9 @@
 """Backups of a Raft group's committed log, from which a new group can be started.
 
 A backup is a directory with `backup.json` (its description), `manifest` (the list of segments), `log/` (the segments,
-without trailing zeros) and `checkpoint` (the state machine's tables). `backup.json` is written last, so it marks the
-backup as complete. A restore verifies the checkpoint and the checksums of all log entries before it installs anything.
-Segments are read whole, so one at a time is in memory.
+without trailing zeros), `retained/` (the retained files, if any) and `checkpoint` (the state machine's tables).
+`backup.json` is written last, so it marks the backup as complete. A restore verifies the checkpoint and all checksums
+before it installs anything. Files are read whole, so one at a time is in memory.
 """
 
 from __future__ import annotations
@@ -22,16 +22,19 @@ from dledger.core.types import HEADER_BYTES, BadFrame, Entry, EntryType, parse_e
 from dledger.errors import FormatError, LedgerError, LogDamaged
 from dledger.store.base import BASE_FILES
 from dledger.store.checkpoint import CHECKPOINT_FILES, unpack_checkpoint
-from dledger.store.format import CHECKPOINT_FILE, LOG_FOLDER, Format
-from dledger.store.incoming import IncomingLog, complete_install, decode_manifest, encode_manifest
+from dledger.store.format import CHECKPOINT_FILE, LOG_FOLDER, RETAINED_FOLDER, Format
+from dledger.store.incoming import IncomingLog, complete_install, decode_manifest, encode_manifest, retained_problem
 from dledger.store.log_store import format_folder
-from dledger.store.manifest import Manifest, SegmentInfo
+from dledger.store.manifest import Manifest, RetainedInfo, SegmentInfo
+from dledger.store.retained import is_copy_of
 from dledger.store.segments import segment_bases, segment_name
 from quorate.runtime.env import Buffer, Env, Files
 from quorate.runtime.system.read_only import open_read_only
 
 BACKUP_FILE = "backup.json"
 BACKUP_FORMAT = 1
+RETAINED_FORMAT = 3
+"""The format of a backup that has retained files. Releases that would omit them reject it."""
 _MANIFEST_FILE = "manifest"
 
 
@@ -73,6 +76,10 @@ def segment_path(folder: str, base: int) -> str:
     return f"{folder}/{LOG_FOLDER}/{segment_name(base)}"
 
 
+def retained_path(folder: str, info: RetainedInfo) -> str:
+    return f"{folder}/{RETAINED_FOLDER}/{info.name}"
+
+
 def describe_segment(data: Buffer, base: int, before: SegmentInfo | None) -> SegmentInfo:
     """Verify the bytes of the segment at log position `base`, and return its index range, end and last checksum.
 
@@ -109,8 +116,9 @@ def _entries_in(data: Buffer, base: int) -> Iterator[Entry]:
 def finish_backup(files: BackupSink, folder: str, backup: Backup, manifest: Manifest) -> None:
     """Complete a backup by writing its manifest and `backup.json`. Blocks on disk I/O, and raises OSError.
 
-    `folder` must already contain the segments and the checkpoint.
+    `folder` must already contain the segments, the retained files and the checkpoint.
     """
+    backup = evolve(backup, format=RETAINED_FORMAT) if manifest.retained else backup
     files.write_atomic(f"{folder}/{_MANIFEST_FILE}", encode_manifest(manifest))
     files.write_atomic(f"{folder}/{BACKUP_FILE}", (json.dumps(asdict(backup), indent=2) + "\n").encode())
 
@@ -121,15 +129,15 @@ def read_backup(files: BackupSource, folder: str) -> tuple[Backup, Manifest]:
         raise BackupUnusable(f"{folder} is not a backup, or an unfinished one: there is no {BACKUP_FILE}")
     try:
         content: Any = json.loads(files.read_bytes(path))
-        if content["format"] > BACKUP_FORMAT:
-            raise BackupUnusable(f"{path} has format {content['format']}; this program knows {BACKUP_FORMAT}")
+        if content["format"] > RETAINED_FORMAT:
+            raise BackupUnusable(f"{path} has format {content['format']}; this program knows {RETAINED_FORMAT}")
         return Backup(**content), decode_manifest(files.read_bytes(f"{folder}/{_MANIFEST_FILE}"))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise BackupUnusable(f"{path} is damaged: {error}") from error
 
 
 def verify_backup(files: BackupSource, folder: str) -> Backup:
-    """Check the description, the checkpoint, and the checksum chain of all entries, and return the description.
+    """Check the description, the checkpoint, the retained files and the checksum chain, and return the description.
 
     Blocks while it reads the whole log. Raises BackupUnusable or OSError.
     """
@@ -144,6 +152,12 @@ def verify_backup(files: BackupSource, folder: str) -> Backup:
         unpacked = unpack_checkpoint(checkpoint)
         if unpacked is None or unpacked.index != backup.checkpoint_index:
             raise BackupUnusable(f"{folder}/{CHECKPOINT_FILE} is damaged")
+    if problem := retained_problem(manifest, backup.checkpoint_index or 0):
+        raise BackupUnusable(f"{folder} is incomplete: {problem}")
+    for retained in manifest.retained:
+        path = retained_path(folder, retained)
+        if not is_copy_of(retained, _content_of(files, path, retained.nbytes)):
+            raise BackupUnusable(f"{path} is damaged")
     before = SegmentInfo(0, 0, manifest.base.index, 0, manifest.base.head_crc)
     for info in manifest.segments:
         path = segment_path(folder, info.base)
@@ -157,14 +171,17 @@ def verify_backup(files: BackupSource, folder: str) -> Backup:
 
 
 def _segment_of(files: BackupSource, folder: str, info: SegmentInfo) -> memoryview:
-    """Read one segment of a backup into memory. Raises BackupUnusable."""
-    path = segment_path(folder, info.base)
+    return _content_of(files, segment_path(folder, info.base), info.used_bytes)
+
+
+def _content_of(files: BackupSource, path: str, nbytes: int) -> memoryview:
+    """Read the first `nbytes` of a backup's file into memory. Raises BackupUnusable."""
     if not files.exists(path):
         raise BackupUnusable(f"{path} is missing")
     data = files.read_bytes(path)
-    if len(data) < info.used_bytes:
-        raise BackupUnusable(f"{path} has {len(data):,} bytes instead of {info.used_bytes:,}")
-    return memoryview(data)[: info.used_bytes]
+    if len(data) < nbytes:
+        raise BackupUnusable(f"{path} has {len(data):,} bytes instead of {nbytes:,}")
+    return memoryview(data)[:nbytes]
 
 
 def members_in(files: BackupSource, folder: str, manifest: Manifest) -> Members | None:
@@ -195,7 +212,8 @@ def has_entries(files: Files, folder: str) -> bool:
         with open_read_only(segment_path(folder, base)) as file:
             if any(file.pread(HEADER_BYTES, 0)):
                 return True
-    return any(files.exists(f"{folder}/{name}") for name in (*BASE_FILES, *CHECKPOINT_FILES))
+    has_retained = bool(files.listdir(f"{folder}/{RETAINED_FOLDER}"))
+    return has_retained or any(files.exists(f"{folder}/{name}") for name in (*BASE_FILES, *CHECKPOINT_FILES))
 
 
 def restore_folder(
@@ -224,11 +242,12 @@ def restore_folder(
     files.make_dirs(folder)
     incoming = IncomingLog.open(files, folder, manifest)
     try:
-        missing = {base: list(chunks) for base, chunks in groupby(incoming.missing(), key=itemgetter(0))}
-        for info in (info for info in manifest.segments if info.base in missing):
-            with _segment_of(stored, source, info) as segment:
-                for base, offset, nbytes in missing[info.base]:
-                    data = bytes(segment[offset : offset + nbytes])
+        paths = {info.start: (retained_path(source, info), info.nbytes) for info in manifest.retained}
+        paths |= {info.base: (segment_path(source, info.base), info.used_bytes) for info in manifest.segments}
+        for base, chunks in groupby(incoming.missing(), key=itemgetter(0)):
+            with _content_of(stored, *paths[base]) as content:
+                for _base, offset, nbytes in chunks:
+                    data = bytes(content[offset : offset + nbytes])
                     incoming.put(base, offset, data, crc32(data))
         incoming.finish(_checkpoint_of(stored, source))
     except LogDamaged as error:

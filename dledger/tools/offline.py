@@ -20,6 +20,7 @@ from dledger.store.faults import FaultyRange, add_suspects
 from dledger.store.format import FORMAT_FILE, Format, read_format
 from dledger.store.meta import Meta, MetaFile
 from dledger.store.recovery import RecoveredLog, recover_log
+from dledger.store.retained import RetainedDamaged, RetainedFiles
 from dledger.store.segments import Segment, segment_bases
 from quorate.runtime.env import Env, Files
 from quorate.runtime.fd_cache import SharingFiles
@@ -37,6 +38,17 @@ class SegmentReport:
     last_index: int
     entries: int
     used_bytes: int
+
+
+@frozen(kw_only=True)
+class RetainedReport:
+    """A summary of the retained file for the positions [start, end). `problem` says why it is unusable, if it is."""
+
+    start: int
+    end: int
+    index: int
+    nbytes: int
+    problem: str | None
 
 
 @frozen(kw_only=True)
@@ -67,6 +79,7 @@ class OfflineLog:
     checkpoint_index: int
     """The last entry that the checkpoint covers; 0 if there is no checkpoint."""
     segments: tuple[Segment, ...] = field(repr=False)
+    retained: RetainedFiles = field(repr=False)
 
     @property
     def first_index(self) -> int:
@@ -119,6 +132,20 @@ class OfflineLog:
                     base=segment.base, first_index=first, last_index=last, entries=count, used_bytes=end - segment.base
                 )
             )
+        return reports
+
+    def retained_reports(self) -> list[RetainedReport]:
+        """Summarize and verify each retained file, including those that are missing. Raises OSError."""
+        reports = []
+        for start, end, file in self.retained.spans():
+            info, problem = file.info, None
+            try:
+                file.verify()
+            except RetainedDamaged:
+                problem = f"{file.path} is damaged" if file.path else "the retained file is missing"
+            if problem is None and info.index > self.checkpoint_index:
+                problem = f"{file.path} needs a checkpoint of entry {info.index} or later"
+            reports.append(RetainedReport(start=start, end=end, index=info.index, nbytes=info.nbytes, problem=problem))
         return reports
 
     def term_reports(self) -> list[TermReport]:
@@ -191,4 +218,5 @@ def _offline_log(
         torn_bytes=recovered.bytes_cut,
         checkpoint_index=checkpoint_index,
         segments=tuple(recovered.segments),
+        retained=recovered.retained,
     )

@@ -76,15 +76,20 @@ class RaftAdmin:
         """
         return await self._ask(address, RequestCode.RAFT_DELETE_EXPIRED, {"position": position}, CHANGE_WITHIN_S)
 
-    async def backup_manifest(self, address: str) -> dict[str, Any]:
-        """Return a manifest that lists what a backup of this node's Raft group would contain now."""
-        return await self._ask(address, RequestCode.RAFT_BACKUP_MANIFEST, {}, CHANGE_WITHIN_S)
+    async def backup_manifest(self, address: str, *, with_retained: bool = False) -> dict[str, Any]:
+        """Return a manifest that lists what a backup of this node's Raft group would contain now.
+
+        Pass `with_retained` if you also copy the files under `retained`. Otherwise a node that has any refuses.
+        """
+        body = {"with_retained": with_retained}
+        return await self._ask(address, RequestCode.RAFT_BACKUP_MANIFEST, body, CHANGE_WITHIN_S)
 
     async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
         """Return one chunk of a backup, and its CRC-32 as reported by the node.
 
         To read from the log, pass `position` and `nbytes`. To read from the checkpoint (the snapshot of the broker's
-        state), pass `checkpoint_index`, `offset` and `nbytes`.
+        state), pass `checkpoint_index`, `offset` and `nbytes`. For a retained file, pass its `id` as `retained_id`
+        instead of `checkpoint_index`.
         """
         body = msgspec.json.encode(where)
         response = await self._admin.call(address, RequestCode.RAFT_BACKUP_CHUNK, body=body, timeout=CHANGE_WITHIN_S)

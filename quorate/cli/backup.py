@@ -85,7 +85,7 @@ async def backup(
     The backup contains each Raft group's committed log and tables, and the control plane: the name servers' settings,
     and the users with their rules and secret keys. Use `quorate restore` to create a new cluster from it.
 
-    DIR can be s3://bucket/prefix, which holds many backups. Only the log segments that it lacks are uploaded.
+    DIR can be s3://bucket/prefix, which holds many backups. Only the files that it lacks are uploaded.
     """
     folder = _location(folder)
     if keep is not None and not folder.startswith(SCHEME):
@@ -104,7 +104,7 @@ async def backup(
                 sources = [cluster.node(f"{name}/{node}")[1]]
             else:
                 groups = answering(cluster.groups) if group_name is None else [cluster.group(group_name)]
-                sources = [choose_source(group.name, group.responding) for group in groups]
+                sources = [choose_source(each.name, each.responding, writer.last_source(each.name)) for each in groups]
             names, control = [source.group for source in sources], ControlCopy(None, ())
             with _explained_errors(folder):  # the client would wrap these errors in an exception group
                 if group_name is None:

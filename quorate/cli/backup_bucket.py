@@ -2,6 +2,7 @@
 
 PREFIX/backups/NAME        the index of one backup, as in DIR/backup.json; written last, and NAME is its UTC time
 PREFIX/data/LABEL.SHA256   one file. A log segment's label has its Raft group, position and last entry's checksum.
+                           A retained file's label has its name, which identifies its content.
 PREFIX/running/NAME.KIND   marks a backup or a pruning in progress, unless it has content
 
 No file of a backup is ever overwritten, so a failed run cannot damage an earlier backup. Everything here blocks, and
@@ -11,16 +12,26 @@ raises BucketError.
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Final
 
-from dledger.store.manifest import SegmentInfo
-from dledger.tools.backup import BackupUnusable, segment_path
-from quorate.cli.backup_files import CONTROL_FILE, Contents, Index, contents_of, decode_index, group_folder
+from dledger.store.manifest import RetainedInfo, SegmentInfo
+from dledger.tools.backup import BACKUP_FILE, BackupUnusable, retained_path, segment_path
+from quorate.cli.backup_files import (
+    CONTROL_FILE,
+    Contents,
+    Index,
+    contents_of,
+    decode_index,
+    group_folder,
+    has_retained,
+    index_of,
+)
 from quorate.runtime.system.bucket import Bucket, BucketError, BucketRefused, BucketUnusable
 
 STALE_AFTER_S: Final = 1800.0
@@ -159,11 +170,32 @@ class BucketWriter:
         if CONTROL_FILE in self._last.files or set(self._last.groups) - set(groups):
             raise BucketUnusable(f"{self._bucket.url} has backups of more than this Raft group; use another prefix")
 
+    def last_source(self, group: str) -> str | None:
+        """Return the node whose retained files the newest backup has, if any."""
+        path = f"{group_folder(self.folder, group)}/{BACKUP_FILE}"
+        if has_retained(self._last.files, group):
+            with suppress(
+                BucketError, LookupError, TypeError, ValueError
+            ):  # a damaged backup must not prevent the next
+                key = f"{_DATA}/{self._label_of(path)}.{self._last.files[self._relative(path)][1]}"
+                return str(json.loads(bytes(self._bucket.get(key)))["node_id"])
+        return None
+
     def keeps_segment(self, folder: str, info: SegmentInfo) -> bool:
-        sha256 = self._stored.get((_label(folder, info), info.used_bytes))
+        return self._keeps(segment_path(folder, info.base), _label(folder, info), info.used_bytes)
+
+    def keeps_retained(self, folder: str, info: RetainedInfo) -> bool:
+        path = retained_path(folder, info)
+        return self._keeps(path, self._label_of(path), info.nbytes)
+
+    def _keeps(self, path: str, label: str, nbytes: int) -> bool:
+        sha256 = self._stored.get((label, nbytes))
         if sha256 is not None:
-            self._files[self._relative(segment_path(folder, info.base))] = info.used_bytes, sha256
+            self._files[self._relative(path)] = nbytes, sha256
         return sha256 is not None
+
+    def write_retained(self, folder: str, info: RetainedInfo, data: bytearray) -> None:
+        self.write_atomic(retained_path(folder, info), data)
 
     def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None:
         path = self._relative(segment_path(folder, info.base))
@@ -173,8 +205,11 @@ class BucketWriter:
                 raise self._other_log(folder)
         self.uploaded_segments += self._store(path, _label(folder, info), data)
 
-    def write_atomic(self, path: str, data: bytes) -> None:
-        self._store(self._relative(path), self._relative(path).removeprefix("groups/"), data)
+    def write_atomic(self, path: str, data: bytes | bytearray) -> None:
+        self._store(self._relative(path), self._label_of(path), data)
+
+    def _label_of(self, path: str) -> str:
+        return self._relative(path).removeprefix("groups/")
 
     def _relative(self, path: str) -> str:
         return path.removeprefix(f"{self.folder}/")
@@ -207,8 +242,7 @@ class BucketWriter:
             self._mark.require_no_pruning()
         if not set(self._files.values()) <= {(nbytes, sha256) for _key, _label, nbytes, sha256 in _files(self._bucket)}:
             raise BucketError(f"objects in {self._bucket.url}/{_DATA} were deleted during the backup; try again")
-        index = Index(groups=list(groups), files=self._files, warnings=list(warnings))
-        self._bucket.put(f"{_INDEXES}/{self._name}", index.encode())
+        self._bucket.put(f"{_INDEXES}/{self._name}", index_of(groups, self._files, warnings).encode())
         self._is_complete = not warnings
 
     def clean_up(self, keep: int | None) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""Downloads one Raft group's committed log and checkpoint from a node, for `quorate backup`."""
+"""Downloads one Raft group's committed log, retained files and checkpoint from a node, for `quorate backup`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import quorate
 from dledger.errors import LogDamaged
 from dledger.store.base import BaseRecord
 from dledger.store.format import CHECKPOINT_FILE
-from dledger.store.manifest import CHUNK_BYTES, Manifest, SegmentInfo
+from dledger.store.manifest import CHUNK_BYTES, Manifest, RetainedInfo, SegmentInfo
+from dledger.store.retained import is_copy_of
 from dledger.tools.backup import Backup, BackupSink, describe_segment, finish_backup
 from quorate.cli.exits import CHECK_FAILED, CLUSTER_ANSWERED_ERROR, NOBODY_REACHED, USAGE, Failure
 from quorate.cli.output import show_progress
@@ -18,6 +19,8 @@ from quorate.cluster.raft_groups import NodeView
 from quorate.runtime.env import Env
 
 _PROGRESS_BYTES: Final = 16 << 20
+_BEHIND_BYTES_MAX: Final = 16 << 20
+"""How far the source of the previous backup may lag and still be preferred."""
 
 
 class Writer(BackupSink, Protocol):
@@ -28,6 +31,11 @@ class Writer(BackupSink, Protocol):
 
     def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None: ...
 
+    def keeps_retained(self, folder: str, info: RetainedInfo) -> bool:
+        """Like `keeps_segment`, for a retained file."""
+
+    def write_retained(self, folder: str, info: RetainedInfo, data: bytearray) -> None: ...
+
 
 async def copy_group(
     env: Env, client: quorate.Client, source: NodeView, writer: Writer, folder: str, is_shown: bool
@@ -37,7 +45,7 @@ async def copy_group(
     Raises Failure, LedgerError, or what `writer` raises.
     """
     started = env.clock.monotonic()
-    report = await client.admin.raft.backup_manifest(source.address)
+    report = await client.admin.raft.backup_manifest(source.address, with_retained=True)
     copy = _Copy(env, client, source.address, report, is_shown=is_shown)
     # The node keeps its checkpoint for one backup and a short time, so this comes before the log.
     checkpoint = await copy.checkpoint()
@@ -65,10 +73,11 @@ async def copy_group(
     }
 
 
-def choose_source(group: str, nodes: tuple[NodeView, ...]) -> NodeView:
+def choose_source(group: str, nodes: tuple[NodeView, ...], previous: str | None) -> NodeView:
     """Choose the node to copy the backup from, among responding `nodes`. Raises Failure if none can serve its log.
 
-    The follower with the highest commit index is preferred. The leader is the last resort.
+    Replicas' retained files differ, so the node `previous`, whose files are stored already, is preferred while it keeps
+    up. Otherwise it is the follower with the highest commit index, and the leader is the last resort.
     """
     serving = [node for node in nodes if node.raft.state == "serving"]
     if not serving:
@@ -77,7 +86,14 @@ def choose_source(group: str, nodes: tuple[NodeView, ...]) -> NodeView:
             "--group",
             NOBODY_REACHED,
         )
-    return max(serving, key=lambda node: (not node.raft.ready, node.raft.commit_index))
+    recent = max(node.raft.committed_position for node in serving) - _BEHIND_BYTES_MAX
+
+    def rank(node: NodeView) -> tuple[int, ...]:
+        raft = node.raft
+        is_current = bool(raft.leader_id) and raft.committed_position >= recent
+        return not raft.retained_damaged, is_current and raft.node_id == previous, not raft.ready, raft.commit_index
+
+    return max(serving, key=rank)
 
 
 class _Copy:
@@ -93,11 +109,17 @@ class _Copy:
         self._shown = -1
         self._is_shown = is_shown and sys.stderr.isatty()
         self.copied = 0
-        self._total = report["committed_position"] - report["first_position"]
+        self._base = BaseRecord(**report["base"])
+        self._first_base = self._base.first_base(report["segment_bytes"])
+        self._retained = tuple(RetainedInfo(**plain) for plain in report.get("retained", ()))
+        self._total = report["committed_position"] - self._first_base + sum(info.nbytes for info in self._retained)
 
     async def log(self, writer: Writer, folder: str) -> Manifest:
-        """Give the committed segments to `writer`, and return their manifest."""
+        """Give the retained files and the committed segments to `writer`, and return their manifest."""
         report = self._report
+        for retained in self._retained:
+            if not writer.keeps_retained(folder, retained):
+                await self._retained_file(writer, folder, retained)
         segments: list[SegmentInfo] = []
         for info in (SegmentInfo(**plain) for plain in report["segments"]):
             if info.end_position > report["committed_position"]:
@@ -106,21 +128,24 @@ class _Copy:
             if not is_stored and await self._segment(writer, folder, info.base, info.used_bytes, segments) != info:
                 raise LogDamaged(f"the segment at position {info.base} differs from the node's manifest")
             segments.append(info)
-        base = segments[-1].base + report["segment_bytes"] if segments else report["first_position"]
+        base = segments[-1].base + report["segment_bytes"] if segments else self._first_base
         if (used := report["committed_position"] - base) > 0:
             segments.append(await self._segment(writer, folder, base, used, segments))
         if not segments:
             raise Failure("nothing is committed in this group yet: there is nothing to back up", USAGE)
-        return Manifest(BaseRecord(**report["base"]), report["segment_bytes"], tuple(segments))
+        return Manifest(self._base, report["segment_bytes"], tuple(segments), self._retained)
+
+    async def _retained_file(self, writer: Writer, folder: str, info: RetainedInfo) -> None:
+        data = await self._download(info.nbytes, "offset", 0, retained_id=info.id)
+        if not is_copy_of(info, data):
+            raise LogDamaged(f"the retained file {info.name} is damaged")
+        await self._env.run_in_thread(writer.write_retained, folder, info, data)
 
     async def _segment(
         self, writer: Writer, folder: str, base: int, used_bytes: int, earlier: list[SegmentInfo]
     ) -> SegmentInfo:
         """Verify a segment before it is stored, because later backups may rely on it without reading it."""
-        data = bytearray(used_bytes)
-        for offset in range(0, used_bytes, CHUNK_BYTES):
-            nbytes = min(CHUNK_BYTES, used_bytes - offset)
-            data[offset : offset + nbytes] = await self._chunk(nbytes, position=base + offset)
+        data = await self._download(used_bytes, "position", base)
         info = describe_segment(data, base, earlier[-1] if earlier else None)
         await self._env.run_in_thread(writer.write_segment, folder, info, data)
         return info
@@ -129,13 +154,17 @@ class _Copy:
         known = self._report["checkpoint"]
         if known is None:
             return None
-        parts = []
-        for offset in range(0, known["nbytes"], CHUNK_BYTES):
-            nbytes = min(CHUNK_BYTES, known["nbytes"] - offset)
-            parts.append(await self._chunk(nbytes, checkpoint_index=known["index"], offset=offset))
-        data = b"".join(parts)
+        data = bytes(await self._download(known["nbytes"], "offset", 0, checkpoint_index=known["index"]))
         if crc32(data) != known["crc32"]:
             raise Failure("the checkpoint was corrupted in transit; try again", CHECK_FAILED)
+        return data
+
+    async def _download(self, total: int, key: str, start: int, **file: int) -> bytearray:
+        """Read `total` bytes from `start` on. `key` is the request's field for the place of a chunk."""
+        data = bytearray(total)
+        for offset in range(0, total, CHUNK_BYTES):
+            nbytes = min(CHUNK_BYTES, total - offset)
+            data[offset : offset + nbytes] = await self._chunk(nbytes, **file, **{key: start + offset})
         return data
 
     async def _chunk(self, nbytes: int, **where: int) -> bytes:
@@ -144,7 +173,7 @@ class _Copy:
         except quorate.RequestRefused as error:
             raise Failure(
                 f"{self._address} no longer has the data to copy, possibly because retention deleted it during the "
-                f"backup ({error}); try again",
+                f"backup ({error}); try again, or choose another node with --node",
                 CLUSTER_ANSWERED_ERROR,
             ) from None
         if len(data) != nbytes or crc32(data) != crc:

@@ -5,28 +5,31 @@ DIR/groups/NAME/     one Raft group (see `dledger.tools.backup`)
 DIR/control-plane    the name servers' state, including the users' secret keys
 
 A backup of release 0.2.0 or earlier has format 1: DIR is itself the directory of one Raft group.
+Format 3 is written instead of 2 if a Raft group has retained files.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Final
 
 import msgspec
 from attrs import frozen
 
-from dledger.store.format import LOG_FOLDER
-from dledger.store.manifest import SegmentInfo
+from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER
+from dledger.store.manifest import RetainedInfo, SegmentInfo
 from dledger.tools.backup import (
     BACKUP_FILE,
     BACKUP_FORMAT,
+    RETAINED_FORMAT,
     Backup,
     BackupSource,
     BackupUnusable,
     read_backup,
+    retained_path,
     segment_path,
     verify_backup,
 )
@@ -37,6 +40,7 @@ from quorate.runtime.system.read_only import open_read_only
 FORMAT: Final = 2
 CONTROL_FILE: Final = "control-plane"
 _READ_BYTES: Final = 1 << 20
+_FOLDERS: Final = (LOG_FOLDER, RETAINED_FOLDER)
 
 
 class Index(msgspec.Struct, kw_only=True):
@@ -58,6 +62,16 @@ class Index(msgspec.Struct, kw_only=True):
         return msgspec.json.format(msgspec.json.encode(msgspec.structs.replace(self, sha256=self.checksum()))) + b"\n"
 
 
+def index_of(groups: Sequence[str], files: dict[str, tuple[int, str]], warnings: Sequence[str]) -> Index:
+    version = RETAINED_FORMAT if any(has_retained(files, name) for name in groups) else FORMAT
+    return Index(format=version, groups=list(groups), files=files, warnings=list(warnings))
+
+
+def has_retained(paths: Iterable[str], group: str) -> bool:
+    """Return whether the `paths` of an index include a retained file of the Raft group."""
+    return any(path.startswith(f"groups/{group}/{RETAINED_FOLDER}/") for path in paths)
+
+
 @frozen
 class Contents:
     """The parts of a backup."""
@@ -77,12 +91,11 @@ def finish(files: Files, folder: str, groups: Sequence[str], control: bytes | No
     """Complete a backup whose Raft groups have been copied. `control` is the control plane's state. Raises OSError."""
     if control is not None:
         files.write_atomic(f"{folder}/{CONTROL_FILE}", control)
-    for name in groups:
-        files.sync_dir(f"{group_folder(folder, name)}/{LOG_FOLDER}")
+    for path in filter(files.exists, (f"{group_folder(folder, name)}/{sub}" for name in groups for sub in _FOLDERS)):
+        files.sync_dir(path)
     files.sync_dir(f"{folder}/groups")
     digests = {path: _digest(f"{folder}/{path}") for path in _paths(files, folder, groups)}
-    index = Index(groups=list(groups), files=digests, warnings=list(warnings))
-    files.write_atomic(f"{folder}/{BACKUP_FILE}", index.encode())
+    files.write_atomic(f"{folder}/{BACKUP_FILE}", index_of(groups, digests, warnings).encode())
 
 
 @frozen
@@ -98,12 +111,24 @@ class DirectoryWriter:
     def clean_up(self, keep: int | None) -> dict[str, int]:
         return {}
 
+    def last_source(self, group: str) -> str | None:
+        return None
+
+    def keeps_retained(self, folder: str, info: RetainedInfo) -> bool:
+        return False
+
+    def write_retained(self, folder: str, info: RetainedInfo, data: bytearray) -> None:
+        self._write(retained_path(folder, info), data)
+
     def keeps_segment(self, folder: str, info: SegmentInfo) -> bool:
         return False
 
     def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None:
-        self._files.make_dirs(f"{folder}/{LOG_FOLDER}")
-        with closing(self._files.open(segment_path(folder, info.base), create=True)) as file:
+        self._write(segment_path(folder, info.base), data)
+
+    def _write(self, path: str, data: bytearray) -> None:
+        self._files.make_dirs(path.rpartition("/")[0])
+        with closing(self._files.open(path, create=True)) as file:
             file.pwrite(data, 0)
             file.sync_now()
 
@@ -119,7 +144,7 @@ def verify(files: Files, folder: str) -> Contents:
     index = _read_index(files, folder)
     if index is None:
         only = verify_backup(files, folder)
-        return Contents(BACKUP_FORMAT, {only.group: (folder, only)}, None, ())
+        return Contents(only.format, {only.group: (folder, only)}, None, ())
     present = set(_paths(files, folder, index.groups))
     missing = [path for path in index.files if path not in present]
     if missing:
@@ -151,7 +176,7 @@ def contents_of(files: BackupSource, folder: str, index: Index) -> Contents:
 
 
 def _read_index(files: Files, folder: str) -> Index | None:
-    """Read DIR/backup.json, or return None if it describes a backup of format 1. Raises BackupUnusable or OSError."""
+    """Read DIR/backup.json, or return None if it describes one Raft group. Raises BackupUnusable or OSError."""
     path = f"{folder}/{BACKUP_FILE}"
     try:
         files.listdir(folder)  # raises an accurate error if the directory is not readable
@@ -165,16 +190,16 @@ def _read_index(files: Files, folder: str) -> Index | None:
 
 
 def decode_index(data: bytes, path: str) -> Index | None:
-    """Decode the index from `path`, or return None if it describes a backup of format 1. Raises BackupUnusable."""
+    """Decode the index from `path`, or return None if it describes one Raft group. Raises BackupUnusable."""
     try:
         document = json.loads(data)
         version = document.get("format") if isinstance(document, dict) else None
         if not isinstance(version, int):
             raise BackupUnusable(f"{path} is damaged: it has no format number")
-        if version == BACKUP_FORMAT:
+        if version == BACKUP_FORMAT or "group" in document:
             return None
-        if version > FORMAT:
-            raise BackupUnusable(f"{path} has format {version}; this program knows {FORMAT}")
+        if version > RETAINED_FORMAT:
+            raise BackupUnusable(f"{path} has format {version}; this program knows {RETAINED_FORMAT}")
         index = msgspec.convert(document, Index)
     except (ValueError, RecursionError) as error:
         raise BackupUnusable(f"{path} is damaged: {error}") from error
@@ -188,9 +213,9 @@ def _paths(files: Files, folder: str, groups: Sequence[str]) -> Iterator[str]:
     if files.exists(f"{folder}/{CONTROL_FILE}"):
         yield CONTROL_FILE
     for group in groups:
-        for inner in (group_folder(folder, group), f"{group_folder(folder, group)}/{LOG_FOLDER}"):
+        for inner in (group_folder(folder, group), *(f"{group_folder(folder, group)}/{sub}" for sub in _FOLDERS)):
             relative = inner.removeprefix(f"{folder}/")
-            yield from (f"{relative}/{name}" for name in files.listdir(inner) if name != LOG_FOLDER)
+            yield from (f"{relative}/{name}" for name in files.listdir(inner) if name not in _FOLDERS)
 
 
 def _digest(path: str) -> tuple[int, str]:

@@ -78,14 +78,15 @@ def _progress() -> Callable[[int], None] | None:
 @folder_argument
 @json_option
 def verify(folder: str, as_json: bool) -> int:
-    """Read the entire log in DIR and check it for damage.
+    """Read the entire log in DIR, with its retained files, and check it for damage.
 
     Exit code 0 means no damage. A torn tail is not damage, because those writes were never acknowledged. Exit code 5
     means that the log is damaged. The node repairs it from its peers at its next start.
     """
     with opened_log(folder) as found:
-        document = _summary(found) | {
-            "is_whole": not found.faults,
+        summary = _summary(found)
+        document = summary | {
+            "is_whole": not found.faults and not any(each["problem"] for each in summary["retained_files"]),
             "torn_bytes": found.torn_bytes,
             "faults": [
                 {
@@ -102,7 +103,7 @@ def verify(folder: str, as_json: bool) -> int:
         print_json(document)
     else:
         _print_verdict(document)
-    return CHECK_FAILED if document["faults"] else DONE
+    return DONE if document["is_whole"] else CHECK_FAILED
 
 
 def _summary(found: OfflineLog) -> dict[str, Any]:
@@ -123,6 +124,10 @@ def _summary(found: OfflineLog) -> dict[str, Any]:
         "first_position": found.base.first_base(found.identity.segment_bytes),
         "end_position": found.end_position,
         "segments": sum(1 for segment in found.segments if segment.first_index),
+        "retained_files": [
+            {"start": each.start, "end": each.end, "index": each.index, "bytes": each.nbytes, "problem": each.problem}
+            for each in found.retained_reports()
+        ],
     }
 
 
@@ -132,6 +137,7 @@ def _print_verdict(document: dict[str, Any]) -> None:
         f"{number(document['last_index'])} in {number(document['segments'])} segments, "
         f"{number(document['end_position'] - document['first_position'])} bytes, term {document['term']}"
     )
+    _print_retained(document["retained_files"])
     if document["recovering"]:
         click.echo("the node is recovering: its log may lack entries that it acknowledged, until a leader confirms it")
     if document["torn_bytes"]:
@@ -141,15 +147,28 @@ def _print_verdict(document: dict[str, Any]) -> None:
         click.echo(f"DAMAGED: entry {fault['first_index']}{last} at position {fault['position']}: {fault['reason']}")
     if document["faults"]:
         click.echo("start the node: it repairs the damage from its peers before it serves requests")
+    elif not document["is_whole"]:
+        click.echo("start the node: it repairs retained files from its peers")
     else:
         click.echo("intact: all checksums and the checksum chain are valid")
+
+
+def _print_retained(files: list[dict[str, Any]]) -> None:
+    if files:
+        click.echo(
+            f"retained files: {number(len(files))}, with {number(sum(each['bytes'] for each in files))} bytes of the "
+            f"positions {number(files[0]['start'])} to {number(files[-1]['end'])}"
+        )
+    for each in files:
+        if each["problem"]:
+            click.echo(f"DAMAGED: positions {each['start']} to {each['end']}: {each['problem']}")
 
 
 @log.command()
 @folder_argument
 @json_option
 def stats(folder: str, as_json: bool) -> None:
-    """Show statistics of the log in DIR: terms, segments, entry kinds and messages."""
+    """Show statistics of the log in DIR: terms, segments, entry kinds, messages and retained files."""
     with opened_log(folder) as found:
         document = _summary(found)
         kinds: dict[str, int] = {}
@@ -181,6 +200,7 @@ def stats(folder: str, as_json: bool) -> None:
         click.echo(f"{key.replace('_', ' '):22}{document[key]}")
     click.echo(f"{'messages':22}{number(messages)}")
     click.echo(f"{'entries':22}" + ", ".join(f"{number(count)} {kind}" for kind, count in sorted(kinds.items())))
+    _print_retained(document["retained_files"])
     click.echo()
     click.echo(table(("term", "from entry", "entries", "bytes"), [_shown(run) for run in document["terms"]]))
     click.echo()

@@ -111,6 +111,9 @@ class RigGroup(MemoryGroup):
     def hold_segments(self, holder: str, position: int, seconds: float) -> None:
         self.held[holder] = (position, seconds)
 
+    async def wait_for_replacements(self) -> None:
+        """Return at once, because nothing replaces this log's files."""
+
     def delete_expired(self) -> None:
         self._ask("delete expired")
 

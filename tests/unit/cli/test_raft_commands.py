@@ -163,7 +163,7 @@ async def test_a_backup_that_a_trim_overtakes_reports_it() -> None:
         async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
             raise quorate.RequestRefused(ResponseCode.SYSTEM_ERROR, "not committed in one segment of the log", address)
 
-    report = {"committed_position": 4096, "first_position": 0}
+    report = {"committed_position": 4096, "base": {}, "segment_bytes": 65_536}
     client: Any = SimpleNamespace(admin=SimpleNamespace(raft=Trimmed()))
     copy = _Copy(real_env(), client, "127.0.0.1:1", report, is_shown=False)
     with pytest.raises(Failure, match="no longer has the data to copy"):

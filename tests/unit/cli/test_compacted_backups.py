@@ -1,0 +1,195 @@
+"""Backups and offline tools include the retained files of a compacted log."""
+
+import json
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+
+import quorate
+from dledger.store.format import Format
+from dledger.store.log_store import LogStore
+from dledger.tools.backup import restore_folder
+from quorate.cli.backup_bucket import StoredBackup
+from quorate.cli.backup_copy import _Copy, choose_source
+from quorate.cli.exits import CHECK_FAILED, Failure
+from quorate.cluster.raft_groups import NodeView
+from quorate.runtime.system.bucket import StoredObject
+from tests.support.broker.compaction import (
+    NO_WINDOW,
+    after_scans,
+    compact,
+    flip_byte,
+    read_all,
+    retained_files,
+    send_among_garbage,
+)
+from tests.support.broker.trims import SMALL
+from tests.support.cli import invoke, invoke_async
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import test_env
+
+URL = "s3://backups/shop"
+DAMAGE = {
+    "block": partial(flip_byte, offset=500),
+    "trailer": partial(flip_byte, offset=-20),
+    "missing": Path.unlink,
+}
+
+
+class MemoryBucket:
+    url, keeps_versions = URL, False
+
+    def __init__(self):
+        self.stored = {}
+        self.get, self.put, self.delete = self.stored.__getitem__, self.stored.__setitem__, self.stored.pop
+
+    def objects(self, folder):
+        return {key: StoredObject(len(data), 0.0) for key, data in self.stored.items() if key.startswith(folder)}
+
+    def retained(self):
+        return sorted(key.rpartition("/")[2].partition(".")[0] for key in self.stored if "/retained/" in key)
+
+
+@asynccontextmanager
+async def compacted(folder, brokers=1):
+    """Yield a client, a function that takes a backup, the brokers, and the bodies in their retained files."""
+    async with whole_cluster(folder, brokers, group=SMALL, **NO_WINDOW) as (mq, namesrv, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        await mq.admin.create_topic("audit", queues=1)
+        bodies = await send_among_garbage(mq, leader, "audit", 12)
+        await compact(mq, leader, *cluster.nodes.values())
+        yield mq, lambda to, *flags: invoke_async("backup", str(to), "-n", namesrv, "--json", *flags), cluster, bodies
+
+
+async def restored_bodies(source, folder, config, stored=None):
+    """Start a broker from a backup, and return the messages that it serves."""
+    identity = Format(
+        cluster=config.cluster,
+        cluster_uuid=config.effective_cluster_uuid,
+        group=config.group,
+        group_uuid=config.group_uuid,
+        node_id="n0",
+        segment_bytes=config.segment_bytes,
+    )
+    restore_folder(test_env(folder), f"{source}/groups/broker-a", f"{folder}/n0/raft", identity, stored=stored)
+    async with whole_cluster(folder, group=SMALL) as (mq, _, cluster):
+        await cluster.nodes["n0"].registration.routed.wait()
+        assert len(await mq.admin.query_by_key("audit", "k7")) == 1
+        return await read_all(mq, "audit")
+
+
+def format_of(folder):
+    return json.loads(invoke("backup", "verify", str(folder), "--json").stdout)["format"]
+
+
+async def test_a_backup_that_is_taken_during_compaction_is_restored(tmp_path, monkeypatch):
+    """One file is being put into place when the backup begins, and more garbage appears while it is copied."""
+    replace, chunk, is_replacing = LogStore._replace, _Copy._chunk, trio.Event()
+
+    async def replace_slowly(*arguments):
+        is_replacing.set()
+        await trio.sleep(1)
+        return await replace(*arguments)
+
+    async def copy_slowly(*arguments, **where):
+        await trio.sleep(10)
+        return await chunk(*arguments, **where)
+
+    async with compacted(tmp_path) as (mq, back_up, cluster, bodies), trio.open_nursery() as nursery:
+        node = cluster.nodes["n0"]
+        bodies += await send_among_garbage(mq, node, "audit", 12, first=12)
+        monkeypatch.setattr(LogStore, "_replace", replace_slowly)
+        monkeypatch.setattr(_Copy, "_chunk", copy_slowly)
+        await mq.admin.purge_topic("garbage")
+        await is_replacing.wait()
+        nursery.start_soon(back_up, tmp_path / "saved")
+        await trio.sleep(5)
+        await send_among_garbage(mq, node, "other", 12)
+        await mq.admin.purge_topic("garbage")
+    assert format_of(tmp_path / "saved") == 3
+    assert await restored_bodies(tmp_path / "saved", tmp_path / "new", node.config.group) == bodies
+
+
+async def test_a_client_that_would_omit_retained_files_is_refused_only_if_there_are_any(tmp_path):
+    async with compacted(tmp_path) as (mq, back_up, cluster, _bodies):
+        with pytest.raises(quorate.RequestRefused, match=r"use Quorate 0\.6\.0"):
+            await mq.admin.raft.backup_manifest(cluster.address("n0"))
+        await mq.admin.purge_topic("audit")
+        await after_scans(lambda: not retained_files(cluster.nodes["n0"]))
+        assert "retained_span" not in (await mq.admin.raft.backup_manifest(cluster.address("n0")))["base"]
+        await back_up(tmp_path / "saved")
+    assert (format_of(tmp_path / "saved"), format_of(tmp_path / "saved/groups/broker-a")) == (2, 1)
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+async def test_a_damaged_retained_file_fails_the_backup_and_the_offline_check(tmp_path, damage):
+    def check():
+        result = invoke("log", "verify", str(tmp_path / "n0"), "--json")
+        document = json.loads(result.stdout)
+        return result.exit_code, document["is_whole"], [bool(each["problem"]) for each in document["retained_files"]]
+
+    def contents():
+        return {path: path.read_bytes() for path in tmp_path.glob("n0/raft/*/*")}
+
+    async with compacted(tmp_path) as (_mq, back_up, cluster, _bodies):
+        first, *others = retained_files(cluster.nodes["n0"])
+        await cluster.kill("n0")
+        assert check() == (0, True, [False] * (1 + len(others)))
+        assert f"retained files: {1 + len(others)}," in invoke("log", "stats", str(tmp_path / "n0")).stdout
+        DAMAGE[damage](first)
+        (first.parent / "unfinished.new").write_bytes(b"a start deletes this")
+        before = contents()
+        assert check() == (CHECK_FAILED, False, [True] + [False] * len(others))
+        assert "DAMAGED: positions 0 to" in invoke("log", "verify", str(tmp_path / "n0")).stdout
+        assert contents() == before
+        node = await cluster.start("n0")
+        await node.registration.routed.wait()
+        with pytest.RaisesGroup(
+            pytest.RaisesExc((Failure, quorate.RequestRefused), match="retained file.*another node"),
+            allow_unwrapped=True,
+            flatten_subgroups=True,
+        ):
+            await back_up(tmp_path / "saved")
+        await trio.sleep(1)
+        assert node.group._life.fetch_server.leased_position() is None  # it would delay the repair
+    assert not list(tmp_path.rglob("backup.json"))
+
+
+async def test_a_bucket_gets_each_retained_file_once_and_drops_superseded_ones(tmp_path, monkeypatch, capsys):
+    bucket = MemoryBucket()
+    monkeypatch.setattr("quorate.cli.backup_bucket.Bucket", lambda *_: bucket)
+    async with compacted(tmp_path / "old", 3) as (mq, back_up, cluster, bodies):
+        name = await cluster.leader()  # which a backup otherwise avoids
+        node = cluster.nodes[name]
+        await back_up(URL, "--node", name)
+        first = bucket.retained()
+        assert first == [path.name for path in retained_files(node)]
+        with monkeypatch.context() as patch:
+            patch.setattr(_Copy, "_retained_file", None)
+            capsys.readouterr()
+            await back_up(URL)
+            assert json.loads(capsys.readouterr().out)["node"] == name
+        bodies += await send_among_garbage(mq, node, "audit", 12, first=12)
+        await trio.sleep(60)  # the backup's lease ends
+        await compact(mq, node)
+        await back_up(URL, "--keep", "1")
+        assert bucket.retained() == [path.name for path in retained_files(node)]
+        assert set(first) - set(bucket.retained())
+    assert json.loads(invoke("backup", "verify", URL, "--json").stdout)["format"] == 3
+    assert invoke("restore", URL, "--data", str(tmp_path / "data")).exit_code == 0
+    assert sorted(path.name for path in tmp_path.glob("data/n2/raft/retained/*")) == bucket.retained()
+    stored = StoredBackup(URL, {})
+    assert await restored_bodies(stored.folder, tmp_path / "new", node.config.group, stored) == bodies
+
+
+@pytest.mark.parametrize(
+    ("state", "chosen"),
+    [({}, "n1"), ({"retained_damaged": 1}, "n0"), ({"leader_id": None}, "n0"), ({"committed_position": 0}, "n0")],
+)
+def test_the_previous_source_is_preferred_only_while_it_is_intact_and_current(state, chosen):
+    common = {"leader_id": "n2", "committed_position": 1 << 30}
+    reports = {**common, "node_id": "n0", "commit_index": 1}, {**common, "node_id": "n1", **state}
+    assert choose_source("g", tuple(NodeView("", "g", each) for each in reports), "n1").node_id == chosen
