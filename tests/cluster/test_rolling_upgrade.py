@@ -6,6 +6,7 @@ import itertools
 import json
 import subprocess
 import sys
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,8 +26,9 @@ from quorate.cluster.config import default_text, parse, with_port_base
 from quorate.pull import subscription_of
 from quorate.remoting.errors import RemotingError
 from quorate.runtime.real import real_env
+from tests.support.client.jobs import HELD, WORK
 from tests.support.cluster import harness, retrying_consumer
-from tests.support.cluster.harness import BROKERS, cluster
+from tests.support.cluster.harness import BROKERS, cluster, config_with
 from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, Installation
 from tests.support.cluster.leadership import leads
 from tests.support.cluster.workload import Receipts, check_stored, producing, queues_of, read_all, same_logs
@@ -202,6 +204,97 @@ async def test_a_rolling_upgrade_under_changing_consumers_strands_nothing(tmp_pa
         await same_logs(env, running)
 
 
+class Tasks:
+    """Passes large tasks through a work queue, and counts their deliveries. The task "long" stays in flight."""
+
+    def __init__(self, mq: quorate.Client) -> None:
+        self.mq = mq
+        self.sent: list[str] = []
+        self.received: Counter[str] = Counter()
+        self.long: quorate.ReceivedMessage | None = None
+        self.is_sending = True
+
+    async def send(self) -> None:
+        padding = stream(0, "tasks").randbytes(200_000)  # the client would compress anything regular
+        while self.is_sending:
+            name = str(len(self.sent))
+            await self.mq.send("tasks", f"{name} ".encode() + padding, timeout=WITHIN_S)
+            self.sent.append(name)
+            await trio.sleep(0.03)
+
+    async def work(self) -> None:
+        async with self.mq.subscribe("tasks", group="workers", pop=True) as inbox:
+            while True:
+                message = await inbox.receive()
+                self.received[message.body.partition(b" ")[0].decode()] += 1
+                if message.body == b"long":
+                    self.long = message
+                else:
+                    await message.ack()
+
+    async def wait_more(self, count: int) -> None:
+        wanted = len(self.received) + count
+        await wait_until(lambda: len(self.received) >= wanted, limit=WITHIN_S, what="more tasks")
+
+
+async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_nothing(tmp_path: Path) -> None:
+    env, receipts = real_env(), Receipts()
+    installed, released = (Installation(tmp_path / name, LAST_RELEASE) for name in ("venv", "released"))
+    config = config_with(segment_bytes=5 << 20, retention_bytes=30 << 20)
+    with cluster(tmp_path / "data", "--no-console", config=config, python=installed.python) as running:
+
+        def compacted() -> list[str]:
+            return [name for name in BROKERS if any(running.data.glob(f"{name}/raft/retained/*-*"))]
+
+        async def backup(*arguments: str, python: str | None = released.python) -> subprocess.CompletedProcess[str]:
+            return await env.run_in_thread(partial(harness.quorate, "backup", *arguments, check=False, python=python))
+
+        async with quorate.connect(running.namesrv) as mq, trio.open_nursery() as workers:
+            for topic, attributes, group in (
+                ("held", HELD, "absent"),
+                ("ledger", HELD, "absent"),
+                ("tasks", WORK, "workers"),
+            ):
+                await mq.admin.create_topic(topic, queues=1, attributes=attributes)
+                await queues_of(mq, topic)
+                await mq.admin.create_group(group, topics=[topic])
+            await mq.send("held", "kept")
+            (queue,), reader, tasks = await queues_of(mq, "held"), mq.pull_consumer("TOOLS_CONSUMER"), Tasks(mq)
+            workers.start_soon(tasks.work)
+            async with trio.open_nursery() as load:
+                load.start_soon(tasks.send)
+                with trio.fail_after(WITHIN_S):
+                    while not await reader.min_offset(queue):  # until the release has moved the message
+                        await tasks.wait_more(10)
+                await mq.send("tasks", "long")
+                await wait_until(lambda: tasks.long, limit=WITHIN_S, what="the long task")
+                async with producing(mq, "ledger", receipts, producers=2, pause_s=0.02):
+                    installed.upgrade()
+                    for count, name in enumerate(BROKERS):
+                        assert compacted() == []
+                        await env.run_in_thread(running.restart, name)
+                        for leader in (name, *BROKERS[count + 1 : count + 2]):
+                            await leads(mq, running, leader)
+                            await tasks.wait_more(20)
+                    await wait_until(lambda: compacted() == list(BROKERS), limit=WITHIN_S, what="compaction", every=0.1)
+                    saved = str(tmp_path / "saved")
+                    refused = await backup(saved, "-n", running.namesrv)
+                    assert refused.returncode and "use Quorate 0.6.0" in refused.stderr, refused.stderr
+                    assert (taken := await backup(saved, "-n", running.namesrv, python=None)).returncode == 0, taken
+                tasks.is_sending = False
+            assert "has format 3" in (await backup("verify", saved)).stderr
+            assert (await backup("verify", saved, python=None)).returncode == 0
+            await wait_until(lambda: tasks.received.keys() >= set(tasks.sent), limit=WITHIN_S, what="all tasks")
+            assert tasks.long is not None
+            await tasks.long.ack()
+            assert tasks.received == Counter(["long", *tasks.sent])
+            assert [each.body for each in (await read_all(mq, "held"))[queue]] == [b"kept"]
+            check_stored(await read_all(mq, "ledger"), receipts)
+            workers.cancel_scope.cancel()
+        await same_logs(env, running)
+    print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
+
+
 @pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, LAST_RELEASE])
 @pytest.mark.parametrize("old", ["client", "brokers"])
 def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str, release: str) -> None:
@@ -218,6 +311,9 @@ def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path,
             return (lags["g-pull"], lags["g-pop"]) == (0, 0)
 
         harness.wait_for(has_no_lag, 30, "no lag in `group list`", harness.STATUS_EVERY_S)
+        if release == LAST_RELEASE:
+            harness.quorate("backup", str(tmp_path / "saved"), "--namesrv", running.namesrv, python=client)
+            harness.quorate("backup", "verify", str(tmp_path / "saved"), python=brokers)
 
 
 def test_a_node_with_two_secrets_connects_to_peers_of_both_releases(tmp_path: Path, other_ports: int) -> None:

@@ -200,12 +200,12 @@ async def delayed_messages(namesrv: str) -> list[PendingMessage]:
 
 
 async def same_logs(env: Env, running: Cluster, *, within_s: float = SAME_LOGS_WITHIN_S) -> None:
-    """Check that the three logs are byte-identical from the highest first position to the commit position."""
+    """Check that the three logs are byte-identical from the highest start of their segments to the commit position."""
     deadline = env.clock.monotonic() + within_s
     while True:
         status = [one for one in (await env.run_in_thread(running.status)).values() if one["kind"] == "broker"]
         if all(one["state"] == "up" and one["first_position"] is not None for one in status):
-            start = max(one["first_position"] for one in status)
+            start = max(max(one["first_position"], int(running.segments(one["name"])[0].name)) for one in status)
             end = max(one["committed_position"] for one in status)
             logs = [running.log_bytes(one["name"], start, end) for one in status]
             at = differing(logs)

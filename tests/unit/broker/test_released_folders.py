@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from quorate._admin.search import MessageSearch
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.pool import Client
+from tests.support.broker.compaction import NO_WINDOW, compact, retained_files
 from tests.support.broker.node_rig import Cluster, cluster_of
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments
 from tests.support.client.jobs import out, receive
@@ -38,6 +40,7 @@ HELD_TOTALS = {
 """The lag, retries and dead letters that release 0.4.0 reported for the groups in its `held-*` directories."""
 each_folder = pytest.mark.parametrize("name", ["node-stopped", "node-killed"])
 each_held_folder = pytest.mark.parametrize("name", ["held-stopped", "held-killed"])
+each_form = pytest.mark.parametrize("is_compacted", [False, True], ids=["as recorded", "compacted"])
 each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5", "v6"])
 
 
@@ -183,16 +186,56 @@ async def test_unfinished_held_messages_outlast_retention(tmp_path: Path, name: 
         assert scheduled.topic == TASKS
 
 
+async def compact_and_rebuild(mq: quorate.Client, cluster: Cluster) -> None:
+    """Compact the whole recorded log, and let the node rebuild its indexes from the retained files."""
+    node = cluster.nodes["n0"]
+    await node.registration.routed.wait()
+    await mq.admin.purge_topic("filler")
+    await compact(mq, node)
+    assert retained_files(node)
+    await cluster.kill("n0")
+    for derived in ("consumequeue", "index"):
+        shutil.rmtree(Path(node.config.data_dir, derived), ignore_errors=derived == "index")
+    await cluster.start("n0")
+    await cluster.leader()
+
+
+@each_form
+async def test_moved_half_messages_open_and_are_committed_once(tmp_path: Path, is_compacted: bool) -> None:
+    unpack(FORMATS / "v6" / "half-killed.tar.xz", tmp_path)
+    recorded = json.loads((FORMATS / "v6" / "half-killed.json").read_text())
+
+    async def is_committed(_message: quorate.MessageExt) -> bool:
+        return True
+
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        assert lost(recorded, await holdings(mq.remoting, cluster.address("n0"))) == []
+        if is_compacted:
+            await compact_and_rebuild(mq, cluster)
+        await cluster.nodes["n0"].registration.routed.wait()
+        assert [each.body for each in await mq.admin.query_by_key("moved", "m1")] == [b"moved 1"]
+        mq.transaction_producer("shop", is_committed)
+        await consume(mq, "payments", "absent")
+        await consume(mq, "moved", "absent")
+        await mq.clock.sleep(60)  # two more rounds of check-backs
+        assert cluster.nodes["n0"].state.queues.max_offset("payments", 0) == 2
+
+
+@each_form
 @pytest.mark.parametrize("name", ["work-stopped", "work-killed"])
-async def test_work_queues_and_moved_messages_open_and_are_finished(tmp_path: Path, name: str) -> None:
+async def test_work_queues_and_moved_messages_open_and_are_finished(
+    tmp_path: Path, name: str, is_compacted: bool
+) -> None:
     unpack(FORMATS / "v6" / f"{name}.tar.xz", tmp_path)
     recorded = json.loads((FORMATS / "v6" / f"{name}.json").read_text())
-    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
         for _ in range(2):  # the second start reads a checkpoint of this version
             assert lost(recorded, await holdings(mq.remoting, cluster.address("n0"))) == []
             assert out(cluster) == 2
             await cluster.nodes["n0"].state.checkpoint()
             await restart(cluster)
+        if is_compacted:
+            await compact_and_rebuild(mq, cluster)
 
         await cluster.nodes["n0"].registration.routed.wait()
         reader, queue = mq.pull_consumer("slow"), quorate.MessageQueue("moved", "broker-a", 0)

@@ -1,7 +1,7 @@
 """Backups and offline tools include the retained files of a compacted log."""
 
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 
@@ -10,8 +10,10 @@ import trio
 
 import quorate
 from dledger.store.format import Format
+from dledger.store.incoming import encode_manifest
 from dledger.store.log_store import LogStore
-from dledger.tools.backup import restore_folder
+from dledger.store.retained import RetainedFile, RetainedWriter
+from dledger.tools.backup import read_backup, restore_folder, retained_path
 from quorate.cli.backup_bucket import StoredBackup
 from quorate.cli.backup_copy import _Copy, choose_source
 from quorate.cli.exits import CHECK_FAILED, Failure
@@ -26,11 +28,15 @@ from tests.support.broker.compaction import (
     retained_files,
     send_among_garbage,
 )
+from tests.support.broker.memory import node_config
 from tests.support.broker.trims import SMALL
 from tests.support.cli import invoke, invoke_async
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import test_env
+from tests.support.formats import unpack
+from tests.support.trees import TESTS
 
+SAMPLES = TESTS / "formats" / "current"
 URL = "s3://backups/shop"
 DAMAGE = {
     "block": partial(flip_byte, offset=500),
@@ -111,6 +117,31 @@ async def test_a_backup_that_is_taken_during_compaction_is_restored(tmp_path, mo
         await mq.admin.purge_topic("garbage")
     assert format_of(tmp_path / "saved") == 3
     assert await restored_bodies(tmp_path / "saved", tmp_path / "new", node.config.group) == bodies
+
+
+async def test_the_recorded_formats_are_read_and_written_unchanged(tmp_path):
+    unpack(SAMPLES / "compacted-backup.tar.xz", tmp_path / "saved")
+    files, group = test_env(tmp_path).files, tmp_path / "saved/groups/broker-a"
+    _backup, manifest = read_backup(files, str(group))
+    assert format_of(tmp_path / "saved") == format_of(group) == 3
+    assert encode_manifest(manifest) == (group / "manifest").read_bytes()
+    info = manifest.retained[0]
+    writer = RetainedWriter(files, str(tmp_path), info.start, info.end)
+    with closing(RetainedFile.open(files, retained_path(str(group), info))) as file:
+        writer.add(each for number in range(len(file)) for each in file.block(number))
+    writer.finish(info.index)
+    assert files.read_bytes(writer.path) == files.read_bytes(file.path)
+    writer.discard()
+
+    config = node_config("", ("127.0.0.1", 1), {"n0": ("127.0.0.1", 2)}, **SMALL).group
+    bodies = await restored_bodies(tmp_path / "saved", tmp_path / "new", config)
+    assert bodies == [b"%d" % number * 50 for number in range(24)]
+    assert (tmp_path / "new/n0/raft/base").read_bytes() == (SAMPLES / "base").read_bytes()
+
+    flip_byte(Path(file.path), 500)
+    assert "was altered" in invoke("backup", "verify", str(tmp_path / "saved")).stderr
+    assert f"{file.path} is damaged" in invoke("backup", "verify", str(group)).stderr
+    assert invoke("restore", str(group), "--data", str(tmp_path / "data")).exit_code == CHECK_FAILED
 
 
 async def test_a_client_that_would_omit_retained_files_is_refused_only_if_there_are_any(tmp_path):
