@@ -31,7 +31,7 @@ from tests.support.cluster import harness, retrying_consumer
 from tests.support.cluster.harness import BROKERS, cluster, config_with
 from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, Installation
 from tests.support.cluster.leadership import leads
-from tests.support.cluster.workload import Receipts, check_stored, producing, queues_of, read_all, same_logs
+from tests.support.cluster.workload import Receipts, check_stored, producing, queues_of, read_all, same_logs, word_of
 from tests.support.env import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
@@ -289,7 +289,8 @@ async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_noth
             await tasks.long.ack()
             assert tasks.received == Counter(["long", *tasks.sent])
             assert [each.body for each in (await read_all(mq, "held"))[queue]] == [b"kept"]
-            check_stored(await read_all(mq, "ledger"), receipts)
+            (ledger,) = (await read_all(mq, "ledger")).values()  # the release may have moved them to other offsets
+            assert (sorted(map(word_of, ledger)), receipts.failures) == (sorted(receipts.acknowledged), [])
             workers.cancel_scope.cancel()
         await same_logs(env, running)
     print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
