@@ -103,7 +103,8 @@ class GroupDrain:
             )
             queue_ids = state.queues.queues_of(name)
             for queue_id in queue_ids:
-                topic.messages += state.queues.max_offset(name, queue_id) - state.queues.min_offset(name, queue_id)
+                low, high = state.queues.offsets_of(name, queue_id)
+                topic.messages += high - low + len(state.queues.pinned(name, queue_id))
                 yield
             if is_internal and not topic.messages:
                 continue

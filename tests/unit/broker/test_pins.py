@@ -1,0 +1,25 @@
+"""A pinned task lies below its queue's minimum offset. Admin operations must not take such a queue for empty."""
+
+import quorate
+from quorate._admin.drain import DrainAdmin
+from tests.support.broker.compaction import after_scans, working
+from tests.support.client.jobs import WORK, declare
+from tests.support.client.whole_cluster import whole_cluster
+
+
+async def pin(mq, cluster, task, queue_id=0):
+    """Send a task and then a short one to a running worker, and wait until the floor has passed both."""
+    queues = cluster.nodes["n0"].state.queues
+    for body in (task, "short"):
+        await mq.send("jobs", body, queue=quorate.MessageQueue("jobs", "broker-a", queue_id))
+    await after_scans(lambda: queues.min_offset("jobs", queue_id) == queues.max_offset("jobs", queue_id))
+    assert queues.pinned("jobs", queue_id)
+
+
+async def test_a_drain_waits_for_a_pinned_task(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        async with working(mq, "jobs", "g"):
+            await pin(mq, cluster, "long")
+            report = await DrainAdmin(mq.admin._client).report("broker-a")
+            assert [(each.kind, each.topic, each.messages) for each in report.remaining] == [("lag", "jobs", 1)]
