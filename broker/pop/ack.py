@@ -245,7 +245,8 @@ class AckService:
         if topic is None or self._state.topics.is_being_deleted(key.topic):
             return Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{key.topic}] not exist, apply first please!")
         low, high = self._state.queues.offsets_of(key.topic, key.queue_id)
-        is_readable = 0 <= key.queue_id < topic.read_queue_nums
+        # A queue may be closed while its last messages are in flight.
+        is_readable = 0 <= key.queue_id < topic.read_queue_nums or high > 0
         # An ordered message blocks its queue until it is finished, even if retention has deleted it meanwhile, and
         # even if the queue was removed, because it may be added again.
         is_stored = offset <= high and not self._state.queues.is_removed(key.topic, key.queue_id, offset)

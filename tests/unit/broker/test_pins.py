@@ -1,9 +1,11 @@
 """A pinned task lies below its queue's minimum offset. Admin operations must not take such a queue for empty."""
 
+import trio
+
 import quorate
 from quorate._admin.drain import DrainAdmin
 from tests.support.broker.compaction import after_scans, working
-from tests.support.client.jobs import WORK, declare
+from tests.support.client.jobs import WORK, declare, out
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -23,3 +25,14 @@ async def test_a_drain_waits_for_a_pinned_task(tmp_path):
             await pin(mq, cluster, "long")
             report = await DrainAdmin(mq.admin._client).report("broker-a")
             assert [(each.kind, each.topic, each.messages) for each in report.remaining] == [("lag", "jobs", 1)]
+
+
+async def test_a_pinned_task_can_be_finished_after_its_queue_is_removed(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g", queues=2)
+        async with working(mq, "jobs", "g") as received:
+            await pin(mq, cluster, "long", queue_id=1)
+            await mq.admin.create_topic("jobs", queues=1)
+            await received[0].ack()
+            await trio.sleep(60)
+            assert [each.body for each in received] == [b"long", b"short"] and out(cluster) == 0
