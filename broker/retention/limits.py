@@ -26,7 +26,7 @@ from broker.state.deletions import pop_retry_topics_of
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.retry_topics import owner_of
 from broker.storage.queue_repair import is_transient
-from broker.storage.store_times import search_by_time
+from broker.storage.store_times import search_with_pins
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.attributes import RESERVE_BYTES, RESERVE_TIME
 from quorate.runtime.clock import next_tick
@@ -261,7 +261,7 @@ class TopicRetention:
         floors: dict[QueueState, int] = {}
 
         def search(queue: QueueState, known: dict[int, int]) -> None:
-            floors[queue] = search_by_time(state.queues, topic, queue.queue_id, time_ms, known=known)
+            floors[queue] = search_with_pins(state.queues, topic, queue.queue_id, time_ms, known)
 
         for queue_id in state.queues.queues_of(topic):
             queue = state.queues.get(topic, queue_id)
@@ -374,7 +374,6 @@ class TopicRetention:
             done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
         else:
             floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}
-            floors = {queue: offset for queue, offset in floors.items() if offset > queue.min_offset}
             self._log_purge(topic, floors, [], done)
 
     def _purge_all(self, topic: str, done: Callback[int]) -> None:
@@ -387,19 +386,18 @@ class TopicRetention:
             ops += self._purging(name, self._hider.ends(name))
         self._log_purge(topic, self._hider.ends(topic), ops, done)
 
+    def _count_below(self, queue: QueueState, offset: int) -> int:
+        """Return the number of a queue's visible messages below an offset."""
+        queues, where = self._state.queues, (queue.topic, queue.queue_id)
+        return max(0, offset - queues.min_offset(*where)) + sum(each < offset for each in queues.pinned(*where))
+
     def _purging(self, topic: str, floors: Floors) -> list[Operation]:
-        pins = self._state.queues.pins.get(topic, ())
-        rows = [
-            [queue.queue_id, to]
-            for queue, to in floors.items()
-            if (to > queue.min_offset or queue.queue_id in pins) and not queue.gone
-        ]
+        rows = [[queue.queue_id, to] for queue, to in floors.items() if not queue.gone and self._count_below(queue, to)]
         return [("topic_floor", topic, rows, True)] if rows else []
 
     def _log_purge(self, topic: str, floors: Floors, ops: list[Operation], done: Callback[int]) -> None:
         state = self._state
-        hidden = sum(max(0, offset - state.queues.min_offset(topic, each.queue_id)) for each, offset in floors.items())
-        hidden += sum(len(state.queues.pinned(topic, each.queue_id)) for each in floors)
+        hidden = sum(self._count_below(queue, offset) for queue, offset in floors.items())
         ops = [*ops, *self._purging(topic, floors)]
 
         def logged(failure: Failure | None) -> None:

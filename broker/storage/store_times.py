@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Final
 
 from broker.storage.consume_queue import QueueTable
 from broker.storage.queue_state import QueueState
-from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
+from broker.storage.records import STORE_TIMESTAMP_END, UNIT, store_timestamp_of
 
 LOWER: Final = "LOWER"
 UPPER: Final = "UPPER"
@@ -45,7 +46,11 @@ def earliest_store_time(queues: QueueTable, topic: str, queue_id: int) -> int:
 
 
 def _store_time(queues: QueueTable, queue: QueueState, offset: int, known: dict[int, int]) -> int:
-    physical_offset, size, _tags = queues.files.unit(queue, offset)
+    return _store_time_of(queues, queues.files.unit(queue, offset), known)
+
+
+def _store_time_of(queues: QueueTable, unit: tuple[int, int, int], known: dict[int, int]) -> int:
+    physical_offset, size, _tags = unit
     nbytes = min(size, STORE_TIMESTAMP_END)
     head = queues.log.read(physical_offset, nbytes) if queues.log is not None else None
     if head is not None:
@@ -87,6 +92,13 @@ def search_by_time(
     if not upper:
         return low
     return low - 1 if low > queue.min_offset else 0
+
+
+def search_with_pins(queues: QueueTable, topic: str, queue_id: int, timestamp_ms: int, known: dict[int, int]) -> int:
+    """Like `search_by_time`, but the first message at or after that time may be a pinned one."""
+    pins = list(queues.pinned(topic, queue_id).items())
+    first = bisect_left(pins, timestamp_ms, key=lambda pin: _store_time_of(queues, UNIT.unpack(pin[1]), known))
+    return pins[first][0] if first < len(pins) else search_by_time(queues, topic, queue_id, timestamp_ms, known=known)
 
 
 class OldestMessage:

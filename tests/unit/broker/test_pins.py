@@ -6,7 +6,7 @@ import quorate
 from quorate._admin.drain import DrainAdmin
 from tests.support.broker.compaction import after_scans, working
 from tests.support.client.jobs import WORK, declare, out
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import now, whole_cluster
 
 
 async def pin(mq, cluster, task, queue_id=0):
@@ -36,3 +36,17 @@ async def test_a_pinned_task_can_be_finished_after_its_queue_is_removed(tmp_path
             await received[0].ack()
             await trio.sleep(60)
             assert [each.body for each in received] == [b"long", b"short"] and out(cluster) == 0
+
+
+async def test_a_purge_by_time_takes_the_older_pinned_tasks(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        async with working(mq, "jobs", "g"):
+            times = [now(mq)]
+            for body in ("long and old", "long and new"):
+                await trio.sleep(1)
+                await pin(mq, cluster, body)
+                times.append(now(mq))
+            for before, count, left in zip(times, (0, 1, 1), ([0, 2], [2], []), strict=True):
+                assert await mq.admin.purge_topic("jobs", before=before) == count
+                assert list(cluster.nodes["n0"].state.queues.pinned("jobs", 0)) == left
