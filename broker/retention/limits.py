@@ -124,8 +124,10 @@ class TopicRetention:
             await self._apply_topic_limits()
             if is_enabled and expiry is not None:
                 await self._apply_age_limit(*expiry)
-        if state.is_ready_leader and (kept := await holds.run_steps(self._first_kept())):
-            state.raft.release_before(kept)
+        if state.is_ready_leader:
+            needed = holds.floor()  # a release is final, but a topic may cease to be a work queue and keep its tasks
+            if kept := await holds.run_steps(self._first_kept()):
+                state.raft.release_before(min(kept, needed))
 
     async def _enable(self) -> bool:
         """Enable pins and compaction once every member supports them, and return whether they are enabled.

@@ -7,7 +7,7 @@ import trio
 
 import quorate
 from tests.support.broker.compaction import NO_WINDOW, working
-from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, log, pass_traffic
+from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, log, pass_traffic, store
 from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject
 from tests.support.client.whole_cluster import now, whole_cluster
 
@@ -194,3 +194,13 @@ async def test_a_running_push_consumer_with_dead_letters_does_not_keep_the_log(t
         async with mq.subscribe("jobs", group="g"):
             assert await pass_traffic(cluster.nodes["n0"]) <= NEAR_LIMIT
         assert len(await mq.admin.dead_letters("g")) == 1
+
+
+async def test_a_topic_that_is_no_longer_a_work_queue_keeps_its_unfinished_tasks(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await store(cluster.nodes["n0"], "jobs", 8, nbytes=SEGMENT_BYTES * 3 // 4)
+        await trio.sleep(25)
+        await mq.admin.create_topic("jobs", attributes={"work.queue": None})
+        await trio.sleep(25)
+        assert cluster.nodes["n0"].state.queues.offsets_of("jobs", 0) == (0, 8)
