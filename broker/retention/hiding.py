@@ -83,8 +83,8 @@ class Hider:
             return 0 if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
         # What the last search did not find became needed later, and lies behind `needed_since`.
         position = holds.needed_since
-        if topic == retry_topic(owner) and (letter := holds.found.get((dlq_topic(owner), 0))) is not None:
-            position = min(position, letter.position)  # a resent dead letter is recognized by its copy in this topic
+        if topic == retry_topic(owner) and (letter := state.queues.first_position(dlq_topic(owner), 0, 0)) is not None:
+            position = min(position, letter)  # a resent dead letter is recognized by its copy in this topic
         groups = () if hold is None else {owner if hold.group is None else hold.group, *holds.subscribers(topic)}
         offsets = (holds.offset_of(group, topic, queue_id) for group in groups)
         return min([offset_at(state.queues, queue, position), *(each for each in offsets if each is not None)])

@@ -204,3 +204,15 @@ async def test_a_topic_that_is_no_longer_a_work_queue_keeps_its_unfinished_tasks
         await mq.admin.create_topic("jobs", attributes={"work.queue": None})
         await trio.sleep(25)
         assert cluster.nodes["n0"].state.queues.offsets_of("jobs", 0) == (0, 8)
+
+
+async def test_a_dead_letter_that_is_not_held_stays_resent(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 1, {}, "g")
+        await mq.admin.create_topic("tasks", attributes=WORK)
+        await mq.send("jobs", "fails")
+        await reject(mq, "g")
+        assert await mq.admin.resend_dead_letters("g") == 1
+        assert await finish_all(mq, "g") == [b"fails"]
+        await pass_traffic(cluster.nodes["n0"])
+        assert await mq.admin.resend_dead_letters("g") == 0
