@@ -58,7 +58,10 @@ def _kept_topics(group: str, work_queues: list[str]) -> set[str]:
 
 
 def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iterator[tuple[Any, ...]]:
-    """Yield the operations that hide what a group has finished in the work queues that it is the last to leave."""
+    """Yield the operations that hide what a group has finished in the work queues that it is the last to leave.
+
+    The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
+    """
     holds, offsets = state.holds, state.offsets
     for topic in filter(holds.are_subscribers_known, work_queues) if state.groups.get_pending(group) else ():
         first: dict[int, int] = {}
@@ -70,6 +73,13 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
             if (offset := offsets.unlogged(group, topic, queue_id) or stored)
         ]
         yield "topic_floor", topic, rows, True
+        if skipped := [
+            [each, topic, queue_id, offset]
+            for each in holds.departed(topic)
+            for queue_id, offset in offsets.of_topic(group, topic).items()
+            if (offsets.query(each, topic, queue_id) or 0) < offset
+        ]:
+            yield "offsets", skipped
 
 
 def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:

@@ -130,3 +130,14 @@ async def test_with_an_older_member_the_tasks_wait_for_a_group_of_the_same_name(
         await twice(mq, cluster)
         assert node.state.tables.departures.groups == {}
         assert sorted(await finish_all(mq, "g", pop=True)) == UNFINISHED
+
+
+async def test_a_group_that_returns_gets_nothing_that_its_successor_has_finished(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 3, WORK, "blue")
+        await mq.admin.delete_group("blue")
+        await mq.admin.create_group("green", topics=["jobs"])
+        await log(cluster.nodes["n0"], "pop", [["green", "jobs", 0, 3, 0, 1, 3_000, 0b1]])  # 1 and 2 are finished
+        await mq.admin.delete_group("green")
+        await mq.admin.create_group("blue", topics=["jobs"])
+        assert await finish_all(mq, "blue", pop=True) == [b"0"]
