@@ -233,10 +233,14 @@ class Holds:
     def _ordered(self) -> list[tuple[QueueKey, int]]:
         """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps.
 
-        A pop that nobody repeats within the retention time is abandoned.
+        A pop that nobody repeats within the retention time is abandoned, and a purged one needs nothing.
         """
         seconds = self._tables.config.group.retention_hours * 3600
-        return self._tables.pop_order.first_offsets(self._monotonic() - seconds)
+        return [
+            (key, window.next_offset)
+            for key, window in self._tables.pop_order.windows(self._monotonic() - seconds)
+            if window.messages[-1].offset >= self._queues.floor(*key[1:])
+        ]
 
     def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
         first: dict[int, int] = {}

@@ -74,9 +74,9 @@ class PopOrder:
     def get(self, key: QueueKey) -> Window | None:
         return self._windows.get(key)
 
-    def first_offsets(self, expired_since: float) -> list[tuple[QueueKey, int]]:
-        """Return each queue's first unacknowledged offset, unless its invisible time ended before `expired_since`."""
-        return [(key, each.next_offset) for key, each in self._windows.items() if each.visible_at >= expired_since]
+    def windows(self, expired_since: float) -> list[tuple[QueueKey, Window]]:
+        """Return each queue's latest pop, unless its invisible time ended before `expired_since`."""
+        return [(key, each) for key, each in self._windows.items() if each.visible_at >= expired_since]
 
     def expire(self, key: QueueKey) -> None:
         """End the invisible time of the queue's latest pop now, on this node only."""

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import quorate
-from tests.support.broker.compaction import NO_WINDOW, working
+from tests.support.broker.compaction import NO_WINDOW, read_all, working
 from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, log, pass_traffic, store
 from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject
 from tests.support.client.whole_cluster import now, whole_cluster
@@ -216,3 +216,13 @@ async def test_a_dead_letter_that_is_not_held_stays_resent(tmp_path):
         assert await finish_all(mq, "g") == [b"fails"]
         await pass_traffic(cluster.nodes["n0"])
         assert await mq.admin.resend_dead_letters("g") == 0
+
+
+async def test_a_purged_ordered_pop_does_not_suspend_the_limits_of_its_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, {"reserve.time": 0.002}, "g")
+        await log(cluster.nodes["n0"], "pop_ordered", "g", "jobs", 0, 0, 1, "a", [[0, 0, 1_000, False]])
+        await mq.admin.purge_topic("jobs")
+        await mq.send("jobs", "expires")
+        await trio.sleep(30)
+        assert await read_all(mq, "jobs") == []
