@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -144,6 +145,7 @@ class SimStream:
         self.is_closed = False
         self.is_silent = False
         """Whether this end's machine lost power. If so, it sends no TCP resets until the machine is up again."""
+        self._awaits_retransmission = False
         self._has_sent_end = False
         self._is_sending = False
         self._reading: Gate | None = None
@@ -235,10 +237,17 @@ class SimStream:
 
     # Receiving
 
+    def _retransmit(self, data: bytes) -> None:
+        self._awaits_retransmission = False
+        self.arrive(data)
+
     def arrive(self, data: bytes) -> None:
         """Receive bytes from the network. Empty `data` means that the peer has closed the connection."""
         if self.is_closed:
             if self.is_silent and not self._machine.is_up:
+                if data and not self._awaits_retransmission:  # a sender with a full window sends nothing else
+                    self._awaits_retransmission = True
+                    self._network.event_queue.call_after(RETRANSMIT_TIMEOUT_SECONDS, partial(self._retransmit, data))
                 return
             # This end is closed, so the kernel responds with a reset.
             if data and self.other is not None:

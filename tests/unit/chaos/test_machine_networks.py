@@ -193,8 +193,7 @@ def test_a_machine_without_power_says_nothing_until_it_is_up_again() -> None:
         with pytest.raises(trio.TooSlowError):
             await pair.a.env.net.dial(machine.host, PORT, timeout=2.0)
         pair.kit.again(machine)
-        pair.near.send_nowait([b"anybody?"])
-        with pytest.raises(trio.BrokenResourceError):
+        with pytest.raises(trio.BrokenResourceError), trio.fail_after(1.0):  # the bytes are retransmitted
             await pair.near.receive_some()
 
     connected(main)
