@@ -28,8 +28,9 @@ class Kept(Checker):
 
     name: ClassVar[str] = "kept"
 
-    def __init__(self) -> None:
+    def __init__(self, shorten_s: float = SHORTEN_S) -> None:
         super().__init__()
+        self._shorten_s = shorten_s
         self._settled: Settled | None = None
         self._has_ended = False
         self._dead: dict[tuple[str, int], DeadLettered] = {}
@@ -57,7 +58,7 @@ class Kept(Checker):
             case Resent() | Dismissed():
                 self._dead.pop((event.group, event.message), None)
             case LogSeen() if event.excess and settled is not None:
-                if event.at > settled.at + SHORTEN_S:
+                if event.at > settled.at + self._shorten_s:
                     self.fail(f"a log stays {event.excess} bytes too long, although few messages are needed", event)
             case Ended():
                 self._has_ended = True

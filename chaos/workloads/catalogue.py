@@ -17,7 +17,7 @@ from chaos.checkers.pop_order import PopOrder
 from chaos.checkers.pop_visibility import PopVisibility
 from chaos.checkers.transactions import TransactionsSettled
 from chaos.checkers.verdict import Checker
-from chaos.workloads import held, mixed, mixed_members, offsets, ordered
+from chaos.workloads import compaction, held, mixed, mixed_members, offsets, ordered
 from chaos.workloads.due_times import DueTimes
 from chaos.workloads.handlers import Handlers
 from chaos.workloads.orders import Orders
@@ -55,6 +55,10 @@ WORKLOADS: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
 SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker], ...]]]] = {
     **WORKLOADS,
     held.Held.kind: (held.Held, (*(partial(Delivery, *each, is_operated=True) for each in held.GROUPS.items()), Kept)),
+    compaction.Compaction.kind: (
+        compaction.Compaction,
+        (*(partial(Delivery, *each) for each in compaction.GROUPS.items()), partial(Kept, compaction.SHORTEN_S)),
+    ),
     Handlers.kind: (Handlers, (Handled,)),
 }
-"""The workloads of the simulator, which include two that cannot run on real processes."""
+"""The workloads of the simulator, which include three that cannot run on real processes."""

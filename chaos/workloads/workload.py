@@ -44,7 +44,7 @@ class Policies(NamedTuple):
     rate: int = 0
     purges: bool = False
     features: tuple[str, ...] = ()
-    """What happens in the `held` or the `handlers` workload. See their `FEATURES`."""
+    """What happens in the `held`, `handlers` or `compaction` workload. See their modules."""
     outage_s: float = 0.0
     """How long the `handlers` workload cuts off a member."""
 
@@ -68,7 +68,7 @@ class RaftGroups(NamedTuple):
     """Lets a workload do to a simulated cluster what no client can."""
 
     excess_bytes: Callable[[], int]
-    """Returns by how much the longest log exceeds its size limit, or 0."""
+    """Returns by how much a log exceeds its size limit, or twice its visible bytes plus a few segments. May be 0."""
     remove: Callable[[str], None]
     """Stops a Raft group for good."""
 

@@ -7,6 +7,7 @@ results.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,9 +24,10 @@ from broker.storage.records import UNIT, decode_record
 from chaos.sim.full.cluster_checks import check_connections, check_keys, wrong_route
 from chaos.sim.full.operators import Operators
 from chaos.sim.full.oracle import Names, Oracle, Place, Sent, number_in
-from chaos.sim.full.plan import HANDLERS, HELD, INITIAL_MEMBERS, MIXED, FullPlan
+from chaos.sim.full.plan import COMPACTION, HANDLERS, HELD, INITIAL_MEMBERS, MIXED, FullPlan
 from chaos.sim.full.programs import PROGRAMS, QUEUES_MAX, Readers, Senders, Sending
 from chaos.sim.full.servers import BROKER_PORT, NAMESRV_PORT, PEER_PORT, ServerSystem
+from chaos.sim.full.visible_check import VisibleChecker
 from chaos.sim.full.workloads import DELAY_LEVELS, Workloads
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.machine import ProcessDead
@@ -39,6 +41,7 @@ from dledger.group import RaftGroup
 from dledger.limits import KEPT_CLOSED
 
 POLL_SECONDS: Final = 0.1
+SAMPLE_SECONDS: Final = 1.0
 STALL_SECONDS: Final = 0.3
 REPAIR_SECONDS: Final = 30.0
 """The time limit for repairing a corrupted segment."""
@@ -71,10 +74,13 @@ class ClusterSystem(ServerSystem):
         self.names = names = names_of(world.plan)
         self._workloads = workloads = Workloads(world, self.namesrv, self._wrong_until, self._kept_from)
         self.oracle = oracle = Oracle(world, names, self._has_missed, workloads.topics)
+        oracle.has_short_window = COMPACTION in world.plan.workloads
         self._sending = sending = Sending(world, oracle, names, self._leader_address)
         self._senders = Senders(world, oracle, names, sending)
         self._readers = Readers(world, oracle, names, sending, self._senders)
         self._operators = Operators(world, names)
+        self._visible = VisibleChecker(world, self)
+        self._sample_at = 0.0 if {HELD, COMPACTION} & {*world.plan.workloads} else math.inf
         self._behind_at: dict[str, float] = {}
         """The last time at which each node was seen to be down or lagging."""
         self._applied_index = 0
@@ -144,9 +150,11 @@ class ClusterSystem(ServerSystem):
     def _excess_bytes(self) -> int:
         nodes = (self.nodes.get(self.leader() or ""), self._second)
         sizes = [_stored_bytes(node.group) for node in nodes if node is not None]
-        return max(0, max(sizes, default=0) - self._plan.retention_bytes)
+        limit = self._plan.retention_bytes
+        return max(self._visible.excess_bytes(), max(sizes, default=0) - limit if limit else 0)
 
     def broker_config(self, name: str, **settings: Any) -> BrokerConfig:
+        is_compacting = COMPACTION in self._plan.workloads
         return super().broker_config(
             name,
             default_topic_queues=QUEUES_MAX,
@@ -163,6 +171,8 @@ class ClusterSystem(ServerSystem):
             transaction_timeout_ms=1_000,
             # Longer than clients trust a lock, but short enough to free a dead client's queues before the run ends.
             lock_lease_ms=60_000 if HANDLERS in self._plan.workloads else 45_000,
+            # Compaction spares the window's messages while there is space, and one transaction stays open for long.
+            **({"dedup_window_ms": 2_000, "transaction_check_max": 1_000} if is_compacting else {}),
             **settings,
         )
 
@@ -253,6 +263,9 @@ class ClusterSystem(ServerSystem):
                 self._workloads.stored(unit, decode_record(record).body)
             else:
                 self.oracle.found(unit, decode_record(record).body, kept_from=kept_from)
+        if self._world.time.now >= self._sample_at:
+            self._sample_at = self._world.time.now + SAMPLE_SECONDS
+            self._visible.sample()
         for read_floors in self._floor_readers.values():  # a purge of empty queues raises no floor
             read_floors()
         if self.name_server is not None:
@@ -379,6 +392,7 @@ class ClusterSystem(ServerSystem):
             for queue_id, floor in self._workloads.floors.items():
                 if (first := self.nodes[name].state.queues.min_offset(MIXED_TOPIC, queue_id)) < floor:
                     raise Broken(f"{name} shows queue {queue_id} from {first} on, and it was hidden up to {floor}")
+        self._visible.check()
         self._check_tables()
         self.check_logs_equal()
         ports = {PEER_PORT: "raft group", NAMESRV_PORT: "name server"}
@@ -400,12 +414,12 @@ class ClusterSystem(ServerSystem):
         return is_first_process and not self.groups[name].statistics().counters["installs"]
 
     async def _find_damage(self) -> None:
-        """Wait until the node that suffered a bit flip, if any, has repaired its log.
+        """Wait until the node whose files a fault has damaged, if any, has repaired them.
 
         A node only notices corruption when it reads the data, so this method reads all of the node's messages.
         """
         await trio.lowlevel.checkpoint()
-        if not self._world.counts["flips"] or self._is_readable(self.victim):
+        if not (self._world.counts["flips"] or self.has_retained_damage) or self._is_readable(self.victim):
             return
         with trio.move_on_at(self._world.time.now + REPAIR_SECONDS):
             while not self._is_readable(self.victim):  # noqa: ASYNC110 - the work of a node, no event to wait for
@@ -414,16 +428,7 @@ class ClusterSystem(ServerSystem):
 
     def _is_readable(self, name: str) -> bool:
         """Return whether a member can read every message in its consume queues."""
-        if name not in self.members():
-            return True
-        queues, group = self.nodes[name].state.queues, self.nodes[name].group
-        for topic in (self.names.topic, self.names.remade):
-            for queue_id in queues.queues_of(topic):
-                first, end = queues.min_offset(topic, queue_id), queues.max_offset(topic, queue_id)
-                units = queues.units(topic, queue_id, first, end - first)
-                if any(group.read(position, size) is None for position, size, _ in UNIT.iter_unpack(units)):
-                    return False
-        return True
+        return name not in self.members() or self._visible.unreadable(name) is None
 
     def _places(self, name: str, topic: str) -> dict[Place, int]:
         """Read a topic from the broker `name`, and map each (queue id, offset) to the id of the test message there."""

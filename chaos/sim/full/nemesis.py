@@ -7,7 +7,9 @@ from random import Random
 
 import trio
 
-from chaos.sim.full.plan import CLOCK_AHEAD, FAR_BEHIND, FREEZE, ISOLATE, MISTAKES, MIXED, TOPIC_FAULTS
+from chaos.sim.full.interruptions import Interruptions
+from chaos.sim.full.plan import CLOCK_AHEAD, FAR_BEHIND, FREEZE, INTERRUPTIONS, ISOLATE, MISTAKES, MIXED, TOPIC_FAULTS
+from chaos.sim.full.system import RaftSystem
 from chaos.sim.full.world import SystemUnderTest, World
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.machine import Machine
@@ -31,6 +33,7 @@ class Nemesis:
         self._system = system
         self._background = background
         self._network = world.network
+        self._interruptions: Interruptions | None = None
         self._do: dict[str, Callable[[Fault, str, Random], None]] = {
             "kill": self._kill,
             "power": self._power,
@@ -55,6 +58,7 @@ class Nemesis:
             FAR_BEHIND: self._far_behind,
             **dict.fromkeys(TOPIC_FAULTS, self._topics),
             **dict.fromkeys(MISTAKES, self._mistake),
+            **dict.fromkeys(INTERRUPTIONS, self._interrupt),
         }
 
     async def run(self, faults: Sequence[Fault]) -> None:
@@ -78,6 +82,7 @@ class Nemesis:
         for machine in world.machines.values():
             machine.resume()
             disk = machine.disk
+            disk.watcher = None
             disk.stalled_until = disk.write_seconds = 0.0
             disk.reserved = disk.failing_syncs = disk.failing_writes = 0
             if machine.process is not None:
@@ -129,6 +134,11 @@ class Nemesis:
             process.on_crash_point = crash
         else:
             world.kill_process(name, power=power, down_seconds=fault.seconds)
+
+    def _interrupt(self, fault: Fault, name: str, rng: Random) -> None:
+        assert isinstance(self._system, RaftSystem)
+        self._interruptions = self._interruptions or Interruptions(self._world, self._system)
+        self._interruptions.arm(fault.kind, name, fault.seconds, rng)
 
     def _pause(self, fault: Fault, name: str, rng: Random) -> None:
         machine = self._machine(name)

@@ -17,6 +17,7 @@ from attrs import Factory, define, frozen
 from broker.delay_levels import DELAYS_MS
 from broker.storage.records import UNIT
 from chaos.sim.full.world import World
+from chaos.workloads.compaction import SCRATCH
 from dledger.core.types import Role
 
 DRIFT_SHARE: Final = 0.1
@@ -120,6 +121,8 @@ class Oracle:
         self._names = names
         self._read_from = {names.topic, names.remade, names.retry, names.dead, *others}
         self._has_missed = has_missed
+        self.has_short_window = False
+        """Whether a fault can outlast the brokers' deduplication window, so that a retry may be stored again."""
         self.sent: list[Sent] = []
         self.copies: dict[int, list[Sent]] = defaultdict(list)
         """The sends of each message, by message number. A message has several if it was deliberately sent again."""
@@ -209,7 +212,7 @@ class Oracle:
         if queue_id >= queues:
             self._world.fail(f"{node} puts a message into queue {queue_id} of {topic:.20}, which has {queues}")
         # The offsets of a recreated topic begin at 0 again. Deleting a consumer group deletes its retry topics.
-        is_remade = topic == self._names.remade or (
+        is_remade = topic in (self._names.remade, SCRATCH) or (
             topic.startswith("%RETRY%") and "delete" in self._world.plan.features
         )
         first = max_offset - len(units) // UNIT.size
@@ -257,11 +260,13 @@ class Oracle:
             self._came(unit, number, copies[0].begun_at, copies[0].level)
 
     def may_be_repeated(self, number: int, kept_from: int) -> bool:
-        """Return whether the record that held a delayed message may have been deleted before its send was retried.
+        """Return whether a broker may have forgotten a message before its send was retried.
 
-        Retention deletes that record once the message is delivered, and a full disk even earlier.
+        Retention deletes a delayed message's record once it is delivered, and a full disk even earlier.
         """
         sent = self.copies[number][0]
+        if self.has_short_window:
+            return True
         if sent.kind != "delayed" or not kept_from:
             return False
         return 0 <= sent.position < kept_from or bool(self._world.faults_applied["full disk"])

@@ -12,6 +12,7 @@ from chaos.sim.randomness import stream
 from chaos.sim.scenario import RunPlan
 from chaos.workloads import handlers
 from chaos.workloads.catalogue import SIMULATED, WORKLOADS
+from chaos.workloads.compaction import ROLLING, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
 from chaos.workloads.workload import OUTAGES
@@ -41,6 +42,9 @@ HELD_EVERY: Final = 10
 HANDLERS: Final = handlers.Handlers.kind
 HANDLERS_EVERY: Final = 10
 """One seed in this many runs the "handlers" workload."""
+COMPACTION: Final = Compaction.kind
+COMPACTION_EVERY: Final = 10
+"""One seed in this many runs the "compaction" workload."""
 DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
 """The names of the optional workloads that a cluster simulation picks from at random.
 
@@ -89,6 +93,25 @@ FREEZE: Final = "freeze"
 """The fault that pauses a follower for longer than a client waits for a call. Only the "mixed" workload gets it."""
 CLOCK_AHEAD: Final = "clock ahead"
 """The fault that restarts a node with its wall clock an hour ahead, and lets it lead. Only for the "held" workload."""
+INTERRUPT: Final = "interrupt"
+RETAINED_DAMAGE: Final = "retained damage"
+INTERRUPTIONS: Final[Mapping[str, int]] = {INTERRUPT: 12, RETAINED_DAMAGE: 5, "wipe": 2}
+"""The faults of `interruptions.py`, each with its relative probability. Only for the "compaction" workload."""
+COMPACTING: Final[Mapping[str, Any]] = {
+    "kind": "cluster",
+    "spares": 0,
+    "segment_bytes": 65_536,
+    "disk_bytes": 32 * 65_536,
+    "retention_bytes": 0,
+    "retention_seconds": 72 * 3600.0,
+    "delete_when_full": False,
+    "rate": 1.0,
+    "record_bytes_max": 64,
+    "fault_interval": 1.2,
+    "fault_seconds": 26.0,
+    "workloads": (COMPACTION,),
+}
+"""The simulation settings for the "compaction" workload, whose traffic would fill the disks."""
 FAR_BEHIND: Final = "far behind"
 """The fault that keeps a follower down for a long time. One seed in `CATCH_UP_EVERY` runs only this fault."""
 CATCH_UP_EVERY: Final = 25
@@ -170,6 +193,7 @@ LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
     "power": DOWN_LENGTH,
     "bit flip": DOWN_LENGTH,
     **dict.fromkeys(MISTAKES, (0.5, 3.0)),
+    **dict.fromkeys(INTERRUPTIONS, (0.05, 0.5)),
     "pause": (0.2, 1.5, 4.0),
     FREEZE: (5.0, 9.0),
     "stall": (0.3, 3.0, 12.0),
@@ -217,7 +241,7 @@ class FullPlan(RunPlan):
     purges: bool = False
     """These four are the `Policies` of the "mixed" workload."""
     features: tuple[str, ...] = ()
-    """What happens in the "held" or the "handlers" workload. See their `FEATURES`."""
+    """What happens in the "held", "handlers" or "compaction" workload. See their modules."""
     outage_s: float = 0.0
     """How long the "handlers" workload cuts off a member."""
     sickness: str = ""
@@ -226,6 +250,7 @@ class FullPlan(RunPlan):
     complication: str = ""
     """One of COMPLICATIONS, or "" for none."""
     delete_when_full: bool = True
+    disk_bytes: int = 1 << 30
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
     fetch_bytes_per_second: int = 50_000_000
@@ -242,12 +267,12 @@ class FullPlan(RunPlan):
 
     @property
     def weights(self) -> Mapping[str, int]:
-        known = {**KINDS, **MISTAKES, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2, CLOCK_AHEAD: 4}
+        known = {**KINDS, **MISTAKES, **INTERRUPTIONS, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2, CLOCK_AHEAD: 4}
         return {kind: weight for kind, weight in known.items() if self.kind == "cluster" or kind not in TOPIC_FAULTS}
 
     @property
     def seconds_to_settle(self) -> float:
-        return MIXED_SECONDS_TO_SETTLE if {MIXED, HELD, HANDLERS} & {*self.workloads} else SECONDS_TO_SETTLE
+        return MIXED_SECONDS_TO_SETTLE if {MIXED, HELD, HANDLERS, COMPACTION} & {*self.workloads} else SECONDS_TO_SETTLE
 
     def lengths(self, kind: str) -> tuple[float, ...]:
         return LENGTHS.get(kind, ANY_LENGTH)
@@ -270,7 +295,7 @@ class FullPlan(RunPlan):
         if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
         features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
-        if unknown := sorted({*self.features} - {*FEATURES, *handlers.CHOICES}):
+        if unknown := sorted({*self.features} - {*FEATURES, ROLLING, *handlers.CHOICES}):
             return f"unknown feature {unknown[0]!r}; known are {', '.join(features)}"
         return None
 
@@ -310,6 +335,8 @@ def draw_plan(seed: int) -> FullPlan:
         return with_holds(plan)
     if seed % HANDLERS_EVERY == 5:
         return with_handlers(plan)
+    if seed % COMPACTION_EVERY == 1:
+        return with_compaction(plan)
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
 
@@ -388,6 +415,20 @@ def with_holds(plan: FullPlan) -> FullPlan:
         workloads=(HELD,),
         features=tuple(name for name, share in FEATURES.items() if rng.random() < share),
     )
+
+
+def with_compaction(plan: FullPlan) -> FullPlan:
+    """Derive the settings for the "compaction" workload: interruptions, and up to two other kinds of fault."""
+    rng = stream(plan.seed, "compaction plan")
+    others = [kind for kind in KINDS if kind not in (*TOPIC_FAULTS, "members", "retention") and "clock" not in kind]
+    plan = evolve(plan, **COMPACTING, kinds=(*INTERRUPTIONS, *rng.sample(others, rng.randint(0, 2))))
+    if rng.random() < 0.6:  # a damaged log is replaced only if the disk has room for a peer's beside it
+        plan = evolve(plan, disk_bytes=3 * plan.disk_bytes)
+    else:
+        plan = evolve(plan, kinds=tuple(kind for kind in plan.kinds if kind not in (RETAINED_DAMAGE, "bit flip")))
+    if rng.random() < 0.5:
+        return evolve(plan, features=(ROLLING,), retention_seconds=5.0, kinds=(*plan.kinds, "retention"))
+    return plan
 
 
 def with_handlers(plan: FullPlan) -> FullPlan:

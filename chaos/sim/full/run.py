@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from chaos.sim.engine import Engine
+from chaos.sim.full import interruptions
 from chaos.sim.full.cluster import ClusterSystem
 from chaos.sim.full.groups import GroupSystem
 from chaos.sim.full.phases import run_phases
@@ -46,6 +47,9 @@ TOTALS = (
     "trims",
     "repairs",
     "installs",
+    "compactions",
+    "retained_repairs",
+    *interruptions.COUNTS,
     "faults",
     *SIMULATED,
 )

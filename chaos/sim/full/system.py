@@ -49,6 +49,8 @@ class RaftSystem(ABC):
         for name in world.plan.members:
             world.add_machine(name, is_spare=name not in INITIAL_MEMBERS)
         self.victim = INITIAL_MEMBERS[world.plan.seed % len(INITIAL_MEMBERS)]
+        self.has_retained_damage = False
+        """Whether a fault has damaged a retained file of the victim."""
         self._formatted: dict[str, None] = {}
         self._joins: dict[str, None] = {}
         """The nodes that join the existing group with an empty directory."""
@@ -156,6 +158,7 @@ class RaftSystem(ABC):
         applied = max(each.applied_index for each in statistics.values())
         return not any(
             statistics[name].recovering
+            or statistics[name].retained_damaged
             or self._recovery.is_replaced(name)
             or statistics[name].written_index < applied
             or self._world.machines[name].disk.corrupted

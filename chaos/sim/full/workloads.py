@@ -18,7 +18,7 @@ from chaos.checkers.verdict import Checker
 from chaos.history import Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
 from chaos.sim.full.hosts import MemberHost
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX, Unread
-from chaos.sim.full.plan import HELD, MIXED
+from chaos.sim.full.plan import COMPACTION, HELD, MIXED
 from chaos.sim.full.programs import PROGRAMS, connect
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.process import Process
@@ -156,7 +156,7 @@ class Workloads:
 
     def stored(self, unit: Unread, body: bytes) -> None:
         """Remember where a message is stored, so that its deletion by retention can be detected later."""
-        if self.topics[unit.topic] == HELD:  # no deletion excuses a loss there
+        if self.topics[unit.topic] in (HELD, COMPACTION):  # no deletion excuses a loss there
             return
         number = number_in(body)
         self._stored.append((unit.position, number))

@@ -200,7 +200,7 @@ class World:
             rate=1.0 + plan.drift * rng.uniform(-1, 1),
             wall_offset_ms=int(rng.uniform(-1, 1) * plan.drift * 1000),
         )
-        disk = Disk(name, stream(plan.seed, f"disk/{name}"), sync_seconds=plan.sync_seconds)
+        disk = Disk(name, stream(plan.seed, f"disk/{name}"), quota=plan.disk_bytes, sync_seconds=plan.sync_seconds)
         disk.cold = plan.cold
         disk.prepare_folder(f"/{name}")
         machine = Machine(

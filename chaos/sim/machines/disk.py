@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import itertools
+from collections.abc import Callable
 from random import Random
 from typing import Final, Protocol
 
@@ -158,6 +159,8 @@ class Disk:
         self.used = 0
         self.flips: list[tuple[str, int, int]] = []
         """The injected bit flips, as (path, offset, original byte)."""
+        self.watcher: Callable[[str, str], None] | None = None
+        """Called with the kind and path of each operation that is about to change the disk. It may kill the process."""
         self.rng = rng
         root = Inode(is_folder=True)
         self._names: dict[str, Inode] = {"/": root}
@@ -217,14 +220,20 @@ class Disk:
 
     def make_durable(self, folder: str) -> None:
         """Simulate an fsync of a directory, which makes the file creations, renames and removals in that directory
-        durable."""
-        kept = []
-        for change in self._changes:
-            if folder in change.folders:
-                _apply(self._durable, change)
-            else:
+        durable.
+
+        So are the earlier changes inside a directory that one of those removes, since its path may be used again.
+        """
+        folders, durable, kept = {folder}, [], []
+        for change in reversed(self._changes):
+            if folders.isdisjoint(change.folders):
                 kept.append(change)
-        self._changes = kept
+            else:
+                durable.append(change)
+                folders.update(path for path, inode in change.paths if inode is None)
+        for change in reversed(durable):
+            _apply(self._durable, change)
+        self._changes = kept[::-1]
 
     def prepare_folder(self, path: str) -> None:
         """Create a directory that is already durable, as if it predated the simulation."""
@@ -243,6 +252,11 @@ class Disk:
         self.flips = [flip for flip in self.flips if not flip[0].startswith(folder + "/")]
         self.used = sum(len(inode.cached) for inode in self._names.values())
         self.locks = {}
+
+    def delete(self, path: str) -> None:
+        """Durably delete a file."""
+        self.change((path, None))
+        self.make_durable(parent_of(path))
 
     def copy_of(self, folder: str) -> dict[str, Inode]:
         """Return a synced copy of the current contents of everything below a directory."""

@@ -59,7 +59,7 @@ class SimFile:
         self._check()
         content, was_dead = bytes(data), self._process.is_dead
         try:
-            self._process.crash_point()
+            self._process.crash_point("write", self._path)
         except ProcessDead:
             if not was_dead:  # a kill interrupts a long write at a page boundary, so its first pages are written
                 front = content[: max(0, (offset + len(content) // 2) // PAGE * PAGE - offset)]
@@ -105,7 +105,7 @@ class SimFile:
         self._sync(len(self._inode.dirty))
 
     def _sync(self, count: int) -> None:
-        self._process.crash_point()
+        self._process.crash_point("sync", self._path)
         disk = self._disk
         count = min(count, len(self._inode.dirty))
         if disk.failing_syncs:
@@ -123,14 +123,14 @@ class SimFile:
 
     def allocate(self, nbytes: int, start: int = 0) -> None:
         self._check()
-        self._process.crash_point()
+        self._process.crash_point("resize", self._path)
         if nbytes > len(self._inode.cached):
             self._disk.grow(self._inode, nbytes)
             self._inode.resize(nbytes)
 
     def truncate(self, nbytes: int) -> None:
         self._check()
-        self._process.crash_point()
+        self._process.crash_point("resize", self._path)
         self._disk.grow(self._inode, nbytes)
         if self._inode.links:
             self._disk.used -= max(0, len(self._inode.cached) - nbytes)
@@ -196,7 +196,7 @@ class SimFiles:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
             self._check_folder(parent_of(path))
-            self._process.crash_point()
+            self._process.crash_point("create", path)
             inode = Inode()
             self._disk.change((path, inode))
         elif inode.is_folder:
@@ -225,7 +225,7 @@ class SimFiles:
             name = "/" + "/".join(parts[:count])
             found = self._disk.find(name)
             if found is None:
-                self._process.crash_point()
+                self._process.crash_point("create", name)
                 self._disk.change((name, Inode(is_folder=True)))
             elif not found.is_folder:
                 raise FileExistsError(errno.EEXIST, "File exists", name)
@@ -243,7 +243,7 @@ class SimFiles:
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", old)
         self._check_folder(parent_of(new))
-        self._process.crash_point()
+        self._process.crash_point("rename", old)
         steps: list[tuple[str, Inode | None]] = [(old, None), (new, inode)]
         if inode.is_folder:
             if self._disk.names_in(new):
@@ -259,7 +259,7 @@ class SimFiles:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         if inode.is_folder:
             raise IsADirectoryError(errno.EISDIR, "Is a directory", path)
-        self._process.crash_point()
+        self._process.crash_point("unlink", path)
         self._disk.change((path, None))
 
     def remove_tree(self, path: str) -> None:
@@ -267,13 +267,13 @@ class SimFiles:
         if self._disk.find(path) is None:
             return
         for each in [*reversed(self._disk.paths_below(path)), path]:
-            self._process.crash_point()
+            self._process.crash_point("unlink", each)
             self._disk.change((each, None))
 
     def sync_dir(self, path: str) -> None:
         self._check()
         self._check_folder(path)
-        self._process.crash_point()
+        self._process.crash_point("sync", path)
         _wait_here(self._process)
         self._disk.make_durable(path)
 

@@ -164,6 +164,8 @@ class BaseProcess:
         As with real threads, cancellation waits for the call to finish, unless the process dies.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
+        if self.is_dead:  # a shielded cleanup must not wait, because the run may be over
+            raise ProcessDead
         with trio.CancelScope(shield=True) as shield:
             self._shields[shield] = None
             try:
@@ -194,11 +196,13 @@ class BaseProcess:
 
     # Crashes
 
-    def crash_point(self) -> None:
-        """Count one disk operation, and crash the process if an injected crash is scheduled for this operation.
+    def crash_point(self, operation: str, path: str) -> None:
+        """Announce and count one disk operation, and crash the process if an injected crash is scheduled for it.
 
         Raises ProcessDead if the process crashes now or was already dead.
         """
+        if not self.is_dead and self.machine.disk.watcher is not None:
+            self.machine.disk.watcher(operation, path)
         if self.is_dead:
             raise ProcessDead
         if self.crash_countdown is not None:

@@ -29,9 +29,9 @@ def kill_leader(running: Cluster) -> str | None:
         raise
 
 
-def config(flush: str) -> str:
+def config(flush: str, **settings: int) -> str:
     """Return the default configuration with small segments, because lossy disks keep their files in memory."""
-    return config_with(flush=flush, segment_bytes=8 << 20)
+    return config_with(flush=flush, segment_bytes=8 << 20, **settings)
 
 
 def recovered(running: Cluster, name: str) -> dict[str, Any]:

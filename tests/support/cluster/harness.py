@@ -11,7 +11,7 @@ import sys
 import time
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -210,13 +210,17 @@ class Cluster:
         """The files of the node's log, in order."""
         return sorted((self.data / name / "raft" / "log").glob("[0-9]" * SEGMENT_NAME_DIGITS))
 
+    def retained_files(self, name: str) -> list[Path]:
+        """The node's retained files, in order."""
+        return sorted((self.data / name / "raft" / "retained").glob("*"))
+
     def log_bytes(self, name: str, start: int, end: int) -> bytes:
         """The node's log from position `start` to `end`, read from its segment files."""
         found = bytearray()
         for path in self.segments(name):
-            base, size = int(path.name), path.stat().st_size
-            if base < end and base + size > start:
-                with path.open("rb") as file:
+            with suppress(FileNotFoundError), path.open("rb") as file:  # compaction may have just deleted it
+                base, size = int(path.name), os.fstat(file.fileno()).st_size
+                if base < end and base + size > start:
                     file.seek(max(0, start - base))
                     found += file.read(min(end, base + size) - max(start, base))
         return bytes(found)

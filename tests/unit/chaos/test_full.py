@@ -23,8 +23,9 @@ from chaos.selftest.cores import MessagesNotHeld
 from chaos.selftest.injection import InjectedBug, small
 from chaos.sim.full import groups, programs
 from chaos.sim.full.cluster import ClusterSystem
+from chaos.sim.full.interruptions import STEPS
 from chaos.sim.full.oracle import Names, Oracle, Sent, Unread
-from chaos.sim.full.plan import ISOLATE, NAME_LENGTH_MIN, FullPlan, draw_plan
+from chaos.sim.full.plan import COMPACTING, INTERRUPT, ISOLATE, NAME_LENGTH_MIN, FullPlan, draw_plan
 from chaos.sim.full.run import FULL, run_plan, run_scenario
 from chaos.sim.full.world import World
 from chaos.sim.machines import clock
@@ -273,6 +274,13 @@ def test_a_leader_that_only_clients_reach_is_replaced_and_violates_nothing() -> 
     result = run_plan(small(1, kinds=(ISOLATE,), workloads=("pop",), fault_seconds=6.0, fault_interval=2.0, rate=150.0))
     assert result.ok, result.violation
     assert result.faults_by_kind[ISOLATE] and result.counts["elections"] > 1 and result.counts["pop"], result.counts
+
+
+@pytest.mark.chaos
+def test_compactions_are_interrupted_and_violate_nothing() -> None:
+    result = run_plan(small(1, **{**COMPACTING, "kinds": (INTERRUPT,), "fault_seconds": 18.0}))
+    assert result.ok, result.violation
+    assert result.counts["compactions"] and sum(result.counts[step] > 0 for step in STEPS) >= 3, result.counts
 
 
 # Injected bugs

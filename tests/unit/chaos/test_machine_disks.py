@@ -368,3 +368,17 @@ def test_a_name_that_no_file_system_takes_is_refused_with_nothing_changed() -> N
     with pytest.raises(OSError, match="too long"):
         process.env.files.open("/d/" + "ä" * 128, create=True)
     assert len(process.env.files.listdir("/d")) == 1
+
+
+def test_removals_in_a_replaced_directory_do_not_reach_its_successor() -> None:
+    def prepare(process: Process) -> None:
+        files = process.env.files
+        for folder in ("/d/log", "/d/new"):
+            files.make_dirs(folder)
+            written(process, f"{folder}/a", folder.encode())
+            files.sync_dir(folder)
+        files.remove_tree("/d/log")
+        files.rename("/d/new", "/d/log")
+        files.sync_dir("/d")
+
+    assert {content(disk, "/d/log/a") for disk in survivors(prepare)} == {b"/d/new"}
