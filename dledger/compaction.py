@@ -37,6 +37,8 @@ FILES_PER_SEGMENT = 4
 """Neighbours are merged up to this fraction of a segment."""
 SEGMENTS_PER_ROUND = 32
 """A round ends once it has chosen this much live data from the log."""
+KEPT_FREE_SEGMENTS = 1.25
+"""The size of the largest new file. The log leaves this much free, or a full disk could never be compacted."""
 HEADROOM_PARTS = 4
 """Garbage may take this fraction of the free space while it is still useful, or to save checkpoints."""
 CHECKPOINT_SECONDS = 5.0
@@ -142,6 +144,8 @@ class Compactor:
         self._removed = removed
         self._wake_up = WakeUp()
         self.wake = store.on_retained_damage = self._wake_up.notify
+        self._refusal_share = config.disk_watermarks[2]
+        store.kept_free = self._kept_free
         self._log_checked: object = None
         self._files_checked: object = None
         """What the last fruitless measurements depended on."""
@@ -160,6 +164,13 @@ class Compactor:
                 await self._wake_up.wait()
             while self.live.may_compact and not self._peers.is_installing() and await self._round():
                 pass
+
+    def _kept_free(self) -> int:
+        """Return the bytes that the log must leave free, but few enough that it can reach the last disk watermark."""
+        if not self.live.may_compact:
+            return 0
+        margin = (1 - self._refusal_share) * self._disk.usage.total - self._segment_bytes
+        return max(0, int(min(KEPT_FREE_SEGMENTS * self._segment_bytes, margin)))
 
     # Choosing.
 

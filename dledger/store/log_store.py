@@ -7,7 +7,7 @@ and `truncate` take effect in memory at once; `written_index` and `durable_index
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
 
@@ -145,6 +145,8 @@ class LogStore(LogReader):
         self.durable_index = self.last_index
         self._is_write_full = False
         self._is_spare_full = False
+        self.kept_free: Callable[[], int] = lambda: 0
+        """Returns how many bytes of the disk a new segment must leave free."""
         is_whole = self._segments[-1].base or self._spare is not None or segment_bytes <= RESERVED_BYTES_MIN
         # Reservations are multiples of the minimum. Rounding down leaves out the file system's own blocks.
         allocated = self._segments[-1].file.allocated_bytes()
@@ -391,7 +393,9 @@ class LogStore(LogReader):
                         await self._env.wait_in_thread(self._reserve, wanted)
                     self._reserved = wanted
                 if self.needs_spare:
-                    self._spare = self._unnamed = await self._env.wait_in_thread(self._create_spare, base)
+                    self._spare = self._unnamed = await self._env.wait_in_thread(
+                        self._create_spare, base, self.kept_free()
+                    )
             except OSError as error:
                 if error.errno not in DISK_FULL:
                     raise StoreFailed(f"creating a segment in {self._folder} failed: {error}") from error
@@ -433,7 +437,9 @@ class LogStore(LogReader):
             raise OSError(errno.ENOSPC, "No space left on device")
         self._segments[-1].file.allocate(nbytes, self._reserved)
 
-    def _create_spare(self, base: int) -> Segment:
+    def _create_spare(self, base: int, kept_free: int) -> Segment:
+        if kept_free and self._env.files.free_space(self._folder)[0] < self._segment_bytes + kept_free:
+            raise OSError(errno.ENOSPC, "No space left on device")
         spare = begin_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)
         if self._options.mlock:
             spare.file.lock_pages()

@@ -81,3 +81,19 @@ async def test_a_full_disk_deletes_finished_then_ordinary_then_long_lived_then_h
         for node in cluster.nodes.values():
             lost = {topic: {"g": node.state.queues.min_offset(topic, 0)} for topic in topics[1:]}
             assert node.broker.expired.counts == lost
+
+
+async def test_a_full_log_leaves_room_for_one_retained_file(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group={**SMALL, "delete_when_full": False}) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("filler", queues=1, attributes=HELD)
+        await fill_segments(node)
+        await after_scans(lambda: node.state.live.may_compact)
+        folder = node.config.group.data_dir
+        foreign[folder] = DISK_BYTES - used_bytes(folder) - 2 * SEGMENT_BYTES
+        await store(node, "filler", 1, nbytes=SEGMENT_BYTES * 3 // 4)
+        await trio.sleep(5)
+        assert DISK_BYTES - foreign[folder] - used_bytes(folder) > SEGMENT_BYTES
+        foreign[folder] = 0
+        await trio.sleep(5)
+        await fill_segments(node)
