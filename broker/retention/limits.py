@@ -252,7 +252,7 @@ class TopicRetention:
             if now_ms is not None and (old := await self._older_than(topic, now_ms - round(hours * 3_600_000))):
                 self._checked_at[topic], floors = state.env.clock.monotonic(), old
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
-        if (excess := sum(visible.queue_bytes(state.queues, queue) for queue in ends) - limit) > 0:
+        if (excess := await visible.bytes_within(state.queues, {}, ends) - limit) > 0:
             over, _nbytes = await visible.oldest(state.queues, ends, excess, state.committed_position)
             floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
         return floors

@@ -145,30 +145,33 @@ async def list_ranges(
         await take(ranges)
 
 
+async def bytes_within(queues: QueueTable, lows: Floors, highs: Floors) -> int:
+    """Estimate the size of the unpinned messages below `highs`, from `lows` on if given there. Raises OSError."""
+    nbytes = 0
+    for queue, limit in highs.items():
+        first, end = settled(queues, queue)
+        if (low := max(first, lows.get(queue, 0))) < (high := min(end, limit)):
+            nbytes += bytes_between(queues, queue, low, high)
+            await trio.lowlevel.checkpoint()
+    return nbytes
+
+
 async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> tuple[Floors, int]:
     """Return the floors, at most `limits`, that hide the oldest `nbytes` of their queues, and the bytes that they hide.
 
     The messages lie before the position `end`. Raises OSError.
     """
     lows = {queue: min(limit, settled(queues, queue)[0]) for queue, limit in limits.items()}
-    highs, means = dict(limits), {}
-    for queue, limit in limits.items():
-        low, high = settled(queues, queue)
-        if low < (high := min(high, limit)):
-            means[queue] = bytes_between(queues, queue, low, high) / (high - low)
-            await trio.lowlevel.checkpoint()
-    firsts, start = dict(lows), 0
-
-    def total(floors: Floors) -> int:
-        return round(sum(mean * (floors[queue] - firsts[queue]) for queue, mean in means.items()))
-
-    while start + 1 < end and total(highs) > nbytes and total(highs) - total(lows) > nbytes // 100:
+    highs, start, hidden, doubtful = dict(limits), 0, 0, await bytes_within(queues, lows, limits)
+    while start + 1 < end and hidden + doubtful > nbytes and doubtful > nbytes // 100:
         middle, floors = (start + end) // 2, dict(lows)
-        for queue in (each for each in means if lows[each] < highs[each]):
+        for queue in (each for each in lows if lows[each] < highs[each]):
             floors[queue] = min(highs[queue], offset_at(queues, queue, middle, lows[queue], highs[queue]))
             await trio.lowlevel.checkpoint()
-        if total(floors) >= nbytes:
-            end, highs = middle, floors
+        older = doubtful if floors == highs else await bytes_within(queues, lows, floors)
+        if hidden + older >= nbytes:
+            end, highs, doubtful = middle, floors, older
         else:
-            start, lows = middle, floors
-    return highs, total(highs)
+            doubtful = await bytes_within(queues, floors, highs) if older else doubtful
+            start, lows, hidden = middle, floors, hidden + older
+    return highs, hidden + doubtful

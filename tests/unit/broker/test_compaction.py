@@ -389,3 +389,16 @@ async def test_without_a_peer_a_damaged_message_is_an_error_until_it_is_purged(t
         await mq.send("other", "the node still serves")
         await mq.admin.purge_topic("audit")
         await after_scans(lambda: not node.group.statistics().retained_damaged)
+
+
+async def test_a_size_limit_hides_no_more_than_it_must_if_sizes_differ(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("clicks", queues=1, attributes={"reserve.bytes": 50_000})
+        await store(node, "clicks", 1, nbytes=100_000)
+        await store(node, "clicks", 100, nbytes=100)
+        await trio.sleep(45)
+        assert node.state.queues.offsets_of("clicks", 0) == (1, 101)
+        await store(node, "clicks", 1, nbytes=40_000)
+        await trio.sleep(11)
+        assert 40 < node.state.queues.min_offset("clicks", 0) < 60
