@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE
 from broker.service import Done, failure_of
 from broker.state.pop_batches import lower_to_first
-from broker.state.retry_topics import is_shared
+from broker.state.retry_topics import is_shared, owner_of
 from broker.state.topics import retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 def delete_topic(state: BrokerState, name: str, done: Done) -> None:
     """Propose the deletion of a topic, along with the retry topics that POP consumers use for it."""
     topics = [name, *pop_retry_topics_of(state, name)]
-    group = name.removeprefix(RETRY_TOPIC_PREFIX)
-    if group != name and state.groups.get_pending(group) is None:
+    if (group := owner_of(name)) is not None and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
+        topics += _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = _kept_topics(group, _work_queues_left(state, group))
-        topics = [topic for topic in (*topics, *_pop_retry_topics(state, group)) if topic not in kept]
+        topics = [topic for topic in topics if topic not in kept]
     _propose(state, [], topics, done)
 
 

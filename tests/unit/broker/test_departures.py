@@ -141,3 +141,14 @@ async def test_a_group_that_returns_gets_nothing_that_its_successor_has_finished
         await mq.admin.delete_group("green")
         await mq.admin.create_group("blue", topics=["jobs"])
         assert await finish_all(mq, "blue", pop=True) == [b"0"]
+
+
+async def test_a_pop_retry_topic_cannot_be_deleted_before_its_work_queue(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await expire(mq, cluster, "g", 1)
+        await log(cluster.nodes["n0"], "pop", [["g", "%RETRY%g+jobs", 0, 1, 0, 1, 20_000, 0b1]])
+        await mq.admin.delete_group("g")
+        await mq.admin.delete_topic("%RETRY%g+jobs")
+        await trio.sleep(30)
+        assert await finish_all(mq, "next", pop=True) == [b"0"]
