@@ -243,9 +243,15 @@ class Compactor:
         self._log_checked = None if found else state
         return found
 
+    def _is_repair(self, piece: Piece) -> bool:
+        """Return whether the piece consists of damaged retained files."""
+        retained = self._store.retained
+        return piece.end <= retained.end and all(file.is_damaged for *_, file in retained.spans(piece.start, piece.end))
+
     def _is_free(self, piece: Piece) -> bool:
-        """Return whether nobody reads the piece's files, and no trim is about to delete a part of it."""
-        leased = self._leased()
+        """Return whether nobody copies the piece's files, and no trim is about to delete a part of it."""
+        # A damaged file cannot be copied, so whoever holds a lease on it is waiting for its repair.
+        leased = None if self._is_repair(piece) else self._leased()
         return self._trimmed() <= piece.start and (leased is None or piece.end <= leased)
 
     # Rewriting.

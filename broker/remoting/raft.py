@@ -298,7 +298,7 @@ class RaftProcessor:
         self._raft.hold_segments(f"backup to {conn.peer_text}", position, seconds)
 
     def _end_backup(self, request: Command, conn: Client, remark: str, code: int = ResponseCode.SYSTEM_ERROR) -> bytes:
-        """Reject a request, and end the backup's lease, which would delay the repair of a retained file."""
+        """Reject a request, and end the backup's lease, which would delay compaction."""
         self._hold(conn, self._raft.first_position, 0.0)
         return _reject(request, remark, code)
 

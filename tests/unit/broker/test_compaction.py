@@ -402,3 +402,27 @@ async def test_a_size_limit_hides_no_more_than_it_must_if_sizes_differ(tmp_path)
         await store(node, "clicks", 1, nbytes=40_000)
         await trio.sleep(11)
         assert 40 < node.state.queues.min_offset("clicks", 0) < 60
+
+
+async def audit_in_files(mq, cluster, count):
+    """Leave `count` messages of "audit" in a retained file each, and empty a follower. Return the leader and its id."""
+    leader = cluster.nodes[await cluster.leader()]
+    await mq.admin.create_topic("audit", queues=1)
+    for _ in range(count):
+        await store(leader, "audit", 1, nbytes=SEGMENT_BYTES // 3)
+        await compact(mq, leader, *cluster.nodes.values())
+    await cluster.kill(name := follower_of(cluster, leader))
+    shutil.rmtree(cluster.folder / name)
+    return leader, name
+
+
+async def test_an_install_that_waits_for_damaged_files_does_not_prevent_their_repair(tmp_path):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        leader, name = await audit_in_files(mq, cluster, 2)
+        bodies = stored_bodies(leader)
+        await store(leader, "other", 1)  # the repairs must wait for checkpoints, so the leases come first
+        for number, node in enumerate(cluster.nodes.values()):
+            flip_byte([path for path in retained_files(node) if path.stat().st_size > 1_000][number], 500)
+            assert None in stored_bodies(node)
+        node = await cluster.start(name)
+        await after_scans(lambda: node.group.is_serving and stored_bodies(node) == bodies)
