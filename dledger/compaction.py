@@ -261,9 +261,11 @@ class Compactor:
         share, done = self._share(), 0
         chosen = [*await self._sparse_files(share), *await self._sparse_segments(share)]
         files = [file for file in self._files() if self._is_free(file) and self._is_intact(file)]
-        pieces = merged(list(filter(self._is_free, chosen)), files, self._segment_bytes // FILES_PER_SEGMENT)
+        chosen = list(filter(self._is_free, chosen))
+        pieces = merged(list(filter(self._is_intact, chosen)), files, self._segment_bytes // FILES_PER_SEGMENT)
+        repairs = [piece for piece in chosen if not self._is_intact(piece)]  # not merged: they may never succeed
         try:
-            listed = [each for piece in pieces if (each := await self._listed(piece, share)) is not None]
+            listed = [each for piece in (*repairs, *pieces) if (each := await self._listed(piece, share)) is not None]
             if listed and await self._is_covered(listed[-1][1]):
                 for piece, index in listed:
                     if piece.start <= self._store.first_position and self._is_free(piece):

@@ -426,3 +426,12 @@ async def test_an_install_that_waits_for_damaged_files_does_not_prevent_their_re
             assert None in stored_bodies(node)
         node = await cluster.start(name)
         await after_scans(lambda: node.group.is_serving and stored_bodies(node) == bodies)
+
+
+async def test_a_message_that_no_peer_can_supply_does_not_stop_compaction(tmp_path):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        _bodies, node = await compacted_audit(mq, cluster)
+        flip_byte(retained_files(node)[-1], 500)
+        assert None in stored_bodies(node)
+        await compact(mq, node)
+        assert node.group.statistics().retained_damaged == 1
