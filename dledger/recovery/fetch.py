@@ -193,7 +193,8 @@ class LogSource:
         end = min(position - position % self._segment_bytes + self._segment_bytes, store.end_of(self._committed()))
         await trio.lowlevel.checkpoint()
         if position < store.first_position:
-            ranges = (await store.ranges_from(position, store.first_position, BLOCK_BYTES) or (ranges, 0))[0]
+            # Only one block is read, because the next one may be damaged.
+            ranges = (await store.ranges_from(position, store.first_position, 1) or (ranges, 0))[0]
         elif position + nbytes <= end and nbytes < RESPONSE_BYTES_MAX:
             (data,) = await store.read_for_copy([(position, min(max(nbytes, BLOCK_BYTES), end - position))])
             ranges = [] if data is None else [(position, data)]
