@@ -16,7 +16,7 @@ from attrs import evolve
 
 from dledger.core.types import Buffer, Entry, EntryType
 from dledger.errors import LogDamaged, StoreFailed
-from dledger.store.base import BaseRecord, write_base
+from dledger.store.base import BaseRecord, read_base, write_base
 from dledger.store.failure import NOT_OPENED, clear_failed, forget_cached_pages, mark_failed
 from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER, ROWS_FOLDER, Format, read_format, write_format
 from dledger.store.incoming import complete_install
@@ -592,8 +592,16 @@ class LogStore(LogReader):
                         return False
                     raise self._trim_failed(error) from error
             unused = await self._replace(self.begin_position, end, files)
+            if written is not None and files[-1] not in self.retained.files:
+                await self._drop_unused(files[-1])
         await self._delete(unused)
         return unused is not None
+
+    async def _drop_unused(self, file: RetainedFile) -> None:
+        """Delete a new file that did not come into use, unless a half-written base record needs it after a restart."""
+        file.close()
+        if (await self._env.run_in_thread(read_base, self._env.files, self._folder) or BaseRecord()) == self._base:
+            await self._delete(([], [file.path]))
 
     async def wait_for_replacements(self) -> None:
         """Wait until the calls of `trim` and `replace` that have begun are reflected in the manifest."""

@@ -1,5 +1,6 @@
 """Compaction frees the space of hidden messages, and every visible one stays readable at its position."""
 
+import errno
 import shutil
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 import trio
 
 import quorate
+from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import (
     KEPT,
     NO_WINDOW,
@@ -446,3 +448,29 @@ async def test_two_replicas_repair_each_other_although_neighbouring_blocks_are_d
             for offset in offsets:
                 flip_byte(retained_files(node)[0], offset)
         await after_scans(lambda: [stored_bodies(node) for node in cluster.nodes.values()] == [bodies] * 2)
+
+
+@pytest.mark.parametrize("name", ["base.1", "base"])
+async def test_a_base_record_that_finds_no_space_leaves_no_copies_and_loses_nothing(tmp_path, monkeypatch, name):
+    write_atomic, failures = RealFiles.write_atomic, []
+
+    def write_unless_base(files, path, data):
+        if path.endswith(f"/{name}"):
+            failures.append(path)
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_atomic(files, path, data)
+
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        bodies, node = await compacted_audit(mq, cluster, 3)
+        before = retained_files(node)
+        with monkeypatch.context() as patch:
+            patch.setattr(RealFiles, "write_atomic", write_unless_base)
+            bodies += await send_among_garbage(mq, node, "audit", 15, first=3)
+            await mq.admin.purge_topic("garbage")
+            await after_scans(lambda: len(failures) > 2)
+            # If the first copy of the record was written, a restart needs the new file.
+            await after_scans(lambda: (retained_files(node) == before) == (name == "base.1"))
+            await cluster.kill("n0")
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert stored_bodies(node) == bodies
