@@ -22,7 +22,7 @@ from dledger.core.types import HEADER_BYTES, BadFrame, unpack_header
 from dledger.errors import LogDamaged
 from dledger.store.base import BaseRecord, read_base
 from dledger.store.faults import FaultyRange, clear_suspects, read_suspects
-from dledger.store.format import LOG_FOLDER, ROWS_FOLDER
+from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER, ROWS_FOLDER
 from dledger.store.retained import RetainedFiles
 from dledger.store.rows import ROW_BYTES, last_row, read_row
 from dledger.store.segments import (
@@ -40,6 +40,7 @@ from dledger.store.segments import (
 from dledger.store.survey import Survey, row_fits_frame
 from dledger.store.walk import READ_AHEAD, LastEntry, Walk, complete_rows, keep_rows, walk_segment
 from quorate.runtime.env import Files
+from quorate.runtime.files import sync_dirs
 
 __all__ = ["LastEntry", "RecoveredLog", "recover_log"]
 
@@ -80,6 +81,8 @@ def recover_log(
     Damaged or missing entries raise no error, because peers can supply them. They are listed in the result's `faults`.
     Raises LogDamaged for an entry in a newer format, and OSError if the directory cannot be used.
     """
+    # A kill may have left a new base record or retained file unsynced, and what it replaces is deleted below.
+    sync_dirs(files, [f"{folder}/{RETAINED_FOLDER}", folder])
     base = read_base(files, folder) or BaseRecord()
     segments = _open_all(files, folder, segment_bytes, base)
     try:

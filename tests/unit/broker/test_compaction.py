@@ -474,3 +474,18 @@ async def test_a_base_record_that_finds_no_space_leaves_no_copies_and_loses_noth
         node = await cluster.start("n0")
         await cluster.leader()
         assert stored_bodies(node) == bodies
+
+
+async def test_a_restart_syncs_the_renames_of_a_killed_compaction_before_it_deletes(tmp_path, monkeypatch):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        _bodies, node = await compacted_audit(mq, cluster, 3)
+        await cluster.kill("n0")
+        folder, calls = node.config.group.data_dir, []
+        replaced = [f"{folder}/log/{0:020d}", f"{folder}/retained/{0:020d}-{1:020d}-{0:016x}"]
+        for path in replaced:
+            RealFiles().open(path, create=True).close()
+        for name in ("sync_dir", "unlink"):
+            call = getattr(RealFiles, name)
+            monkeypatch.setattr(RealFiles, name, lambda files, path, call=call: calls.append(path) or call(files, path))
+        await cluster.start("n0")
+        assert {folder, f"{folder}/retained"} <= set(calls[: min(map(calls.index, replaced))])
