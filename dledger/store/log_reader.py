@@ -512,6 +512,8 @@ class LogReader:
             while (position := max(position, self.retained.start)) < self.retained.end:
                 _start, end, _file = next(self.retained.spans(position))
                 ranges, position = await self.ranges_from(position, end) or ((), end)
+                if position == end:
+                    await self.in_retained(partial(RetainedFiles.verify_index_at, position=end - 1))
                 await clock.sleep(max(BLOCK_BYTES, sum(len(data) for _at, data in ranges)) / bytes_per_second)
             await clock.sleep_until(started + SCRUB_EVERY_SECONDS)
 

@@ -175,7 +175,17 @@ class RetainedFile:
         """Like `read_raw`, but verify the blocks that end in those bytes, so that the source of a copy sees damage."""
         for number in range(bisect_right(self._ends, offset), bisect_right(self._ends, offset + nbytes)):
             self.block(number)
+        if offset + nbytes == self.info.nbytes:
+            self.verify_index()
         return self.read_raw(nbytes, offset)
+
+    def verify_index(self) -> None:
+        """Read the block index and the trailer again, which reads take from memory. Blocks. Raises OSError."""
+        offset = self._ends[-1] if self._ends else 0
+        data = self.read_raw(self.info.nbytes - offset, offset)
+        if not _id_of(data[:-8]) == int.from_bytes(data[-8:], "little") == self.info.id:
+            self.is_damaged = True
+            raise RetainedDamaged(self.path)
 
     def verify(self) -> None:
         """Read all blocks. Blocks. Raises RetainedDamaged, or another OSError."""
@@ -399,6 +409,11 @@ class RetainedFiles:
     def count_between(self, start: int, end: int) -> int:
         """Return an upper bound of the number of ranges in the positions [start, end), without reading the disk."""
         return sum(file.count_between(low, high) for low, high, file in self.spans(start, end))
+
+    def verify_index_at(self, position: int) -> None:
+        """Verify the block index of the file that covers `position`, if any. Blocks. Raises OSError."""
+        for _start, _end, file in self.spans(position, position + 1):
+            file.verify_index()
 
     def check_names(self) -> None:
         """Mark the files that were removed or replaced, and raise RetainedDamaged if there are any. Blocks."""

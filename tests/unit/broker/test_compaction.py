@@ -489,3 +489,20 @@ async def test_a_restart_syncs_the_renames_of_a_killed_compaction_before_it_dele
             monkeypatch.setattr(RealFiles, name, lambda files, path, call=call: calls.append(path) or call(files, path))
         await cluster.start("n0")
         assert {folder, f"{folder}/retained"} <= set(calls[: min(map(calls.index, replaced))])
+
+
+@pytest.mark.parametrize("reader", ["scrubber", "copy"])
+async def test_a_running_node_finds_and_repairs_a_damaged_block_index(tmp_path, monkeypatch, reader):
+    if reader == "scrubber":
+        monkeypatch.setattr("dledger.store.log_reader.SCRUB_EVERY_SECONDS", 10)
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        bodies, node = await compacted_audit(mq, cluster, 3)
+        flip_byte(retained_files(node)[0], -60)
+        if reader == "copy":
+            info = node.group.manifest().retained[0]
+            assert await node.group.read_retained_file(info.id, 0, info.nbytes) is None
+        await after_scans(lambda: node.group.statistics().counters["retained_repairs"])
+        await cluster.kill("n0")
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert stored_bodies(node) == bodies
