@@ -367,6 +367,7 @@ class Compactor:
             if block is None:
                 raise _Unreadable(position)
             ranges.append((position, block.read(position, size)))
+        await self.live.check_ranges(ranges)
         await self._env.run_in_thread(writer.add, ranges)
         if not self._is_hurried:
             await self._clock.sleep(self._clock.monotonic() - began)

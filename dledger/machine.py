@@ -167,6 +167,9 @@ class LiveData(Protocol):
         Return an index at which no other range there was live. Raises OSError.
         """
 
+    async def check_ranges(self, ranges: Sequence[Range]) -> None:
+        """Raise OSError if the bytes of some listed ranges show that the listing is wrong."""
+
     def is_transient(self, error: OSError) -> bool:
         """Return whether compaction may succeed later, after `error`."""
 

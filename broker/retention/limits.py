@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from broker.state.holds import Steps
     from broker.state.machine import BrokerState
     from broker.storage.queue_state import QueueState
+    from dledger.store.retained import Range
     from quorate.remoting.bodies import TopicConfig
 
 T = TypeVar("T")
@@ -351,6 +352,9 @@ class TopicRetention:
     async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
         await visible.list_ranges(self._state.queues, start, end, take)
         return self._state.applied_index
+
+    async def check_ranges(self, ranges: Sequence[Range]) -> None:
+        await visible.check_ranges(self._state.queues, ranges)
 
     # --------------------------------------------------------------------------------------------------------- purging
 

@@ -1,24 +1,30 @@
 """Measures and lists a node's visible messages, from their ConsumeQueue entries.
 
 Other tasks run between the reads, so each read takes the queue's minimum offset anew. Files below it may be gone.
+
+The entries have no checksums, and compaction deletes what they omit. So a listing checks their order, and the copied
+bytes are compared with them. A queue file that fails either check is rebuilt from the log.
 """
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import chain
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from broker.storage.queue_files import first_untrimmed
-from broker.storage.records import UNIT, UNIT_NUMBERS, UNIT_RANGE, numbers_of
+from broker.storage.queue_repair import UnitsLost
+from broker.storage.records import UNIT_NUMBERS, UNIT_RANGE, numbers_of
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
     from broker.storage.queue_state import QueueState
+    from dledger.store.retained import Range
 
 SAMPLES: Final = 16
 SAMPLE_UNITS: Final = 256
@@ -29,6 +35,10 @@ LISTED_RANGES: Final = 1_024
 LISTED_BYTES: Final = 1 << 20
 EMPTY_AT_ONCE: Final = 1_000
 _SIZE: Final = 2
+_NEIGHBOURS: Final = 2
+"""A search by position ends beside a corrupt entry that misleads it, which then contradicts the entry after that."""
+_RECORD: Final = struct.Struct(">I24xq")
+"""The size and position with which a record describes itself."""
 
 Floors = Mapping["QueueState", int]
 
@@ -107,6 +117,16 @@ async def live_bytes(queues: QueueTable, bounds: Sequence[int]) -> list[int]:
     return sizes
 
 
+def _in_order(queues: QueueTable, queue: QueueState, start: int, end: int) -> list[tuple[int, int]]:
+    """Return the (position, size) of the visible offsets [start, end). Raises UnitsLost unless they ascend."""
+    low, high = max(queue.min_offset, start - _NEIGHBOURS), min(queue.max_offset, end + _NEIGHBOURS)
+    found: list[tuple[int, int]] = list(UNIT_RANGE.iter_unpack(queues.files.units(queue, low, high)))
+    is_last_wrong = found and high == queue.tail_offset and found[-1][0] != queue.last_position
+    if is_last_wrong or not all(0 < size <= after - at for (at, size), (after, _size) in pairwise(found)):
+        raise queues.files.reject(queue, low, high)
+    return found[start - low : end - low]
+
+
 def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Iterator[list[tuple[int, int]]]:
     """Yield the (position, size) of the messages at the offsets [offset, end) that are still visible, in parts."""
     while offset < end and not queue.gone:
@@ -115,7 +135,7 @@ def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Ite
         if offset < low:  # the floor may have passed them since the listing began
             yield _pinned(queues, queue, range(offset, stop))
         else:
-            yield [unit[:2] for unit in UNIT.iter_unpack(queues.files.units(queue, offset, stop))]
+            yield _in_order(queues, queue, offset, stop)
         offset = stop
 
 
@@ -128,7 +148,9 @@ async def list_ranges(
     def add(queue: QueueState) -> None:
         pinned = [each for each in _pinned(queues, queue) if start <= each[0] < end]
         low = offset_at(queues, queue, start)
-        parts = _ranges(queues, queue, low, offset_at(queues, queue, end, low))
+        if low == (high := offset_at(queues, queue, end, low)):
+            _in_order(queues, queue, low, high)
+        parts = _ranges(queues, queue, low, high)
         if first := pinned + next(parts, []):
             sources.append(chain(first, chain.from_iterable(parts)))
 
@@ -154,6 +176,20 @@ async def bytes_within(queues: QueueTable, lows: Floors, highs: Floors) -> int:
             nbytes += bytes_between(queues, queue, low, high)
             await trio.lowlevel.checkpoint()
     return nbytes
+
+
+async def check_ranges(queues: QueueTable, ranges: Sequence[Range]) -> None:
+    """Raise UnitsLost unless each of the listed `ranges` is a whole record."""
+    wrong = [at for at, data in ranges if len(data) < _RECORD.size or _RECORD.unpack_from(data) != (len(data), at)]
+
+    def reject(queue: QueueState) -> None:
+        offset = offset_at(queues, queue, wrong[0])
+        if offset < queue.max_offset and queues.files.unit(queue, offset)[0] == wrong[0]:
+            queues.files.reject(queue, offset, offset + 1)
+
+    if wrong:
+        await visit_queues(queues, reject)
+        raise UnitsLost(f"the entry for position {wrong[0]}")
 
 
 async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> tuple[Floors, int]:

@@ -183,9 +183,17 @@ class QueueFiles:
         unit = self._read(path, UNIT_BYTES, at - first)
         queue.is_unread = False
         if int.from_bytes(unit[:8]) != queue.last_position or len(unit) < UNIT_BYTES:
+            raise self.reject(queue, queue.tail_offset - 1, queue.tail_offset)
+
+    def reject(self, queue: QueueState, start: int, end: int) -> UnitsLost:
+        """Schedule the files with the wrong entries [start, end) for repair, and return the error to raise."""
+        error = UnitsLost(self._folder_of(queue))
+        for offset in range(start - start % self.file_units, min(end, queue.tail_offset), self.file_units):
+            path = self._path(queue, offset * UNIT_BYTES)
             with suppress(OSError):  # the repair must not salvage anything from this file
                 self._files.unlink(path)
-            raise self._lose(queue, first, path)
+            error = self._lose(queue, offset * UNIT_BYTES, path)
+        return error
 
     def _lose(self, queue: QueueState, first_byte: int, path: str) -> UnitsLost:
         """Schedule the damaged file at `path` for repair, and return the error to raise.

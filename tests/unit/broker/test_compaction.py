@@ -8,6 +8,7 @@ import pytest
 import trio
 
 import quorate
+from broker.storage.records import UNIT
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import (
     KEPT,
@@ -503,6 +504,36 @@ async def test_a_running_node_finds_and_repairs_a_damaged_block_index(tmp_path, 
             assert await node.group.read_retained_file(info.id, 0, info.nbytes) is None
         await after_scans(lambda: node.group.statistics().counters["retained_repairs"])
         await cluster.kill("n0")
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert stored_bodies(node) == bodies
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda at, size: (0, 0),
+        lambda at, size: (at + (1 << 40), size),
+        lambda at, size: (at + 1, size),
+        lambda at, size: (at, size - 1),
+    ],
+    ids=["zeros", "far position", "near position", "size"],
+)
+@pytest.mark.parametrize("offset", [0, 4, 8])
+async def test_a_corrupt_queue_entry_does_not_make_compaction_drop_its_message(tmp_path, damage, offset):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.send("first", "keeps the log")
+        await mq.admin.create_topic("audit", queues=1)
+        bodies = await send_among_garbage(mq, node, "audit", 9)
+        node.state.queues.flush()
+        path = tmp_path / "n0" / "consumequeue" / "audit" / "0" / f"{0:020d}"
+        units = [list(unit) for unit in UNIT.iter_unpack(path.read_bytes())]
+        units[offset][:2] = damage(*units[offset][:2])
+        path.write_bytes(b"".join(UNIT.pack(*unit) for unit in units))
+        await compact(mq, node)
+        await cluster.kill("n0")
+        shutil.rmtree(path.parent)
         node = await cluster.start("n0")
         await cluster.leader()
         assert stored_bodies(node) == bodies
