@@ -176,6 +176,7 @@ class Installer:
                         raise
                     self.waits_for = f"the disk has no space for segments: {error}"
                     self._log.warning("no disk space for segments", error=str(error))
+                    self._release_leases(0)  # the peers' files must be able to shrink until they fit
                     if self._needs_space is not None:
                         await self._needs_space(*self._retained_range)
                 except _Outdated as error:
@@ -231,9 +232,13 @@ class Installer:
                 return None
         finally:
             incoming.close()
-        for peer in self._lease_holders:
-            self._client.release_lease(peer, pulled.manifest.segments[-1].end_position)
+        self._release_leases(pulled.manifest.segments[-1].end_position)
         return pulled
+
+    def _release_leases(self, position: int) -> None:
+        for peer in sorted(self._lease_holders):
+            self._client.release_lease(peer, position)
+        self._lease_holders.clear()
 
     def _validate_offer(self, pulled: FetchedLog, wanted_index: int) -> FetchedLog:
         """Check the segment list and checkpoint that a peer offered in `pulled`, and return what to install.

@@ -537,3 +537,21 @@ async def test_a_corrupt_queue_entry_does_not_make_compaction_drop_its_message(t
         node = await cluster.start("n0")
         await cluster.leader()
         assert stored_bodies(node) == bodies
+
+
+async def test_a_follower_without_space_for_an_install_does_not_keep_the_files_of_its_peers(tmp_path, monkeypatch):
+    failures = []
+
+    def put(*_arguments):
+        failures.append(None)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        leader, name = await audit_in_files(mq, cluster, 5)
+        with monkeypatch.context() as patch:
+            patch.setattr("dledger.store.incoming.IncomingLog.put", put)
+            node = await cluster.start(name)
+            await after_scans(lambda: len(failures) > 4)
+            await log(leader, "topic_floor", "audit", [[0, 4]], True)
+            await after_scans(lambda: leader.group.statistics().retained_bytes < SEGMENT_BYTES // 2)
+        await after_scans(lambda: node.group.is_serving and stored_bodies(node) == [bytes(SEGMENT_BYTES // 3)])
