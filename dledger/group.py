@@ -195,6 +195,11 @@ class RaftGroup:
         """The end of the log, including uncommitted entries."""
         return self._driver.store.position_end if self._driver is not None else 0
 
+    def awaits_sync(self, index: int) -> bool:
+        """Return whether entries up to `index` are written but not synced. Those that a full disk rejects are not."""
+        store = None if self._driver is None else self._driver.store
+        return store is not None and store.durable_index < min(index, store.written_index)
+
     def stored_from(self, position: int) -> int:
         """Return the bytes that this node stores from `position` on. A retained file counts as a whole."""
         retained = 0 if self._driver is None else self._driver.store.retained.bytes_from(position)

@@ -258,6 +258,8 @@ class Checkpoints:
         since = now - self._at
         if now < self._paused_until:
             return False
+        if self._raft.awaits_sync(self.saved_index):
+            return False  # a power loss could leave both checkpoints beyond the end of the log
         if self._wanted:
             return since >= SOON_INTERVAL_S
         if since < config.checkpoint_interval_ms / 1000:
@@ -337,7 +339,7 @@ class Checkpoints:
     def reset(self) -> None:
         """Invalidate any checkpoint in progress. Call this before reloading the tables."""
         self.runs += 1
-        self.covered_index = 0
+        self.covered_index = self.saved_index = 0
         self._rebuild_bounds = None
         self._visible_from = {}
 

@@ -325,6 +325,9 @@ class MemoryGroup:
     def older_members(self, version: int) -> list[str]:
         return [name for name, spoken in self.protocols.items() if spoken < version]
 
+    def awaits_sync(self, index: int) -> bool:
+        return False
+
     def save_checkpoint(self, index: int, blob: bytes) -> bool:
         if self.is_serving:
             self.checkpoints.append((index, blob))

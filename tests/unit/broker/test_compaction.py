@@ -555,3 +555,25 @@ async def test_a_follower_without_space_for_an_install_does_not_keep_the_files_o
             await log(leader, "topic_floor", "audit", [[0, 4]], True)
             await after_scans(lambda: leader.group.statistics().retained_bytes < SEGMENT_BYTES // 2)
         await after_scans(lambda: node.group.is_serving and stored_bodies(node) == [bytes(SEGMENT_BYTES // 3)])
+
+
+async def test_a_power_loss_during_a_slow_sync_of_the_log_leaves_a_usable_checkpoint(tmp_path, monkeypatch):
+    async def stall(_store):
+        await trio.sleep_forever()
+
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        bodies, node = await compacted_audit(mq, cluster, 3)
+        await trio.sleep(2)
+        number, synced = divmod(node.group.end_position, SEGMENT_BYTES)
+        with monkeypatch.context() as patch:
+            patch.setattr("dledger.store.log_store.LogStore.sync", stall)
+            await store(node, "audit", 1)
+            for _ in range(2):
+                node.state.checkpoint_soon()
+                await trio.sleep(2)
+            await cluster.kill("n0")
+        path = tmp_path / "n0" / "raft" / "log" / f"{number * SEGMENT_BYTES:020d}"
+        path.write_bytes(path.read_bytes()[:synced].ljust(SEGMENT_BYTES, b"\0"))
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert stored_bodies(node) == bodies
