@@ -89,7 +89,7 @@ async def read_records(log: Log, start: int, end: int, visit: Visitor) -> bool:
     """Call `visit` for every message between the log positions `start` and `end`. Return False if part of that range
     cannot be read right now."""
     while start < min(end, log.log_position):
-        if (found := await log.read_retained(start, end)) is None:
+        if (found := await log.read_retained(start, end)) is None or start < log.first_position:
             return False
         ranges, start = found
         for position, record in ranges:

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 import quorate
+from broker.storage.queue_repair import read_records
 from broker.storage.records import UNIT
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import (
@@ -577,3 +578,12 @@ async def test_a_power_loss_during_a_slow_sync_of_the_log_leaves_a_usable_checkp
         node = await cluster.start("n0")
         await cluster.leader()
         assert stored_bodies(node) == bodies
+
+
+async def test_a_scan_of_retained_files_fails_if_a_trim_overtakes_it(tmp_path):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        _bodies, node = await compacted_audit(mq, cluster, 3)
+        end = node.group.log_position
+        await mq.admin.purge_topic("audit")
+        await after_scans(lambda: node.group.first_position >= end)
+        assert not await read_records(node.group, 0, end, lambda *_record: None)
