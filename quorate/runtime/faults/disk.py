@@ -42,8 +42,9 @@ import tempfile
 import threading
 import time
 import uuid
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -673,7 +674,8 @@ class FaultyFiles(RealFiles):
         `sync_dir`."""
         folder = self._lossy(old)
         if folder is None or os.path.isdir(old):  # noqa: PTH112
-            super().rename(old, new)
+            with self._freeing(new):
+                super().rename(old, new)
             if folder is not None:
                 self._move_below(folder, old, new)
             return
@@ -713,9 +715,21 @@ class FaultyFiles(RealFiles):
         """Remove a directory tree from the disk immediately, even if the fault plan defers other changes until a
         sync."""
         folder = self._lossy(path)
-        super().remove_tree(path)
+        with self._freeing(path):
+            super().remove_tree(path)
         if folder is not None:
             self._move_below(folder, path, None)
+
+    @contextmanager
+    def _freeing(self, path: str) -> Iterator[None]:
+        """Return the space of the file or tree at `path` to the simulated disk, once the block has removed it."""
+        folder, nbytes = self._folder(path), 0
+        for each in () if folder is None else (Path(path), *Path(path).rglob("*")):
+            with suppress(FileNotFoundError):
+                nbytes += each.stat().st_size if each.is_file() else 0
+        yield
+        if folder is not None:
+            folder.grow(-nbytes, path)
 
     def _move_below(self, folder: _Directory, old: str, new: str | None) -> None:
         """Update the in-memory state of the files under directory `old`, after the directory was renamed to `new`.
