@@ -99,7 +99,7 @@ class Compactor:
     """Compacts and repairs one node's files.
 
     - `limit()` returns the position before which segments are old enough.
-    - `leased()` returns the first position that a peer, a backup or the state machine is reading, if any.
+    - `leased()` returns the first position that must stay as it is, because it is being read, if any.
     - `covered()` returns the index that is durable, and that both checkpoints cover.
     - `trimmed()` returns the position up to which the log is trimmed.
     - `headroom()` returns how many bytes may be added until retention has to act.
@@ -377,12 +377,3 @@ class Compactor:
         store = self._store
         is_large = HEADROOM_PARTS * (store.position_end - store.first_position) > self._headroom()
         return is_large or self._is_short or store.retained.damaged > 0
-
-    async def drop_before(self, position: int) -> None:
-        """Delete this node's copy of old positions that a peer has. An install or a repair fetches them again."""
-        store, covered = self._store, self._covered()
-        ends = (each.base + self._segment_bytes for each in store.closed_segments() if each.last_index <= covered)
-        end = max((end for end in ends if end <= min(position, self._end())), default=store.first_position)
-        self._machine.checkpoint_soon()
-        if self._is_free(Piece(store.begin_position, end, 0)) and await store.replace(store.begin_position, end, None):
-            self._removed()

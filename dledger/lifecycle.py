@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -42,6 +43,7 @@ from dledger.store.checkpoint import read_checkpoint
 from dledger.store.failure import has_failed, is_cache_kept
 from dledger.store.faults import EntryDamaged, refuse_faults
 from dledger.store.format import FORMAT_FILE, Format, check_format, read_format
+from dledger.store.incoming import INCOMING_FOLDER
 from dledger.store.log_store import LogStore, format_folder, is_blank
 from dledger.store.meta import MetaFile, boot_tag
 from dledger.store.options import StoreOptions
@@ -410,18 +412,42 @@ class LifeCycle:
         self._state = "installing"
         # This node may have acknowledged entries that the segments do not hold.
         await log.meta.save_recovering(True)
-        self._installer = self._new_installer(log, client)
+        self._installer = self._new_installer(log, client, partial(self._drop_old_log, log.store))
         self._pulled = await self._installer.pull(lambda: 1, lambda: not phase.is_loss_accepted)
         self._installer = None
         self._state = "repairing"
         return self._pulled is not None
 
+    async def _drop_old_log(self, store: LogStore, start: int, end: int) -> None:
+        """Delete what the log stores before `end`, because a peer's log would not fit beside it. Raises StoreFailed.
+
+        The peer has all that is left from `start` on. If the install does not finish, that counts as damaged, or the
+        tables as lost, so the next start fetches them again.
+        """
+        if store.retained.nbytes or any(each.base < end for each in store.closed_segments()[:-1]):
+            # The download may rely on the retained files, and the base record needs a little space.
+            await self._env.run_in_thread(self._env.files.remove_tree, f"{self._config.data_dir}/{INCOMING_FOLDER}")
+            await store.replace(store.begin_position, min(end, store.first_position), None)
+            with suppress(LogDamaged):
+                await store.trim(start)
+                if start < end:
+                    await store.replace(store.begin_position, end, None)
+
+    async def _make_space(self, driver: Driver, start: int, end: int) -> None:
+        """Free disk space for a peer's log, whose retained files cover [start, end), while this node serves."""
+        await trio.lowlevel.checkpoint()
+        if start < end:  # a trim would give up messages that the group keeps
+            self._lacks_tables = True
+            driver.reopen("the disk cannot hold both this node's log and the peer's")
+        else:
+            driver.retention.free_space_for_segments(start)
+
     def _new_installer(
         self,
         log: OpenLog,
         client: FetchClient,
+        needs_space: Callable[[int, int], Awaitable[None]],
         own: LogStore | None = None,
-        needs_space: Callable[[int, int], Awaitable[None]] | None = None,
     ) -> Installer:
         return Installer(
             self._env,
@@ -471,7 +497,7 @@ class LifeCycle:
         )
         catch_up = SegmentCatchUp(
             store,
-            lambda: self._new_installer(log, client, store, driver.retention.free_space_for_segments),
+            lambda: self._new_installer(log, client, lambda start, end: self._make_space(driver, start, end), store),
             lambda: driver.core.verified_index,
         )
         driver = Driver(

@@ -196,7 +196,8 @@ class Retention:
             self._disk,
             segment_bytes=self._segment_bytes,
             limit=lambda: self.limit(store.position_end),
-            leased=self._first_in_use,
+            # A slow copy must not fill the disks of the members that keep the group running.
+            leased=lambda: self.read_from if self._disk.is_under_pressure else self._first_in_use(),
             peers=peers,
             covered=lambda: min(*self._checkpoints, store.durable_index),
             trimmed=lambda: self.begin_position,
@@ -242,18 +243,14 @@ class Retention:
             self.counters["lost_to_trim"] += self._stored(max(self.begin_position, self._machine.trim_floor()), base)
         self._advance_trim(base)
 
-    async def free_space_for_segments(self, start: int, position: int) -> None:
-        """Delete this node's log before `position`, to free disk space for the files that it is fetching from a peer.
-
-        The peer's segments begin at `position`, and its retained files at `start`.
-        """
+    def free_space_for_segments(self, position: int) -> None:
+        """Trim this node's log before `position`, to free disk space for segments that it is fetching from a peer. The
+        peer's log begins at `position`."""
         end = self._store.position_end
-        base = min(start, end - end % self._segment_bytes)
+        base = min(position, end - end % self._segment_bytes)
         if base > self.trimmed_position:
             self._record_trim(self._applied(), base)
             self._advance_trim(base)
-        if start < position and self._compactor is not None:
-            await self._compactor.drop_before(position)
 
     def _record_trim(self, index: int, base: int) -> None:
         known = self._applied_trims

@@ -70,6 +70,7 @@ class FetchResponse:
     reason: str = ""
     leased_position: int | None = None
     """If set, the segments from this position on are kept from deletion while the requester fetches them."""
+    has_retained: bool = False
 
     @property
     def is_ok(self) -> bool:
@@ -179,7 +180,8 @@ class LogSource:
         manifest = committed_manifest(self._store, self._segment_bytes, self._committed())
         if manifest is None:
             return FetchResponse(FetchStatus.BUSY, reason="nothing is committed yet")
-        return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=manifest.retained_range[0])
+        start, end = manifest.retained_range
+        return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=start, has_retained=start < end)
 
     async def _retained(self, file_id: int, offset: int, nbytes: int) -> FetchResponse:
         data = await self._store.in_retained(lambda retained: retained.read_file(file_id, offset, nbytes))
@@ -285,6 +287,8 @@ class _Lease:
     until: float
     link: Link | None = None
     """The connection on which the lease was requested."""
+    is_fixed: bool = False
+    """Whether `position` stays where it is, because retained files are fetched after the segments."""
 
 
 class FetchServer:
@@ -380,10 +384,11 @@ class FetchServer:
         peer = link.peer
         if response.leased_position is not None:
             self.lease(peer, response.leased_position, LEASE_SECONDS, link)
-        elif fetch.kind is FetchKind.RETAINED and peer in self._leases:
-            self.lease(peer, self._leases[peer].position, LEASE_SECONDS, link)
-        elif fetch.kind is FetchKind.CHUNK and peer in self._leases:
-            if fetch.number:
+            self._leases[peer].is_fixed = response.has_retained
+        elif fetch.kind in (FetchKind.CHUNK, FetchKind.RETAINED) and (lease := self._leases.get(peer)) is not None:
+            if fetch.number and (lease.is_fixed or fetch.kind is FetchKind.RETAINED):
+                lease.until, lease.link = self._monotonic() + LEASE_SECONDS, link
+            elif fetch.number:
                 self.lease(peer, fetch.first, LEASE_SECONDS, link)
             else:
                 del self._leases[peer]

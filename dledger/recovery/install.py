@@ -143,7 +143,8 @@ class Installer:
         self._failed_installs = failed_installs
         self._needs_space = needs_space
         self._retained = retained
-        self._retained_range = 0, 0
+        self._retained_range: tuple[int, int] | None = None
+        """The positions before the source's first segment, unless it lacks some of them."""
         self._putting = trio.Lock()
         self.total_bytes = 0
         self.missing_bytes = 0
@@ -177,7 +178,8 @@ class Installer:
                     self.waits_for = f"the disk has no space for segments: {error}"
                     self._log.warning("no disk space for segments", error=str(error))
                     self._release_leases(0)  # the peers' files must be able to shrink until they fit
-                    if self._needs_space is not None:
+                    before = self._client.bytes_received  # what was not stored is no progress
+                    if self._needs_space is not None and self._retained_range is not None:
                         await self._needs_space(*self._retained_range)
                 except _Outdated as error:
                     self._log.info("beginning a new transfer of segments", reason=str(error))
@@ -199,7 +201,8 @@ class Installer:
         self._lease_holders.add(source)
         offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
-        self._retained_range = pulled.manifest.retained_range
+        is_whole = all(info.nbytes for info in cover(offered.retained, *offered.retained_range))
+        self._retained_range = offered.retained_range if is_whole else None
         incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None)
         try:
             missing = incoming.missing()

@@ -137,7 +137,7 @@ class IncomingLog:
         return cls(files, folder, manifest, progress)
 
     def missing(self) -> list[tuple[int, int, int]]:
-        """Return the chunks that have not arrived yet, in log order. Each is (start position of its segment or retained
+        """Return the chunks that have not arrived yet, file by file. Each is (start position of its segment or retained
         file, offset in that file, size in bytes)."""
         wanted = []
         for base, nbytes in self._sizes.items():
@@ -284,9 +284,9 @@ class IncomingLog:
 
 
 def _sizes(manifest: Manifest) -> dict[int, int]:
-    """Return the size of each file by its start position, in log order."""
-    retained = {info.start: info.nbytes for info in manifest.retained}
-    return retained | {info.base: info.used_bytes for info in manifest.segments}
+    """Return the size of each file by its start position. Those that compaction may soon replace come first."""
+    segments = {info.base: info.used_bytes for info in manifest.segments}
+    return segments | {info.start: info.nbytes for info in reversed(manifest.retained)}
 
 
 def _chunks(nbytes: int) -> int:

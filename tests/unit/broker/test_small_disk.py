@@ -1,5 +1,6 @@
 """On a small disk, finished tasks pass beside unfinished ones, and a full disk deletes the least needed messages."""
 
+import errno
 import random
 from collections import Counter
 from itertools import pairwise
@@ -9,9 +10,10 @@ import pytest
 import trio
 
 from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER
+from dledger.store.incoming import INCOMING_FOLDER, IncomingLog
 from quorate.remoting.codes import TIMER_TOPIC
 from quorate.runtime.files import RealFiles
-from tests.support.broker.compaction import KEPT, after_scans, working
+from tests.support.broker.compaction import KEPT, after_scans, compact, working
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, store
 from tests.support.client.jobs import HELD, WORK, declare, finish_all
 from tests.support.client.whole_cluster import whole_cluster
@@ -97,3 +99,46 @@ async def test_a_full_log_leaves_room_for_one_retained_file(tmp_path, foreign):
         foreign[folder] = 0
         await trio.sleep(5)
         await fill_segments(node)
+
+
+async def test_a_slow_copy_does_not_stop_compaction_on_a_nearly_full_disk(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group=SMALL, dedup_window_ms=0) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("filler", queues=1)
+        node.group.hold_segments("slow", 0, 600)
+        await fill_segments(node)
+        await mq.admin.purge_topic("filler")
+        await trio.sleep(30)
+        assert node.group.log_position == 0
+        foreign[node.config.group.data_dir] = int(DISK_BYTES * 0.87) - used_bytes(node.config.group.data_dir)
+        await after_scans(lambda: node.group.log_position)
+        assert await finish_all(mq, "g") == [b"0"]
+
+
+@pytest.mark.usefixtures("foreign")
+async def test_a_follower_without_space_for_two_logs_gives_up_its_own(tmp_path, monkeypatch):
+    put = IncomingLog.put
+
+    def put_if_it_fits(incoming, base, offset, data, crc):
+        if used_bytes(incoming._folder) + used_bytes(f"{incoming._folder}/{INCOMING_FOLDER}") > 14 * SEGMENT_BYTES:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        put(incoming, base, offset, data, crc)
+
+    monkeypatch.setattr(IncomingLog, "put", put_if_it_fits)
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        name = next(name for name, node in cluster.nodes.items() if node is not leader)
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("garbage", queues=1)
+        for _ in range(12):
+            await store(leader, "garbage", 1, nbytes=SEGMENT_BYTES * 3 // 4)
+        await cluster.kill(name)
+        for _ in range(3):
+            await store(leader, "garbage", 1, nbytes=SEGMENT_BYTES * 3 // 4)
+        await compact(mq, leader)
+        node = await cluster.start(name)
+        await after_scans(
+            lambda: node.group.counters["installs"] and node.state.applied_index >= leader.state.applied_index
+        )
+        assert node.state.reader.read_records(node.state.queues.first_position("jobs", 0, 0), 1)[0].body == b"0"
