@@ -6,8 +6,9 @@ them in the same operation, so that a long task does not keep the finished ones 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -142,6 +143,30 @@ class Hider:
             for offset in (*sorted(offsets.intersection(queues.pinned(topic, queue_id))), *new):
                 pins.append([queue_id, offset, queues.units(topic, queue_id, offset, 1)])
         return pins
+
+    def popped_meanwhile(self, operation: Operation) -> Iterator[tuple[int, int]]:
+        """Yield the (queue id, offset) of the visible messages in flight that a floor operation does not pin.
+
+        They were popped after its pins were chosen, or their pop is not committed yet.
+        """
+        state, (_name, topic, rows, _is_finished, *pins) = self._state, operation
+        floors, pinned = dict(rows), {(queue_id, offset) for queue_id, offset, _unit in chain(*pins)}
+        batches = (each for group in state.offsets.groups_of(topic) for each in state.tables.pop.of_topic(group, topic))
+        popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
+        for key, batch in batches:
+            if key.start < floors.get(key.queue_id, 0):
+                popped += [(key.queue_id, offset) for offset in offsets_of(key.start, batch.bits)]
+        return (each for each in popped if each not in pinned and each[1] >= state.queues.min_offset(topic, each[0]))
+
+    def lowered(self, operation: Operation, limits: Iterable[tuple[int, int]]) -> Operation:
+        """Return a floor operation that hides nothing from the (queue id, offset) pairs in `limits` on."""
+        name, topic, rows, is_finished, *pins = operation
+        floors = dict(rows)
+        for queue_id, offset in limits:
+            if queue_id in floors:
+                floors[queue_id] = min(floors[queue_id], max(offset, self._state.queues.floor(topic, queue_id)))
+        kept = [pin for pin in chain(*pins) if pin[1] < floors[pin[0]]]
+        return name, topic, list(map(list, floors.items())), is_finished, *[kept] * bool(kept)
 
     async def log(self, operations: list[Operation]) -> bool:
         """Log `operations` in one entry, and return whether they were committed."""

@@ -74,8 +74,8 @@ class TopicRetention:
         """The monotonic time of the last check of each topic that has a retention time."""
         self._keeping = ""
         """The topic that kept the oldest message at the last scan, and probably still does."""
-        self._started: set[str] = set()
-        """The work queues in which a group started before the last scan, but after the one before."""
+        self._started: dict[str, dict[int, int]] = {}
+        """The value of `Holds.started` before the last scan."""
         self._expiry: tuple[int, int] | None = None
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
         self.sizes: dict[str, int] | None = None
@@ -116,7 +116,7 @@ class TopicRetention:
     async def _scan(self) -> None:
         state, holds = self._state, self._state.holds
         expiry, self._expiry = self._expiry, None
-        self._started, holds.started = holds.started, set()
+        self._started, holds.started = holds.started, {}
         if state.raft.is_serving:
             await holds.refresh()
         if state.is_ready_leader and not state.raft.older_members(FLOORS_SINCE):
@@ -170,11 +170,10 @@ class TopicRetention:
         found: list[tuple[str, TopicConfig | None, Operation]] = []
 
         async def log() -> bool:
-            started = state.holds.started if is_finished else ()
             ops = [
-                op
+                hider.lowered(op, self._starts(topic) if is_finished else hider.popped_meanwhile(op))
                 for topic, config, op in found
-                if state.topics.get(topic) is config and not state.topics.is_pending(topic) and topic not in started
+                if state.topics.get(topic) is config and not state.topics.is_pending(topic)
             ]
             found.clear()
             return await hider.log(ops)
@@ -191,13 +190,17 @@ class TopicRetention:
 
     # ------------------------------------------------------------------------------------------------ finished messages
 
+    def _starts(self, topic: str) -> list[tuple[int, int]]:
+        """Return the (queue id, offset) at which groups have lately been told to start."""
+        return [row for each in (self._started, self._state.holds.started) for row in each.get(topic, {}).items()]
+
     async def _hide_finished(self) -> None:
-        """Hide what the work queues' groups have finished, unless one has started lately, and end unneeded pins."""
+        """Hide what the work queues' groups have finished, and end unneeded pins."""
         state, holds, hider = self._state, self._state.holds, self._hider
         work_queues = [topic for topic, is_work_queue in holds.topics.items() if is_work_queue]
 
         async def ends(topic: str) -> Floors:
-            return hider.ends(topic) if holds.is_work_queue(topic) and topic not in self._started else {}
+            return hider.ends(topic) if holds.is_work_queue(topic) else {}
 
         await self._raise(dict.fromkeys((*work_queues, *state.queues.pins)), ends, is_finished=True)
         if not self.may_compact or not (limit := state.raft.trim_limit()):

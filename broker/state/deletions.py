@@ -49,7 +49,9 @@ def _work_queues_left(state: BrokerState, group: str) -> list[str]:
     if state.raft.older_members(DEPARTURES_SINCE) and not state.holds.keeps_progress(group):
         return []  # an older member keeps all offsets of a group, or none
     topics = (topic for topic in state.offsets.topics_of(group) if not state.topics.is_being_deleted(topic))
-    return [topic for topic in topics if state.holds.is_last_of_work_queue(group, topic)]
+    # A deleted group may return for a moment, as a forgotten worker. What it had left still belongs to the queue.
+    left = state.tables.departures.groups
+    return [each for each in topics if state.holds.is_last_of_work_queue(group, each) or group in left.get(each, ())]
 
 
 def _kept_topics(group: str, work_queues: list[str]) -> set[str]:
@@ -63,7 +65,8 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
     The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
     """
     holds, offsets = state.holds, state.offsets
-    for topic in filter(holds.are_subscribers_known, work_queues) if state.groups.get_pending(group) else ():
+    last = (topic for topic in work_queues if holds.is_last_of_work_queue(group, topic))
+    for topic in filter(holds.are_subscribers_known, last) if state.groups.get_pending(group) else ():
         first: dict[int, int] = {}
         for each in (group, *holds.departed(topic)):
             lower_to_first(first, state.tables.pop.of_topic(each, topic))

@@ -76,8 +76,8 @@ class Holds:
         """The oldest of them, and its store time if that could be read."""
         self.long_lived: set[str] = set()
         """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
-        self.started: set[str] = set()
-        """The work queues in which a start was chosen lately, whose offsets may not be committed yet."""
+        self.started: dict[str, dict[int, int]] = {}
+        """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
         self.needed_since = 0
@@ -201,8 +201,9 @@ class Holds:
     def starts(self, group: str, topic: str, queue_ids: Iterable[int]) -> list[int]:
         """Return `start` for several queues, with one search for the subscribers."""
         offsets, groups = self._tables.offsets, []
+        started: dict[int, int] = {}
         if self.is_work_queue(topic) and self.are_subscribers_known(topic):
-            self.started.add(topic)
+            started = self.started.setdefault(topic, {})
             left = sorted(self.departed(topic), key=lambda each: sum(offsets.of_topic(each, topic).values()))
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
             groups = groups or left[-1:] or list(islice(offsets.groups_of(topic), 1))
@@ -212,6 +213,7 @@ class Holds:
             low, high = self._queues.offsets_of(topic, queue_id)
             received = (offsets.query(each, topic, queue_id) or 0 for each in groups if low < high)
             found.append(min(high, max(low, min(received, default=0))))
+            started[queue_id] = min(found[-1], started.get(queue_id, high))
         return found
 
     def first_needed(self, topic: str, *, can_pin: bool = False) -> Steps[dict[int, tuple[int, str | None]]]:

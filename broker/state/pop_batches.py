@@ -171,6 +171,10 @@ class PopTable:
         """The number of messages whose pop is in the log but not committed yet."""
         return sum(self._opening.values())
 
+    @property
+    def opening_keys(self) -> Iterable[BatchKey]:
+        return self._opening.keys()
+
     def of_topic(self, group: str, topic: str) -> Iterator[tuple[BatchKey, Batch]]:
         """Iterate over a consumer group's in-flight batches in a topic."""
         return iter(self._batches.get((group, topic), {}).items())

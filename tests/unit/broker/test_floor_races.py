@@ -1,0 +1,52 @@
+"""Floors and deletions that coincide with pops, starts and a returning group."""
+
+import trio
+
+import quorate
+from broker.service import ignore_result
+from tests.support.broker.compaction import read_all
+from tests.support.broker.trims import log, store
+from tests.support.client.jobs import WORK, declare, finish_all
+from tests.support.client.whole_cluster import whole_cluster
+
+
+async def test_inherited_tasks_survive_a_stray_return_of_the_deleted_group(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await log(cluster.nodes["n0"], "pop", [["g", "jobs", 0, 1, 0, 1, 20_000, 0b1]])
+        await mq.admin.delete_group("g")
+        await mq.admin.create_group("next", topics=["jobs"])
+        await mq.admin.create_group("g")  # as the heartbeat of a forgotten worker does
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert await finish_all(mq, "next", pop=True) == [b"0"]
+
+
+async def test_a_limit_spares_a_pop_that_is_being_replicated(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 0, {}, "g")
+        await store(node, "jobs", 3)
+        await log(node, "compaction")
+        retention = node.broker.topic_retention
+
+        async def ends(topic):
+            return retention._hider.ends(topic)
+
+        node.state.proposer.propose_op(("pop", [["g", "jobs", 0, 1, 0, 1, 5_000, 0b1]]), ignore_result)
+        await retention._raise(["jobs"], ends)
+        await trio.sleep(30)
+        assert len(await finish_all(mq, "g", pop=True)) == 3
+
+
+async def test_polling_the_offset_of_another_group_does_not_keep_finished_tasks(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await declare(mq, 2, WORK, "g")
+        assert len(await finish_all(mq, "g", pop=True)) == 2
+        await mq.send("jobs", "x")
+        for number in range(14):
+            await mq.pull_consumer("watcher").query(quorate.MessageQueue("jobs", "broker-a", 0))
+            if number == 3:
+                assert len(await finish_all(mq, "g", pop=True)) == 1
+            await trio.sleep(4)
+        assert await read_all(mq, "jobs") == []
