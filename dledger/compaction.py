@@ -14,6 +14,7 @@ A damaged retained file is repaired by the same steps, with the unreadable range
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -22,6 +23,7 @@ import trio
 
 from dledger.config import GroupConfig
 from dledger.disk_health import DiskMonitor
+from dledger.errors import LogDamaged
 from dledger.machine import LiveData, StateMachine
 from dledger.store.log_store import LogStore
 from dledger.store.retained import BLOCK_BYTES, Block, Range, RetainedWriter
@@ -150,6 +152,8 @@ class Compactor:
         self._files_checked: object = None
         """What the last fruitless measurements depended on."""
         self._survey_at = self._alarm_at = 0.0
+        self._has_peers = len(config.peers) > 1 or config.joined
+        self._unlisted_since: float | None = None
         self._is_stuck = False
         """Whether the last round could not free anything, although it may have seen garbage."""
         self._counters = counters
@@ -270,8 +274,10 @@ class Compactor:
                 for piece, index in listed:
                     if piece.start <= self._store.first_position and self._is_free(piece):
                         done += await self._rewrite(piece, index)
+            self._unlisted_since = None
         except OSError as error:
             self._postpone(error)
+            self._check_deadlock(error)
         self._is_stuck = not done and len(pieces) > 0
         return done > 0
 
@@ -279,6 +285,14 @@ class Compactor:
         if not self.live.is_transient(error):
             raise error
         self._log.warning("compaction is postponed", error=str(error))
+
+    def _check_deadlock(self, error: OSError) -> None:
+        """Raise LogDamaged if an index and a retained file stay unreadable, because each repair needs the other."""
+        if error.errno == errno.EIO and self._store.retained.damaged and self._has_peers:
+            now = self._clock.monotonic()
+            self._unlisted_since = now if self._unlisted_since is None else self._unlisted_since
+            if now >= self._unlisted_since + WAIT_SECONDS_MAX:
+                raise LogDamaged(f"a retained file and an index are both damaged: {error}")
 
     def _is_intact(self, piece: Piece) -> bool:
         return not any(file.is_damaged for _start, _end, file in self._store.retained.spans(piece.start, piece.end))

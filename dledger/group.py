@@ -404,6 +404,11 @@ class RaftGroup:
             None if store is None else await store.in_retained(lambda files: files.read_file(file_id, offset, nbytes))
         )
 
+    def is_unreadable(self, position: int) -> bool:
+        """Return whether a read at `position` may fail because of damage, or because the log is not being served."""
+        spans = () if self._driver is None else self._driver.store.retained.spans(position, position + 1)
+        return self._driver is None or any(file.is_damaged for _start, _end, file in spans)
+
     def count_retained(self, start: int, end: int) -> int:
         """Return an upper bound of the number of ranges that compaction has kept in [start, end)."""
         retained = None if self._driver is None else self._driver.store.retained

@@ -35,6 +35,7 @@ from dledger.driver.roster import known_members
 from dledger.errors import CoreStopped, FormatError, LedgerError, LogDamaged, NoSpace, Reopen
 from dledger.machine import StateMachine
 from dledger.recovery.fetch import FetchClient, FetchEndpoint, FetchServer, LogSource
+from dledger.recovery.gaps import fill_gaps
 from dledger.recovery.install import FetchedLog, Installer, SegmentCatchUp, end_switch, finish_install, is_useful
 from dledger.recovery.lost_writes import LostWriteDetector
 from dledger.recovery.repair import NullPeerEvents, RepairOutcome, RepairPhase
@@ -386,8 +387,17 @@ class LifeCycle:
         )
         listener = await self._listen()
         reason = ""
+
+        async def replace_retained() -> None:
+            nonlocal reason
+            await fill_gaps(env, folder, log.store, client)
+            reason, self._lacks_tables = "retained files replaced", False
+            nursery.cancel_scope.cancel()
+
         try:
             async with trio.open_nursery() as nursery:
+                if self._lacks_tables:
+                    nursery.start_soon(replace_retained)
                 nursery.start_soon(peers.run, listener)
                 nursery.start_soon(server.run)
                 nursery.start_soon(self._cancel_when_stopping, nursery.cancel_scope)

@@ -2,8 +2,8 @@
 
 Other tasks run between the reads, so each read takes the queue's minimum offset anew. Files below it may be gone.
 
-The entries have no checksums, and compaction deletes what they omit. So a listing checks their order, and the copied
-bytes are compared with them. A queue file that fails either check is rebuilt from the log.
+The entries have no checksums, and compaction deletes what they omit. So a listing checks their order and the
+entries beside it, and the copied bytes are compared with them. A queue file that fails a check is rebuilt from the log.
 """
 
 from __future__ import annotations
@@ -139,13 +139,29 @@ def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Ite
         offset = stop
 
 
+async def _check_omitted(queues: QueueTable, queue: QueueState, offsets: tuple[int, int]) -> None:
+    """Raise UnitsLost unless the entries on both sides of a listing, which it omits, point to their messages."""
+    log = queues.log
+    for offset in offsets:
+        if log is None or offset in queue.checked_offsets or offset not in range(*settled(queues, queue)):
+            continue
+        position, size, _code = queues.files.unit(queue, offset)
+        head = await log.read_cold(position, _RECORD.size)
+        if head is None and log.is_unreadable(position):
+            continue  # the damage is repaired by way of this listing
+        is_right = head is not None and _RECORD.unpack(head) == (size, position) and head[20:28] == offset.to_bytes(8)
+        if not is_right and offset in range(*settled(queues, queue)):
+            raise queues.files.reject(queue, offset, offset + 1)
+    queue.checked_offsets = offsets
+
+
 async def list_ranges(
     queues: QueueTable, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]
 ) -> None:
     """Pass the (position, size) of each visible message in [start, end) to `take`, in log order. Raises OSError."""
     sources: list[Iterator[tuple[int, int]]] = []
 
-    def add(queue: QueueState) -> None:
+    def add(queue: QueueState) -> Awaitable[None]:
         pinned = [each for each in _pinned(queues, queue) if start <= each[0] < end]
         low = offset_at(queues, queue, start)
         if low == (high := offset_at(queues, queue, end, low)):
@@ -153,6 +169,7 @@ async def list_ranges(
         parts = _ranges(queues, queue, low, high)
         if first := pinned + next(parts, []):
             sources.append(chain(first, chain.from_iterable(parts)))
+        return _check_omitted(queues, queue, (low - 1, high))
 
     await visit_queues(queues, add)
     ranges: list[tuple[int, int]] = []

@@ -68,6 +68,8 @@ class LogReader(Log, Protocol):
 
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None: ...
 
+    def is_unreadable(self, position: int) -> bool: ...
+
 
 class QueueTable:
     """Tracks all ConsumeQueues of this node, and appends to, reads, flushes and trims them."""

@@ -184,6 +184,9 @@ class LogSource:
         return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=start, has_retained=start < end)
 
     async def _retained(self, file_id: int, offset: int, nbytes: int) -> FetchResponse:
+        if not nbytes:
+            await trio.lowlevel.checkpoint()
+            return FetchResponse(FetchStatus.OK, encode_manifest(self._store.retained_manifest()))
         data = await self._store.in_retained(lambda retained: retained.read_file(file_id, offset, nbytes))
         if data is None:
             return FetchResponse(FetchStatus.GONE, reason="no such retained file")
@@ -386,7 +389,7 @@ class FetchServer:
             self.lease(peer, response.leased_position, LEASE_SECONDS, link)
             self._leases[peer].is_fixed = response.has_retained
         elif fetch.kind in (FetchKind.CHUNK, FetchKind.RETAINED) and (lease := self._leases.get(peer)) is not None:
-            if fetch.number and (lease.is_fixed or fetch.kind is FetchKind.RETAINED):
+            if fetch.kind is FetchKind.RETAINED or (fetch.number and lease.is_fixed):
                 lease.until, lease.link = self._monotonic() + LEASE_SECONDS, link
             elif fetch.number:
                 self.lease(peer, fetch.first, LEASE_SECONDS, link)

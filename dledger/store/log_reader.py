@@ -13,6 +13,7 @@ from itertools import accumulate, groupby, pairwise
 from typing import TypeVar
 
 import trio
+from attrs import evolve
 
 from dledger.core.types import Entry, EntryType
 from dledger.errors import LogDamaged
@@ -249,8 +250,12 @@ class LogReader:
             assert crc is not None
             end = self.end_of(span.last_index)
             segments.append(SegmentInfo(span.base, span.first_index, span.last_index, end, crc))
+        return evolve(self.retained_manifest(), segments=tuple(segments))
+
+    def retained_manifest(self) -> Manifest:
+        """Return a manifest without segments, which lists the retained files that are not known to be damaged."""
         retained = tuple(file.info for file in self.retained.files if not file.is_damaged)
-        return Manifest(self._base, self._segment_bytes, tuple(segments), retained)
+        return Manifest(self._base, self._segment_bytes, (), retained)
 
     def closed_segments(self) -> tuple[SegmentSpan, ...]:
         """Return the start position and index range of each full segment, oldest first. Does not read from the disk."""

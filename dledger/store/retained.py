@@ -415,6 +415,12 @@ class RetainedFiles:
         for _start, _end, file in self.spans(position, position + 1):
             file.verify_index()
 
+    def find_damage(self) -> None:
+        """Read all files, which marks the damaged ones. Blocks for a long time. Raises OSError."""
+        for file in self.files:
+            with suppress(RetainedDamaged):
+                file.verify()
+
     def check_names(self) -> None:
         """Mark the files that were removed or replaced, and raise RetainedDamaged if there are any. Blocks."""
         gone = [each for each in self.files if each.file is not None and not each.file.is_at(each.path)]

@@ -181,7 +181,8 @@ class FetchKind(IntEnum):
     parts come from the same checkpoint.
     """
     RETAINED = 5
-    """Fetch `number` bytes at offset `last` of the retained file whose id is `first`."""
+    """Fetch `number` bytes at offset `last` of the retained file whose id is `first`. A request for 0 bytes gets a
+    manifest that lists only the intact retained files, even from a damaged log."""
     RANGES = 6
     """Fetch a block (`dledger.store.retained`) that begins with the `number` bytes at position `first`, whether they
     lie in a segment or in a retained file. The responder may add what follows them."""

@@ -272,6 +272,9 @@ class MemoryGroup:
     def stored_from(self, position: int) -> int:
         return max(0, self.end_position - max(position, self.first_position))
 
+    def is_unreadable(self, position: int) -> bool:
+        return False
+
     def count_retained(self, start: int, end: int) -> int:
         return 0
 

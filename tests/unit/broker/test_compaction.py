@@ -587,3 +587,58 @@ async def test_a_scan_of_retained_files_fails_if_a_trim_overtakes_it(tmp_path):
         await mq.admin.purge_topic("audit")
         await after_scans(lambda: node.group.first_position >= end)
         assert not await read_records(node.group, 0, end, lambda *_record: None)
+
+
+async def test_a_running_node_repairs_a_queue_file_and_a_retained_file_together(tmp_path):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        bodies, node = await compacted_audit(mq, cluster)
+        node.state.queues.flush()
+        flip_byte(retained_files(node)[0], 500)
+        empty_files(node.config.data_dir, "consumequeue/audit/0/*")
+        node.state.queues.ahead.clear()
+
+        def is_repaired():
+            try:
+                return stored_bodies(node) == bodies
+            except OSError:
+                return False
+
+        await after_scans(is_repaired)
+
+
+async def test_replicas_that_must_all_rebuild_repair_each_others_retained_files(tmp_path):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        await mq.admin.create_topic("audit", queues=1)
+        for _ in range(3):
+            await store(leader, "audit", 1, nbytes=SEGMENT_BYTES // 3)
+            await compact(mq, leader, *cluster.nodes.values())
+        bodies = stored_bodies(leader)
+        for number, (name, node) in enumerate(list(cluster.nodes.items())):
+            await cluster.kill(name)
+            flip_byte([path for path in retained_files(node) if path.stat().st_size > 1_000][number], 500)
+            shutil.rmtree(tmp_path / name / "consumequeue")
+        with trio.fail_after(120):
+            async with trio.open_nursery() as nursery:
+                for name in cluster.configs:
+                    nursery.start_soon(cluster.start, name)
+            await after_scans(
+                lambda: all(n.group.is_serving and stored_bodies(n) == bodies for n in cluster.nodes.values())
+            )
+
+
+async def test_a_corrupt_first_queue_entry_that_keeps_the_order_loses_nothing(tmp_path):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        _bodies, node = await compacted_audit(mq, cluster, 3)
+        await mq.admin.create_topic("late", queues=1)
+        await store(node, "late", 3, nbytes=SEGMENT_BYTES // 4)
+        bodies = stored_bodies(node, "late")
+        node.state.queues.flush()
+        path = tmp_path / "n0" / "consumequeue" / "late" / "0" / f"{0:020d}"
+        path.write_bytes(bytes(8) + path.read_bytes()[8:])
+        await compact(mq, node)
+        await cluster.kill("n0")
+        shutil.rmtree(path.parent)
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert stored_bodies(node, "late") == bodies
