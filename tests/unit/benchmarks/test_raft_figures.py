@@ -121,9 +121,14 @@ def test_running_nodes_are_read_from_the_supervisors_file(tmp_path: Path) -> Non
 
 
 def test_missed_goals_under_full_load_are_named() -> None:
-    def found(kill_s: float, behind: int, last_mb: float) -> dict[str, object]:
+    def found(kill_s: float, behind: int, last_mb: float, elections: int = 0) -> dict[str, object]:
         own_mb = [60.0] * 10 + [100.0] * 80 + [last_mb] * 10
-        return {"kills_s": [kill_s, 0.1, kill_s], "behind": [1, behind], "own_mb": {"n0": own_mb}}
+        return {
+            "kills_s": [kill_s, 0.1, kill_s],
+            "behind": [1, behind],
+            "own_mb": {"n0": own_mb},
+            "elections": elections,
+        }
 
     assert full_load.missed(found(0.2, 64 << 20, 104.0)) == []
-    assert len(full_load.missed(found(0.3, 65 << 20, 106.0))) == 3
+    assert len(full_load.missed(found(0.3, 65 << 20, 106.0, 1))) == 4
