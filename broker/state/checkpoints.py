@@ -54,8 +54,9 @@ _LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",)
 """The lists that are restored row by row. Decoded at once, they would take several times the memory of their tables."""
 BYTES_AT_ONCE: Final = 16 * 1024
 """Number of checkpoint bytes that are encoded before other tasks get to run."""
-SOON_INTERVAL_S: Final = 1.0
-"""Minimum interval between two explicitly requested checkpoints."""
+SOON_INTERVAL_S: Final = 0.75
+"""Minimum interval between two explicitly requested checkpoints. It is below the second between two rounds of
+maintenance, or jitter would skip every other round."""
 FREE_BYTES_MIN: Final = 64 * 1024 * 1024
 """Periodic checkpoints are skipped when the disk has less free space than this, because they might fail halfway.
 

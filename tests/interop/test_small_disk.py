@@ -86,6 +86,8 @@ def test_twenty_disks_of_tasks_pass_a_running_task_a_backlog_and_an_audit_topic(
         for disks in range(1, DISKS + 1):
             load.wait_for(lambda disks=disks: has_passed(disks), f"tasks of {disks} times the disk's size")
             print(f"{disks} disks: {[used_bytes(running, name) >> 20 for name in BROKERS]} MiB, peak {peak >> 20}")
+            if disks == 11:  # the free space must hold ten seconds of tasks, and the audit topic keeps shrinking it
+                (tmp_path / "half").touch()
             if disks % 3 == 1:
                 with load.slowed():
                     kill_and_restart_leader(running, DISK_BYTES)

@@ -132,12 +132,14 @@ def _count_heartbeat(**_details: object) -> None:
 def send_steadily(app: Celery, folder: Path) -> None:
     """Send the tasks 0, 1, ... until the file `stop` exists, and add a byte to the file `sent` for each.
 
-    The file `slow` cuts the rate to a fifth. Celery does not retry these sends, so the first one that fails raises.
+    The file `slow` cuts the rate to a fifth, and `half` to a half. Celery does not retry these sends, so the first one
+    that fails raises.
     """
     padding = base64.b64encode(os.urandom(TASK_BYTES * 3 // 4)).decode()  # compression must not shrink it much
     with (folder / "sent").open("ab", buffering=0) as sent:
         while not (folder / "stop").exists():
-            next_at = time.monotonic() + (5 if (folder / "slow").exists() else 1) / TASKS_PER_SECOND
+            factor = 5 if (folder / "slow").exists() else 2 if (folder / "half").exists() else 1
+            next_at = time.monotonic() + factor / TASKS_PER_SECOND
             if sent.tell() - sum(map(str.isdigit, runs(folder))) < BACKLOG_MAX:
                 app.tasks["run"].apply_async([str(sent.tell())], {"padding": padding}, retry=False)
                 sent.write(b".")
