@@ -63,6 +63,8 @@ if TYPE_CHECKING:
     from quorate.remoting.bodies import SubscriptionGroupConfig
     from quorate.remoting.message import Message, MessageExt, MessageQueue
 
+    __version__: str
+
 _MODULE_OF = {
     "AccessDenied": "quorate.errors",
     "Admin": "quorate.admin",
@@ -170,6 +172,8 @@ _prepare_for_gevent()
 
 def __getattr__(name: str) -> Any:
     _prepare_for_gevent()  # it may have patched the process since
+    if name == "__version__":
+        return import_module("importlib.metadata").version("quorate-mq")
     if name in _VARIANTS or f"quorate.{name}" in MOVED:
         return import_module(f"quorate.{name}")
     module = _MODULE_OF.get(name)
