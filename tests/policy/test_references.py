@@ -24,6 +24,8 @@ _SOURCE_PATH = re.compile(
     r"|[\w/*-]+\.(?:py|c|h)\b)"
 )
 """A path in one of the repository's directories, or the name of a source file."""
+_NAMED_CHECK = re.compile(r"\[`(\w[\w -]*)`\]\(([^)#]*(?:/tests/|/chaos/checkers/)[^)#]*\.py)\)")
+"""A link to a module of tests or checkers, whose text names one of them."""
 _ELSEWHERE = re.compile(r"\b[Dd]esign,? (?:§ ?|section )?\d|\b(?<!#)[Ii]ssue \d|\bDone when \d")
 """Chapters and tasks that are not part of this repository. A public issue has a project and a number: `etcd#8243`."""
 _KEYWORDS = (".md", "docs/", "esign", "ssue ", "Done when")
@@ -125,6 +127,39 @@ def test_source_paths_in_the_docs_exist() -> None:
 )
 def test_a_missing_source_path_is_found(text: str, missing: list[str]) -> None:
     assert missing_source_paths(text) == missing
+
+
+def missing_checks(text: str) -> list[str]:
+    """Return the tests and checkers that a page in docs/ names, but that the linked modules do not define."""
+    missing = re.findall(r"`(test_\w+)`", _NAMED_CHECK.sub("", text))
+    for name, link in _NAMED_CHECK.findall(text):
+        module = ROOT / "docs" / link
+        source = module.read_text(encoding="utf-8") if module.exists() else ""
+        if not re.search(rf'(?m)^(async )?def {name}\(|^    name: ClassVar\[str\] = "{name}"$', source):
+            missing.append(name)
+    return missing
+
+
+def test_every_section_of_the_guarantees_names_checks_that_exist() -> None:
+    text = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
+    sections = re.split(r"(?m)^#+ ", text)[1:]
+    assert [each.partition("\n")[0] for each in sections if not _NAMED_CHECK.search(each)] == []
+    assert missing_checks(text) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "missing"),
+    [
+        ("[`test_a_missing_check_is_found`](../tests/policy/test_references.py)", []),
+        ("[`due times`](../chaos/checkers/due_times.py)", []),
+        ("[`test_a_missing_check`](../tests/policy/test_references.py)", ["test_a_missing_check"]),
+        ("[`test_anything`](../tests/policy/test_gone.py)", ["test_anything"]),
+        ("[`phantoms`](../chaos/checkers/due_times.py)", ["phantoms"]),
+        ("`test_without_a_link`", ["test_without_a_link"]),
+    ],
+)
+def test_a_missing_check_is_found(text: str, missing: list[str]) -> None:
+    assert missing_checks(text) == missing
 
 
 def test_the_index_links_to_every_page() -> None:
