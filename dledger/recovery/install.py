@@ -149,9 +149,6 @@ class Installer:
         self.total_bytes = 0
         self.missing_bytes = 0
         self.waits_for = ""
-        self._lease_holders: set[str] = set()
-        """The peers that are protecting segments from deletion for this node. They are notified when all segments have
-        arrived."""
 
     async def pull(self, wanted_index: Callable[[], int], is_needed: Callable[[], bool]) -> FetchedLog | None:
         """Fetch segments that reach at least entry `wanted_index()`, retrying until they are complete.
@@ -160,7 +157,7 @@ class Installer:
         fails.
         """
         pause = PAUSE_SECONDS_MIN
-        attempt = self._failed_installs
+        attempt, pulled = self._failed_installs, None
         if self._failed_installs > 1:  # the manifest or any part may be wrong, so start over
             await self._env.run_in_thread(self._discard)
         while is_needed():
@@ -171,13 +168,14 @@ class Installer:
                 attempt += 1
                 before = self._client.bytes_received
                 try:
-                    return await self._pull_from(source, wanted_index(), is_needed)
+                    pulled = await self._pull_from(source, wanted_index(), is_needed)
+                    break
                 except OSError as error:
                     if error.errno not in DISK_FULL:
                         raise
                     self.waits_for = f"the disk has no space for segments: {error}"
                     self._log.warning("no disk space for segments", error=str(error))
-                    self._release_leases(0)  # the peers' files must be able to shrink until they fit
+                    self._release_leases()  # the peers' files must be able to shrink until they fit
                     before = self._client.bytes_received  # what was not stored is no progress
                     if self._needs_space is not None and self._retained_range is not None:
                         await self._needs_space(*self._retained_range)
@@ -191,14 +189,14 @@ class Installer:
                     pause = PAUSE_SECONDS_MIN
             await self._env.clock.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
-        return None
+        self._release_leases()
+        return pulled
 
     async def _pull_from(self, source: str, wanted_index: int, is_needed: Callable[[], bool]) -> FetchedLog | None:
         env = self._env
         begun = await env.run_in_thread(self._begun)
         fresh = await self._pull_checkpoint(source) if begun is None else None
         # The manifest request creates a lease on that peer, which must be released later.
-        self._lease_holders.add(source)
         offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
         is_whole = all(info.nbytes for info in cover(offered.retained, *offered.retained_range))
@@ -235,13 +233,12 @@ class Installer:
                 return None
         finally:
             incoming.close()
-        self._release_leases(pulled.manifest.segments[-1].end_position)
         return pulled
 
-    def _release_leases(self, position: int) -> None:
-        for peer in sorted(self._lease_holders):
-            self._client.release_lease(peer, position)
-        self._lease_holders.clear()
+    def _release_leases(self) -> None:
+        """Tell all peers, because one may still hold a lease that this node took before it restarted."""
+        for peer in self._client.sources():
+            self._client.release_lease(peer, 0)
 
     def _validate_offer(self, pulled: FetchedLog, wanted_index: int) -> FetchedLog:
         """Check the segment list and checkpoint that a peer offered in `pulled`, and return what to install.
