@@ -61,6 +61,13 @@ def _trimmed_to(group: RaftGroup) -> int:
     return max(group.first_position, group.statistics().trimmed_position)
 
 
+def _spared_bytes(node: BrokerNode) -> int:
+    """Return the bytes of the deduplication window that a needed message keeps from a trim. Compaction spares them."""
+    group, recent = node.group, node.broker.topic_retention.recent_position
+    is_spared = node.config.group.retention_bytes is None and node.state.trim_floor() < group.trim_limit()
+    return group.end_position - max(recent, group.log_position) if is_spared else 0
+
+
 def _stored_bytes(group: RaftGroup) -> int:
     """Return the size of the retained files and of the segments that are not trimmed."""
     return group.end_position - max(group.log_position, _trimmed_to(group)) + group.statistics().retained_bytes
@@ -149,7 +156,7 @@ class ClusterSystem(ServerSystem):
 
     def _excess_bytes(self) -> int:
         nodes = (self.nodes.get(self.leader() or ""), self._second)
-        sizes = [_stored_bytes(node.group) for node in nodes if node is not None]
+        sizes = [_stored_bytes(node.group) - _spared_bytes(node) for node in nodes if node is not None]
         limit = self._plan.retention_bytes
         return max(self._visible.excess_bytes(), max(sizes, default=0) - limit if limit else 0)
 
