@@ -116,6 +116,8 @@ class _Timed(AbstractContextManager[trio.CancelScope]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
         del self._clock.open_scopes[self]
+        if self._scope.deadline == -math.inf and kind is trio.Cancelled:
+            self._clock.skip_to(self._deadline)
         swallowed = self._scope.__exit__(kind, error, trace)
         if self._fails and self._scope.cancelled_caught:
             raise trio.TooSlowError
@@ -202,6 +204,11 @@ class NodeClock:
     def spend(self, seconds: float) -> None:
         """Advance the clock for a call that blocked the node's event loop for `seconds`."""
         self._spent_until = self.monotonic() + seconds
+
+    def skip_to(self, deadline: float) -> None:
+        """Advance the clock to the deadline of a timer that expired early, or a retry loop would never time out."""
+        if deadline < math.inf:
+            self._spent_until = max(self._spent_until, deadline)
 
     def step_wall(self, milliseconds: int) -> None:
         self.stepped_at = self._time.now

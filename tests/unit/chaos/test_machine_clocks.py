@@ -46,6 +46,17 @@ def test_a_clock_that_drifts_sleeps_longer_or_shorter(rate: float) -> None:
     play(main)
 
 
+def test_a_retry_loop_on_a_retired_clock_reaches_its_deadline_in_no_time() -> None:
+    async def main(kit: Kit) -> None:
+        clock = clock_of(kit)
+        clock.is_retired, deadline = True, clock.monotonic() + 3.0
+        with clock.move_on_at(deadline):
+            await clock.sleep(0.1)
+        assert clock.monotonic() == deadline
+
+    assert play(main) == 0.0
+
+
 def test_a_deadline_has_come_when_its_sleep_ends() -> None:
     """Rounding must not end a sleep early, or a loop around `sleep_until` would spin."""
 
