@@ -134,14 +134,15 @@ class Sending:
     def _leader_connection(self, client: Client) -> object:
         """Return the current Raft term and the client's connection to the leader.
 
-        Returns None if the client is not connected to the leader, or if its cached route does not name that leader.
+        Returns None if the client does not hear from the leader, or if its cached route does not name that leader.
         """
         address = self._leader_address()
         route = client.routes.known(self._names.topic)
         if address is None or route is None or address not in [route.leader(name) for name in route.members]:
             return None
-        connection = client.remoting.connection(address)
-        return None if connection is None else (max(self._oracle.leaders), connection)
+        if not client.attempts.is_responsive(address):
+            return None  # the client sends through a follower
+        return max(self._oracle.leaders), client.remoting.connection(address)
 
 
 class Senders:
