@@ -300,6 +300,8 @@ class PoliciesKept:
         self._stored_ms = Column()
         self._hidden_ms = Column()
         self._purged = Column()
+        self._attempts = Column()
+        self._removed = Column()
         self._is_purge_asked = False
         self._purged_before = 0.0
         self._joined: dict[str, float] = {}
@@ -316,6 +318,9 @@ class PoliciesKept:
                 self._sending_ms[event.message] = int(event.at * 1000)
             case Sent(outcome="done"):
                 self._stored_ms[event.message] = math.ceil(event.at * 1000)
+                self._attempts[event.message] = event.attempts
+            case Removed():
+                self._removed[event.message] = 1
             case Joined():
                 self._joined[event.by] = event.at
             case Purging():
@@ -346,7 +351,9 @@ class PoliciesKept:
         hidden_ms, rate = self._hidden_ms[event.message], self._configured.rate
         # A retry that was already due outlives the original, also one that a stopping consumer returned unread.
         is_returned = event.topic.startswith(RETRY_TOPIC_PREFIX) and self._purged[event.message] == EMPTY
-        is_retry = event.times or is_returned
+        # An attempt that arrives after the trim of the first copy is stored again.
+        is_stored_again = self._removed[event.message] != EMPTY and self._attempts[event.message] != 1
+        is_retry = event.times or is_returned or is_stored_again
         if hidden_ms != EMPTY and not is_retry and hidden_ms < self._joined.get(event.by, 0.0) * 1000:
             return f"message {event.message} was hidden before {event.by} started, which has received it"
         # Consumers buffer messages, so only the total since the start is certain.

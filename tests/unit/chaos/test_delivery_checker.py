@@ -131,6 +131,11 @@ def test_only_old_or_purged_messages_are_hidden_and_they_stay_hidden() -> None:
     again = ["message 1 was hidden before c started, which has received it"]
     assert violations(*sent, hidden, Joined(6, "c", "G"), *consume(7), END) == again
     assert violations(*sent, Interrupted(2, "b", "G"), hidden, Joined(6, "c", "G"), *consume(7), END) == again
+    trimmed = hidden, Removed(5, "all", 1), Joined(6, "c", "G"), *consume(7), END
+    repeated = Sent(1, "p", 1, "done", attempts=2)
+    assert violations(*sent, *trimmed) == again
+    assert violations(*sent, repeated, hidden, Joined(6, "c", "G"), *consume(7), END) == again
+    assert violations(*sent, repeated, *trimmed) == []
     returned = Joined(6, "c", "G"), *consume(7, topic="%RETRY%G"), END
     assert violations(*sent, hidden, *returned) == []
     assert violations(*sent, Purging(4, "operator"), Hidden(5, "all", 1, True), *returned) == again
