@@ -173,8 +173,10 @@ class Compactor:
         """Return the bytes that the log must leave free, but few enough that it can reach the last disk watermark."""
         if not self.live.may_compact:
             return 0
-        margin = (1 - self._refusal_share) * self._disk.usage.total - self._segment_bytes
-        return max(0, int(min(KEPT_FREE_SEGMENTS * self._segment_bytes, margin)))
+        wanted, total = KEPT_FREE_SEGMENTS * self._segment_bytes, self._disk.usage.total
+        if not total:  # a starting node has not measured its disk yet
+            return int(wanted)
+        return max(0, int(min(wanted, (1 - self._refusal_share) * total - self._segment_bytes)))
 
     # Choosing.
 

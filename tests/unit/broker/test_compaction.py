@@ -642,3 +642,16 @@ async def test_a_corrupt_first_queue_entry_that_keeps_the_order_loses_nothing(tm
         node = await cluster.start("n0")
         await cluster.leader()
         assert stored_bodies(node, "late") == bodies
+
+
+async def test_a_starting_node_leaves_the_space_for_compaction_free(tmp_path, monkeypatch):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        _bodies, node = await compacted_audit(mq, cluster, 3)
+        end = node.group.end_position
+        await cluster.kill("n0")
+        spare = Path(node.config.group.data_dir, "log", f"{end - end % SEGMENT_BYTES + SEGMENT_BYTES:020d}")
+        RealFiles().unlink(str(spare))
+        monkeypatch.setattr(RealFiles, "free_space", lambda *_: (2 * SEGMENT_BYTES, 30 * SEGMENT_BYTES))
+        await cluster.start("n0")
+        await after_scans(lambda: spare.exists() or not cluster.nodes["n0"].group.statistics().disk_ok)
+        assert not RealFiles().exists(str(spare))
