@@ -39,6 +39,8 @@ FILES_PER_SEGMENT = 4
 """Neighbours are merged up to this fraction of a segment."""
 SEGMENTS_PER_ROUND = 32
 """A round ends once it has chosen this much live data from the log."""
+LISTINGS_PER_ROUND = 3
+"""How often a round may list its remaining pieces, which bounds its cost while messages keep being hidden."""
 KEPT_FREE_SEGMENTS = 1.25
 """The size of the largest new file. The log leaves this much free, or a full disk could never be compacted."""
 HEADROOM_PARTS = 4
@@ -270,12 +272,20 @@ class Compactor:
         chosen = list(filter(self._is_free, chosen))
         pieces = merged(list(filter(self._is_intact, chosen)), files, self._segment_bytes // FILES_PER_SEGMENT)
         repairs = [piece for piece in chosen if not self._is_intact(piece)]  # not merged: they may never succeed
+        listed, listings = [(piece, 0) for piece in (*repairs, *pieces)], 0
+
+        async def list_rest() -> None:
+            nonlocal listings
+            if (listings := listings + 1) <= LISTINGS_PER_ROUND:
+                listed[:] = [each for piece, _ in listed if (each := await self._listed(piece, share)) is not None]
+
         try:
-            listed = [each for piece in (*repairs, *pieces) if (each := await self._listed(piece, share)) is not None]
+            await list_rest()
             if listed and await self._is_covered(listed[-1][1]):
-                for piece, index in listed:
+                while listed:
+                    piece, index = listed.pop(0)
                     if piece.start <= self._store.first_position and self._is_free(piece):
-                        done += await self._rewrite(piece, index)
+                        done += await self._rewrite(piece, index, list_rest)
             self._unlisted_since = None
         except OSError as error:
             self._postpone(error)
@@ -329,8 +339,8 @@ class Compactor:
             await clock.sleep(POLL_SECONDS)
         return True
 
-    async def _rewrite(self, piece: Piece, index: int) -> bool:
-        """Replace a piece that was listed at `index`, which both checkpoints cover. Return whether that was done."""
+    async def _rewrite(self, piece: Piece, index: int, list_rest: Callable[[], Awaitable[None]]) -> bool:
+        """Replace a piece that was listed at `index`, once both checkpoints cover it. Return whether that was done."""
         run_in_thread = self._env.run_in_thread
         writer = await run_in_thread(RetainedWriter, self._env.files, self._folder, piece.start, piece.end)
         try:
@@ -338,6 +348,8 @@ class Compactor:
             # Live ranges only become fewer, so the same size means the same ranges.
             info = await run_in_thread(writer.finish, index if writer.data_bytes == piece.nbytes else latest)
             is_repair = not self._is_intact(piece)
+            if info.index != index:  # the other pieces have probably shrunk too, and one wait can serve them all
+                await list_rest()
             if not await self._is_covered(info.index) or not self._is_free(piece):
                 return False
             if not await self._store.replace(piece.start, piece.end, (writer.path, info)):
