@@ -14,6 +14,8 @@ from tests.support.client.whole_cluster import now, whole_cluster
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
 NEAR_LIMIT = 6
 """The largest size in segments of the files of a log that `SHORT` limits."""
+WITHOUT_LIMIT = 8
+"""The same if no limit hurries compaction: the newest 3 segments, and the 4.5 that two rounds of 6 s each let pass."""
 
 
 async def test_a_retained_message_keeps_its_identity_priority_attempts_and_time(tmp_path):
@@ -91,7 +93,7 @@ async def test_a_work_queue_frees_the_log_beside_old_messages_without_any_limit(
         await mq.send("jobs", "next month", delay=30 * 86_400)
         await mq.admin.create_topic("filler", queues=1, attributes={"work.queue": True})
         async with working(mq, "filler", "workers"):
-            assert await pass_traffic(node, 30) <= NEAR_LIMIT
+            assert await pass_traffic(node, 30) <= WITHOUT_LIMIT
         assert node.broker.timers.waiting and await finish_all(mq, "g") == [b"0"]
         end = node.group.end_position
         await trio.sleep(100)
