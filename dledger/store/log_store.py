@@ -323,14 +323,16 @@ class LogStore(LogReader):
 
     def _write_failed(self, error: OSError) -> None:
         if error.errno not in DISK_FULL:
-            raise self._failed(f"writing to the log in {self._folder} failed: {error}") from error
+            raise self._failed("writing to the log", error) from error
         self._is_write_full = True
 
-    def _failed(self, text: str) -> StoreFailed:
+    def _failed(self, action: str, error: OSError) -> StoreFailed:
         """Record a failed write or sync in a marker file, so that the next start does not trust the page cache. Returns
         the error to raise."""
+        text = f"{action} in {self._folder} failed: {error}"
         mark_failed(self._env.files, self._folder, text)
-        return StoreFailed(text)
+        advice = "; free some space on that disk, then start the node again" if error.errno in DISK_FULL else ""
+        return StoreFailed(text + advice)
 
     def _roll(self, spare: Segment) -> Segment:
         if self._options.mlock:
@@ -415,7 +417,7 @@ class LogStore(LogReader):
             try:
                 await self._env.wait_in_thread(self._env.files.sync_dir, f"{self._folder}/{LOG_FOLDER}")
             except OSError as error:
-                raise self._failed(f"sync of a new segment in {self._folder} failed: {error}") from error
+                raise self._failed("sync of a new segment", error) from error
             self._unnamed = None
 
     @property
@@ -518,7 +520,7 @@ class LogStore(LogReader):
             self._disk.release()
 
     def _sync_failed(self, error: OSError) -> StoreFailed:
-        self._sync_failure = self._failed(f"sync of the log in {self._folder} failed: {error}")
+        self._sync_failure = self._failed("sync of the log", error)
         return self._sync_failure
 
     def _share_closed(self) -> None:
@@ -593,7 +595,7 @@ class LogStore(LogReader):
                     await self._meta.save_mark(self.last_index)
                 await self._env.run_in_thread(self._truncate_files, active, removed, new_end, old_end)
             except OSError as error:
-                raise self._failed(f"truncating the log in {self._folder} failed: {error}") from error
+                raise self._failed("truncating the log", error) from error
             finally:
                 retire_all(removed)  # also on cancellation, since nothing else refers to them
 

@@ -399,9 +399,9 @@ async def test_a_switch_that_a_crash_left_near_its_end_is_ended_and_the_mark_sta
 async def test_the_source_hears_that_a_transfer_is_complete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_release_lost: bool
 ) -> None:
+    """The source then no longer keeps for its sake what the new log holds."""
     if is_release_lost:
         monkeypatch.setattr(Installer, "_release_leases", lambda _installer: None)
-    """The source then no longer keeps for its sake what the new log holds."""
     async with cluster(tmp_path) as toy:
         await fill(toy, 45)
         node = a_follower(toy)

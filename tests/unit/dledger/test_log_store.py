@@ -594,6 +594,17 @@ async def test_room_for_a_write_ends_the_full_disk(tmp_path: Path, monkeypatch: 
     assert store.write() == 1 and not store.disk_full and store.unwritten_bytes == 0
 
 
+async def test_a_truncation_that_finds_no_space_names_the_next_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = await fresh(test_env(tmp_path), tmp_path)
+    framer = Framer(SEGMENT)
+    await append(store, [framer.next(b"x" * 100) for _ in range(3)])
+    monkeypatch.setattr(store, "_truncate_files", no_room)
+    with pytest.raises(StoreFailed, match=r"truncating the log in .*; free some space on that disk, then start"):
+        await store.truncate(2)
+
+
 async def test_start_on_a_full_disk_does_without_new_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     env = test_env(tmp_path)
     store = await fresh(env, tmp_path)
