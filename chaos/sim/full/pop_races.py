@@ -13,7 +13,7 @@ from typing import Any, Final
 import trio
 
 from chaos.sim.full.servers import BROKER_PORT, ServerSystem
-from chaos.sim.full.world import POLL_SECONDS, World
+from chaos.sim.full.world import World, until
 from chaos.sim.randomness import stream
 from chaos.workloads.pipelines import Dial
 from chaos.workloads.pop_steps import BARRIER, CLOSE, OPEN, POP, PURGE, RESET, SEND, take_step
@@ -105,15 +105,18 @@ class PopRaces:
         group.read_index = lambda done: done(None)  # as if an admin request had arrived a round trip earlier
         for machine in followers:
             machine.pause(stops=False)
-        yield
-        await self._ask(BARRIER, leader)
-        del group.read_index
-        for machine in followers:
-            machine.resume()
+        try:
+            yield
+            await self._ask(BARRIER, leader)
+        finally:
+            del group.read_index
+            for machine in followers:
+                machine.resume()
 
     async def _ask(self, step: str, node: str | None = None, wait_ms: int = 0) -> set[int]:
         """Make a request to `node` or the leader, and return the numbers of the messages that it has sent or popped."""
-        while (node := node or self._system.leader()) is None:  # noqa: ASYNC110 - another machine, no event to wait for
-            await trio.sleep(POLL_SECONDS)
+        await until(lambda: bool(node or self._system.leader()))
+        node = node or self._system.leader()
+        assert node is not None
         connection = await self._dial(f"{self._world.machines[node].host}:{BROKER_PORT}")
         return await take_step(connection, step, next(self._numbers), wait_ms, self._world.fail)

@@ -7,7 +7,7 @@ The races of `pop_races.py` follow the transfers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import cycle, permutations
 from typing import Any, Final
 
@@ -22,7 +22,7 @@ from broker.pop.service import FORWARDED_WAIT_MS
 from chaos.sim.full.pop_races import PopRaces
 from chaos.sim.full.programs import connect
 from chaos.sim.full.servers import BROKER_PORT, ServerSystem
-from chaos.sim.full.world import POLL_SECONDS, World
+from chaos.sim.full.world import POLL_SECONDS, World, until
 from chaos.sim.machines.process import Process
 from chaos.sim.randomness import stream
 from chaos.workloads.grpc_client import GrpcClient
@@ -68,11 +68,6 @@ LONG_POLLS_SHARE: Final = 0.3
 """The share of operators' transfers in which long polls take half of a follower's room for forwarded requests."""
 
 
-async def _until(condition: Callable[[], bool], every_seconds: float = POLL_SECONDS) -> None:
-    while not condition():  # noqa: ASYNC110 - the state of other machines, no event to wait for
-        await trio.sleep(every_seconds)
-
-
 class TransferSystem(ServerSystem):
     """A cluster whose leadership moves while a client pipelines sends to each broker, over remoting and gRPC."""
 
@@ -116,7 +111,7 @@ class TransferSystem(ServerSystem):
                     await trio.sleep(POLL_SECONDS)
         while not self._has_finished:
             # The end of the fault phase would resume a paused node, so the transfers come after it.
-            await _until(lambda: not self._is_busy and self._is_calm())
+            await until(lambda: not self._is_busy and self._is_calm())
             async with connections(process.env, self._world.logger(CLIENT)) as dial:
                 if self._done < self._wanted:
                     await self._check_transfer(process, dial, next(self._reasons))
@@ -140,7 +135,7 @@ class TransferSystem(ServerSystem):
         for name in names:
             driver: Any = self.groups[name]._driver
             driver._health._rule.update = lambda *_, name=name: name in self._slow
-        await _until(self._is_calm)
+        await until(self._is_calm)
 
     async def _check_transfer(self, process: Process, dial: Dial, reason: str) -> None:
         world, rng, leader = self._world, self._rng, self.leader()
@@ -170,7 +165,7 @@ class TransferSystem(ServerSystem):
             world.machines[leader].resume()
             self._slow.clear()
             if reason == STOP:
-                await _until(lambda: not self.is_usable(leader))
+                await until(lambda: not self.is_usable(leader))
             background.cancel_scope.cancel()
 
     async def _freeze_leader(self, dial: Dial, leader: str, target: str, third: str, pipelines: list[Pipeline]) -> None:
@@ -182,7 +177,7 @@ class TransferSystem(ServerSystem):
         self.groups[leader].transfer_leadership(target)
         for _ in range(max(BURSTS)):
             pipeline.send(is_oneway=True)
-        await _until(lambda: self.nodes[leader].broker.forwarder.queued > 0, RETRY_INTERVAL_S)
+        await until(lambda: self.nodes[leader].broker.forwarder.queued > 0, RETRY_INTERVAL_S)
         machines[leader].pause(stops=False)
         machines[target].resume()
 
@@ -258,14 +253,14 @@ class TransferSystem(ServerSystem):
                 await trio.sleep(SPARSE_SECONDS)  # for another send, which the target then lacks
             group.transfer_leadership(target)
         with trio.move_on_at(self._world.time.now + BEGIN_SECONDS) as limit:
-            await _until(lambda: core.is_transferring or not group.is_ready_leader, STEP_SECONDS)
+            await until(lambda: core.is_transferring or not group.is_ready_leader, STEP_SECONDS)
         if limit.cancelled_caught:
             self._world.fail(f"a transfer {reason} does not begin")
         core._transfers._config = core.config
         if reason == TIMEOUT:  # or the brokers' retry timers would be in step with the transfer's
             await trio.sleep(SPARSE_SECONDS)
         if reason == PAUSE:
-            await _until(lambda: (transfer := core._transfers.transfer) is None or transfer.is_sent, STEP_SECONDS)
+            await until(lambda: (transfer := core._transfers.transfer) is None or transfer.is_sent, STEP_SECONDS)
             machine = self._world.machines[leader]
             machine.pause(stops=False)
             self._world.event_queue.call_after(PAUSE_SECONDS, machine.resume)
@@ -280,7 +275,7 @@ class TransferSystem(ServerSystem):
         if reason == TIMEOUT:  # the full load returns just before the transfer times out
             await trio.sleep(0.9 * core.config.election_timeout_min)
             self._is_sparse = False
-        await _until(lambda: not core.is_transferring and self.leader() is not None, 10 * STEP_SECONDS)
+        await until(lambda: not core.is_transferring and self.leader() is not None, 10 * STEP_SECONDS)
         self.elections = group.term
         if (group.term == term) != (reason == TIMEOUT):
             self._world.fail(f"a transfer {reason} has ended in term {group.term}, and began in term {term}")
@@ -289,7 +284,7 @@ class TransferSystem(ServerSystem):
         await trio.lowlevel.checkpoint()
 
     async def finish_workload(self) -> None:
-        await _until(lambda: self._has_finished)
+        await until(lambda: self._has_finished)
 
     def unsettled(self) -> str | None:
         return self.why_not_converged() if self._has_finished else "a transfer or a request has not ended"

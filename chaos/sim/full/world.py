@@ -37,6 +37,11 @@ CONTAINED_EVENTS = {f"{scope} failed unexpectedly": scope for scope in (REQUEST,
 """The event that a broker logs when a request handler raises an exception."""
 
 
+async def until(condition: Callable[[], bool], every_seconds: float = POLL_SECONDS) -> None:
+    while not condition():  # noqa: ASYNC110 - the state of other machines, no event to wait for
+        await trio.sleep(every_seconds)
+
+
 class Broken(AssertionError):
     """An invariant is violated. The message says which one."""
 
@@ -292,8 +297,7 @@ class World:
     # The nodes
 
     async def settle(self, system: SystemUnderTest) -> None:
-        while system.unsettled() is not None:  # noqa: ASYNC110 - members of three machines, no event to wait for
-            await trio.sleep(POLL_SECONDS)
+        await until(lambda: system.unsettled() is None)
 
     async def keep_running(self, system: SystemUnderTest, name: str) -> None:
         """Run a machine's process and restart it whenever it ends, as a supervisor does."""
