@@ -118,6 +118,8 @@ class Acknowledged(Event, tag="acknowledged", frozen=True):
     message: int
     group: str
     outcome: Outcome
+    is_retried: bool = False
+    """Whether the client sent an offset commit more than once, so that an earlier attempt may still take effect."""
 
 
 class Subscribed(Event, tag="subscribed", frozen=True):

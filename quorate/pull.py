@@ -230,7 +230,10 @@ class PullConsumer:
         return await query_offset(self._client, self.group, queue, timeout=timeout)
 
     async def commit(self, queue: MessageQueue, offset: int, *, timeout: float = 3.0) -> None:
-        """Commit the group's offset in `queue` and wait until it is stored. Raises RequestRefused or Unavailable."""
+        """Commit the group's offset in `queue` and wait until it is stored. Raises RequestRefused or Unavailable.
+
+        The last write wins. In a failover the request is retried, and its first attempt may overwrite a later commit.
+        """
         try:
             await update_offset(self._client, self.group, queue, offset, timeout=timeout)
         except RequestRefused as error:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from attrs import Factory, define
 
 from chaos.checkers.column import EMPTY, Column
 from chaos.checkers.readers import Queue, SequentialReadChecker
 from chaos.checkers.verdict import Verdict
-from chaos.history import Acknowledged, Acknowledging, Event, Received, Removed
-
-REPEATED_S: Final = 0.1
-"""An offset commit that took at least this many seconds may have been retried, and so may take effect twice."""
+from chaos.history import Acknowledged, Event, Received, Removed
 
 
 @define(eq=False)
@@ -28,7 +25,6 @@ class _Place:
 
     Such a commit may still take effect after a later one, and so move the group's offset back.
     """
-    begun_at: float = 0.0
 
 
 class OffsetsKept(SequentialReadChecker):
@@ -55,11 +51,9 @@ class OffsetsKept(SequentialReadChecker):
         match event:
             case Received(group=self._group):
                 self._received(event)
-            case Acknowledging(group=self._group):
-                self._places[self._queue_of[event.by]].begun_at = event.at
             case Acknowledged(group=self._group):
                 place = self._places[self._queue_of[event.by]]
-                if event.outcome != "done" or event.at - place.begun_at >= REPEATED_S:
+                if event.outcome != "done" or event.is_retried:
                     place.late[place.received.offset + 1] = place.received
                 if event.outcome == "done":
                     place.committed = place.received

@@ -4,15 +4,17 @@ and resumes from its committed offset."""
 from __future__ import annotations
 
 from random import Random
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final, cast
 
 import trio
 
 from chaos.history import Acknowledged, Acknowledging, Outcome, Received, Sending
 from chaos.workloads.workload import Workload, number_in
+from quorate._session.protocols import Connected
 from quorate.client import Client, MessageQueue
 from quorate.errors import NoRoute, PullFailed, RequestRefused, Unavailable
 from quorate.pull import PullConsumer
+from quorate.remoting.command import Command
 
 TOPIC: Final = "diary"
 GROUP: Final = "diarists"
@@ -22,6 +24,32 @@ PAGES_MAX: Final = 8
 FORGETS_SHARE: Final = 0.2
 """The probability that a consumer forgets its position in the queue and asks the broker for its committed offset."""
 PAUSE_S: Final = 0.2
+
+
+class _RetryRecorder:
+    """Wraps a client, and records whether it retries a request to a Raft group."""
+
+    def __init__(self, client: Connected) -> None:
+        self._client = client
+        self.has_retried = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    async def call_group(self, *arguments: Any, **options: Any) -> Command:
+        def before_retry() -> bool:
+            self.has_retried = True
+            return False
+
+        options["unless"] = before_retry
+        return await self._client.call_group(*arguments, **options)
+
+
+async def commit(consumer: PullConsumer, queue: MessageQueue, offset: int) -> bool:
+    """Commit an offset, and return whether that took a retry. An earlier attempt may then wait at a follower."""
+    client = _RetryRecorder(consumer._client)
+    await PullConsumer(cast(Connected, client), consumer.group).commit(queue, offset)
+    return client.has_retried
 
 
 class Offsets(Workload):
@@ -77,9 +105,10 @@ class Offsets(Workload):
             history.add(Received(history.now(), name, number, GROUP, TOPIC, queue.queue_id, place))
         history.add(Acknowledging(history.now(), name, number, GROUP))
         outcome: Outcome = "unknown"
+        is_retried = False
         try:
-            await reader.commit(queue, found.next_offset)
+            is_retried = await commit(reader, queue, found.next_offset)
             outcome = "done"
         finally:
-            history.add(Acknowledged(history.now(), name, number, GROUP, outcome))
+            history.add(Acknowledged(history.now(), name, number, GROUP, outcome, is_retried))
         return found.next_offset

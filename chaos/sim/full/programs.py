@@ -15,10 +15,10 @@ import trio
 from attrs import evolve
 
 import quorate
-from chaos.checkers.offsets import REPEATED_S
 from chaos.sim.full.oracle import Names, Oracle, Sent, number_in
 from chaos.sim.full.world import World
 from chaos.sim.machines.process import Process
+from chaos.workloads.offsets import commit
 from quorate._session.hedging import LATE_AFTER_S
 from quorate.client import Client, background_nursery
 from quorate.consumer import ReceivedMessage
@@ -306,11 +306,8 @@ class Readers:
                     offset = tried[queue] = tried.get(queue, 0) + 1
                     late.setdefault(queue, []).append(offset)
                     self._world.note("c0", f"committing offset {offset} of queue {queue.queue_id}")
-                    asked_at = clock.monotonic()
-                    await marks.commit(queue, offset)
-                    # After a slower commit, the client may have retried on another member while the first request is in
-                    # flight.
-                    if clock.monotonic() - asked_at < REPEATED_S:
+                    is_retried = await commit(marks, queue, offset)
+                    if not is_retried:
                         late[queue].remove(offset)
                     self._world.note("c0", f"offset {offset} of queue {queue.queue_id} is committed")
                     kept[queue] = max(kept.get(queue, 0), offset)

@@ -19,6 +19,7 @@ def done(offset: int, by: str = "ann", outcome: Outcome = "done") -> tuple[Event
 
 
 GONE = Removed(1.3, "all", 1)
+RETRIED = Acknowledged(1.001, "ann", 0, "G", "done", is_retried=True)
 LATE = got(0), *done(0, outcome="unknown"), got(1), got(2), got(3), *done(3)
 """A history in which the commit of offset 1 may still take effect after that of offset 4."""
 
@@ -32,6 +33,8 @@ LATE = got(0), *done(0, outcome="unknown"), got(1), got(2), got(3), *done(3)
         ((got(0), *done(0), got(2)), "queue 0 gives offset 2 after offset 0"),
         ((got(0), *done(0), GONE, got(2)), "none of 1 committed offsets went back"),
         ((got(0), *done(0, outcome="unknown"), got(1), *done(1), got(1)), "went back; 1 messages were redelivered"),
+        ((got(0), RETRIED, got(1), *done(1), got(1)), "went back; 1 messages were redelivered"),
+        ((got(0), *done(0), got(1), *done(1), got(1)), "offset 1 of queue 0 is redelivered after commit 1"),
         ((*LATE, GONE, got(2), got(3)), "went back; 2 messages were redelivered"),
         ((*LATE, got(2)), "offset 2 of queue 0 is redelivered after commit 3"),
         ((*LATE, GONE, got(3)), "offset 3 of queue 0 is redelivered after commit 3"),
