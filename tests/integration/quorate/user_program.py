@@ -113,6 +113,8 @@ async def administer(mq: quorate.Client) -> None:
     print([(group.group, group.lag) for group in groups])
     try:
         description: quorate.GroupDescription = await admin.describe_group("demo")
+        delayed: tuple[quorate.DelayedKey, ...] = description.delayed_keys
+        print([key.attempts for key in delayed])
     except quorate.NoGroup:
         return
     members: Sequence[quorate.GroupMember] = description.members
