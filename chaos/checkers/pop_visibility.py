@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 from attrs import define
 
 from chaos.checkers.verdict import Checker, Verdict
-from chaos.history import Acknowledged, Event, Prolonged, Prolonging, Received
+from chaos.history import Acknowledged, Event, Prolonged, Prolonging, Received, Removed, Sent
 
 SHORTEST_S: Final = 0.001
 
@@ -44,10 +44,20 @@ class PopVisibility(Checker):
         """The latest delivery of each message that may still be redelivered."""
         self._done_at: dict[int, float] = {}
         """For each message that was acknowledged within its invisible time, the time of the acknowledgement."""
+        self._retried: set[int] = set()
+        """The messages whose send may have been retried."""
+        self._ambiguous: set[int] = set()
+        """Those of them that retention has deleted. A late retry is then stored again, and looks like a redelivery."""
         self._returns = 0
 
     def feed(self, event: Event) -> None:
         match event:
+            case Sent() if event.attempts > 1 or event.outcome == "unknown":
+                self._retried.add(event.message)
+            case Removed() if event.message in self._retried:
+                self._ambiguous.add(event.message)
+            case Received() if event.message in self._ambiguous:
+                pass
             case Received(group=self._group) if self.shortest(event.invisible_for) > 0:
                 self._received(event)
             case Prolonging(group=self._group):

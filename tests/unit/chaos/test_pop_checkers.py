@@ -68,6 +68,14 @@ def test_a_return_is_counted_unless_a_smaller_ordered_pop_came_between() -> None
     assert broken(PopVisibility("G", is_ordered=True), *again) == []
 
 
+def test_a_retried_send_may_be_stored_again_once_retention_has_deleted_it() -> None:
+    once, retried = Sent(0, "p", 1, "done"), Sent(0, "p", 1, "done", attempts=2)
+    finished, copy = (got(0), *acknowledge(1)), got(9, offset=6)
+    assert seen(retried, finished, Removed(5, "all", 1), copy) == []
+    assert seen(once, finished, Removed(5, "all", 1), copy)
+    assert seen(retried, finished, copy)
+
+
 def test_an_acknowledged_message_is_never_redelivered() -> None:
     assert seen(got(0), acknowledge(1), got(9, times=1)) == [
         "message 1 is redelivered, although it was acknowledged in time at 1.100 s"
