@@ -44,6 +44,10 @@ class Sent(Event, tag="sent", frozen=True):
     attempts: int = 1
     """How many requests an acknowledged send took, if the client reports that."""
 
+    @property
+    def may_be_retried(self) -> bool:
+        return self.attempts > 1 or self.outcome == "unknown"
+
 
 class Deciding(Event, tag="deciding", frozen=True):
     """Event: a producer commits or rolls back a transaction, on its own or in response to a check-back."""

@@ -15,6 +15,7 @@ from chaos.history import (
     LogSeen,
     Received,
     Resent,
+    Sent,
     Settled,
     Unsubscribed,
 )
@@ -37,18 +38,22 @@ class Kept(Checker):
         self._finished: set[tuple[str, int]] = set()
         self._repeatable: set[tuple[str, int]] = set()
         """What a new group replays, and what has failed: a fault can store a retry or a dead letter twice."""
+        self._retried: set[int] = set()
+        """The messages whose send was retried. An attempt that arrives after the deduplication window is stored too."""
 
     def feed(self, event: Event) -> None:
         settled = self._settled
         match event:
             case Settled():
                 self._settled = event
+            case Sent() if event.may_be_retried:
+                self._retried.add(event.message)
             case Acknowledging():
                 self._finished.add((event.group, event.message))
             case Unsubscribed() if settled is None or not settled.is_work_queue:
                 self._repeatable |= {each for each in self._finished if each[0] == event.group}
             case Received() if settled is not None and (event.group, event.message) not in self._repeatable:
-                if (event.group, event.message) in self._finished:
+                if (event.group, event.message) in self._finished and event.message not in self._retried:
                     self.fail(f"message {event.message} was finished, and is delivered again ({event.group})", event)
             case Failed():
                 self._repeatable.add((event.group, event.message))

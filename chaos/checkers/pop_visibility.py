@@ -52,7 +52,7 @@ class PopVisibility(Checker):
 
     def feed(self, event: Event) -> None:
         match event:
-            case Sent() if event.attempts > 1 or event.outcome == "unknown":
+            case Sent() if event.may_be_retried:
                 self._retried.add(event.message)
             case Removed() if event.message in self._retried:
                 self._ambiguous.add(event.message)

@@ -141,6 +141,9 @@ class Held(Workload):
         async with self._consuming("workers"), self._consuming("audit"):
             while await self._report_lag("workers") + await self._report_lag("audit"):
                 await self._clock.sleep(POLL_S)
+        # Until then, a Raft group must take any new group for one that has yet to read everything.
+        while not self._raft_groups.know_subscribers(JOBS):
+            await self._clock.sleep(POLL_S)
         self._history.add(Settled(self._history.now(), "operator", "work queue" in self._features))
         if deleted == "workers":
             await self._make_again("workers")

@@ -71,6 +71,8 @@ class RaftGroups(NamedTuple):
     """Returns by how much a log exceeds its size limit, or twice its visible bytes plus a few segments. May be 0."""
     remove: Callable[[str], None]
     """Stops a Raft group for good."""
+    know_subscribers: Callable[[str], bool]
+    """Returns whether each Raft group that has a held topic has learned its subscribers in the other."""
 
 
 @frozen(kw_only=True)

@@ -132,9 +132,8 @@ class ClusterSystem(ServerSystem):
         if process.machine.name == "p0":
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
-                nursery.start_soon(
-                    self._workloads.run, RaftGroups(self._excess_bytes, self._remove_second), self._serving
-                )
+                raft_groups = RaftGroups(self._excess_bytes, self._remove_second, self._know_subscribers)
+                nursery.start_soon(self._workloads.run, raft_groups, self._serving)
         elif process.machine.name == SECOND_NODE:
             await self._run_second(process)
         else:
@@ -154,9 +153,15 @@ class ClusterSystem(ServerSystem):
         self._second, self._world.machines[SECOND_NODE].is_spare = None, True
         self._world.kill_process(SECOND_NODE, power=False, down_seconds=0.0)
 
+    def _leaders(self) -> list[BrokerNode]:
+        return [node for node in (self.nodes.get(self.leader() or ""), self._second) if node is not None]
+
+    def _know_subscribers(self, topic: str) -> bool:
+        holds = [node.state.holds for node in self._leaders()]
+        return all(each.are_subscribers_known(topic) for each in holds if topic in each)
+
     def _excess_bytes(self) -> int:
-        nodes = (self.nodes.get(self.leader() or ""), self._second)
-        sizes = [_stored_bytes(node.group) - _spared_bytes(node) for node in nodes if node is not None]
+        sizes = [_stored_bytes(node.group) - _spared_bytes(node) for node in self._leaders()]
         limit = self._plan.retention_bytes
         return max(self._visible.excess_bytes(), max(sizes, default=0) - limit if limit else 0)
 

@@ -21,6 +21,7 @@ from chaos.history import (
     LogSeen,
     Received,
     Resent,
+    Sent,
     Settled,
     Unsubscribed,
 )
@@ -52,6 +53,8 @@ def test_only_a_fault_repeats_a_finished_message() -> None:
     assert violations(*CONSUME, HOLD, *CONSUME) == AGAIN
     assert violations(HOLD, *CONSUME, *CONSUME) == AGAIN
     assert violations(Failed(1, "c", 1, "G"), HOLD, *CONSUME, *CONSUME) == []
+    assert violations(Sent(0, "p", 1, "done", attempts=2), HOLD, *CONSUME, *CONSUME) == []
+    assert violations(Sent(0, "p", 1, "done"), HOLD, *CONSUME, *CONSUME) == AGAIN
     assert violations(*CONSUME, HOLD, Received(11, "c", 1, "H", "T", -1, -1)) == []
 
 
