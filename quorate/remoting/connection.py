@@ -442,13 +442,19 @@ class Connection:
         Cancel-safe."""
         await trio.lowlevel.checkpoint()
         while self.is_behind and self.closed_reason is None:
-            await self._drained.wait()
+            await self._wait_for_writer()
 
     async def wait_flushed(self) -> None:
         """Wait until the send buffer is empty or the connection has closed. Cancel-safe."""
         await trio.lowlevel.checkpoint()
         while self.outbox_bytes and self.closed_reason is None:
-            await self._drained.wait()
+            await self._wait_for_writer()
+
+    async def _wait_for_writer(self) -> None:
+        # The data may not have been flushed yet, and a `flush` that sends all of it wakes no task.
+        if not self._sending:
+            self._wake.set()
+        await self._drained.wait()
 
     # -------------------------------------------------------------------------------------------------------- requests
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command
@@ -16,7 +17,7 @@ from quorate.remoting.pool import open_client, parse_address
 from quorate.remoting.server import serve
 from quorate.runtime.env import Env
 from tests.support.echo_server import ECHO, Handler, ask, running_server
-from tests.support.env import wait_until
+from tests.support.env import HANG_S, wait_until
 from tests.support.logs import RecordingLog
 
 
@@ -83,6 +84,23 @@ async def test_a_peer_that_sends_but_takes_nothing_is_closed(env: Env) -> None:
                     await stream.send_parts([heartbeat])
                 await trio.sleep(0.01)
         assert "read nothing" in (handler.closed[0].closed_reason or "")
+        await stream.aclose()
+
+
+@pytest.mark.parametrize("wait", ["wait_flushed", "wait_writable"])
+async def test_a_wait_for_the_send_buffer_ends_when_another_task_flushes_it(env: Env, wait: str) -> None:
+    """A server reads nothing from a connection during this wait, and a broker flushes its responses later."""
+    async with running_server(env, Limits(outbox_bytes=100)) as (handler, address, _log, _stop):
+        stream = await env.net.dial(*parse_address(address))
+        await wait_until(lambda: handler.opened)
+        connection = handler.opened[0]
+        connection.write(bytes(200))
+        with trio.fail_after(HANG_S):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(getattr(connection, wait))
+                await wait_all_tasks_blocked()
+                connection.flush()
+        assert not connection.is_closed and not connection.outbox_bytes
         await stream.aclose()
 
 
