@@ -18,12 +18,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
+from types import FunctionType
 
 from celery import Celery
 from celery.exceptions import Reject
 from celery.signals import heartbeat_sent
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+from kombu.utils.json import register_type
 
 import quorate.celery  # noqa: F401
 from tests.support.trees import TESTS
@@ -45,6 +47,8 @@ def make_app(url: str, folder: Path) -> Celery:
     app.conf.broker_transport_options = json.loads(os.environ.get("TEST_TRANSPORT_OPTIONS", "{}"))
     app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")), task_acks_late=True)
     app.conf.task_queues = [Queue("celery"), Queue("feeds", Exchange("news", "topic"), "feed.#"), Broadcast("all")]
+
+    register_type(FunctionType, "unpicklable", lambda _function: 0, lambda _value: lambda: None)
 
     def note(line: object) -> None:
         with (folder / "runs").open("a") as file:

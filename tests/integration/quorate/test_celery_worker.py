@@ -87,7 +87,7 @@ MALFORMED = {
     "delayed-time-limit": envelope(timelimit=7, eta="2020-01-01T00:00:00+00:00"),
 }
 FAILING_IN_POOL = {
-    "prefork": envelope(f'[["bad", 0, {nested(700)}], {{}}, {{}}]'),  # it cannot be pickled
+    "prefork": envelope('[["bad", 0, {"__type__": "unpicklable", "__value__": 0}], {}, {}]'),
     "gevent": envelope('[["bad"], {}, 7]'),
 }
 
