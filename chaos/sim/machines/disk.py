@@ -351,8 +351,8 @@ class Disk:
                 _resize(image, change)
             else:
                 _write(image, *change)
-        if len(image) == len(inode.cached):
-            inode.cached[:] = image
+        _resize(image, len(inode.cached))  # the size stays, even if a failed sync has lost its change
+        inode.cached[:] = image
 
 
 def _apply(names: dict[str, Inode], change: _Change) -> None:

@@ -124,6 +124,18 @@ def test_a_failed_sync_is_reported_once_and_what_it_held_is_not_on_the_disk() ->
     assert file.pread(3, 0) == b"old"
 
 
+def test_a_file_that_grew_before_a_failed_sync_is_evicted_too() -> None:
+    process = process_of()
+    written(process, "/d/f", b"old")
+    file = process.env.files.open("/d/f")
+    file.pwrite(b"newer", 0)
+    process.machine.disk.failing_syncs = 1
+    with pytest.raises(OSError, match="Input/output"):
+        file.sync_now()
+    file.advise("dontneed")
+    assert file.pread(5, 0) == b"old\0\0"
+
+
 def test_a_failing_write_changes_nothing() -> None:
     process = process_of()
     written(process, "/d/f", b"old")
