@@ -329,4 +329,6 @@ class Oracle:
 
     def handed_back(self, number: int, level: int) -> None:
         """Record that a consumer has sent message `number` back to the broker for a retry with this delay level."""
-        self.retried.setdefault(number, (self._world.time.now, level))
+        retry = self._world.time.now, level
+        # Several copies of a message may be sent back, each with its own level.
+        self.retried[number] = min(self.retried.get(number, retry), retry, key=lambda each: earliest(*each))
