@@ -130,6 +130,9 @@ class Held(Workload):
         deleted = self._rng.choice(("workers", "audit")) if "delete" in self._features else None
         await until_done(self.context, partial(read_lag, self._admin, "audit"))  # a leader ends the retry delays
         await self._clock.sleep(3 * RETRY_DELAY_S)
+        # Simulated TCP sends no keepalive probes, so an idle broker is slow to notice a name server's power loss.
+        while not self._raft_groups.are_listed():
+            await self._clock.sleep(POLL_S)
         if "drain" in self._features:
             report = await until_done(self.context, partial(DrainAdmin(self._client).report, SECOND))
             if report.status.draining and not report.remaining:

@@ -73,6 +73,8 @@ class RaftGroups(NamedTuple):
     """Stops a Raft group for good."""
     know_subscribers: Callable[[str], bool]
     """Returns whether each Raft group that has a held topic has learned its subscribers in the other."""
+    are_listed: Callable[[], bool]
+    """Returns whether the name server lists each Raft group that has a leader."""
 
 
 @frozen(kw_only=True)

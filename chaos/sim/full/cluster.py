@@ -132,8 +132,8 @@ class ClusterSystem(ServerSystem):
         if process.machine.name == "p0":
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
-                raft_groups = RaftGroups(self._excess_bytes, self._remove_second, self._know_subscribers)
-                nursery.start_soon(self._workloads.run, raft_groups, self._serving)
+                groups = RaftGroups(self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed)
+                nursery.start_soon(self._workloads.run, groups, self._serving)
         elif process.machine.name == SECOND_NODE:
             await self._run_second(process)
         else:
@@ -159,6 +159,10 @@ class ClusterSystem(ServerSystem):
     def _know_subscribers(self, topic: str) -> bool:
         holds = [node.state.holds for node in self._leaders()]
         return all(each.are_subscribers_known(topic) for each in holds if topic in each)
+
+    def _are_listed(self) -> bool:
+        listed = {} if self.name_server is None else self.name_server.routes.cluster_info().broker_addr_table
+        return all(node.state.config.broker_name in listed for node in self._leaders())
 
     def _excess_bytes(self) -> int:
         sizes = [_stored_bytes(node.group) - _spared_bytes(node) for node in self._leaders()]
