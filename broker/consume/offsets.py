@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -298,7 +298,7 @@ class OffsetService:
 
         As in RocketMQ 5.3, the broker stores the new offsets, so the group need not be connected. A running consumer
         learns a queue's new offset from its next pull. With useServerSideResetOffset=false, the new offsets are
-        returned without being stored, as in RocketMQ 4.9.
+        returned without being stored, as in RocketMQ 4.9, except in a work queue: clients would ignore its bound.
 
         The new offsets are computed from committed state. So the group's earlier pops are committed first, or their
         messages would be repeated.
@@ -349,7 +349,7 @@ class OffsetService:
         if isinstance(config, Failure):
             done(config)
             return
-        if not self._settings.server_side_reset:
+        if not self._settings.server_side_reset and not state.holds.is_work_queue(topic):
             offsets = {
                 queue_id: self._reset_target(request, queue_id, found, known)
                 for queue_id in range(config.write_queue_nums)
@@ -408,15 +408,16 @@ class OffsetService:
             message = f"{RESETS_MAX} resets await their consumers: stop the members of {group}, then reset again"
             done(Failure(ErrorCode.FAILED, message))
             return
+        rows = self._changes([group, topic, queue_id, offset] for queue_id, offset in offsets.items())
         # Ignore the members' updates from now on, and drop the unlogged ones, which would overwrite the reset.
-        for queue_id, offset in offsets.items():
+        for *_, queue_id, offset in rows:
             self.resets.put(group, topic, queue_id, offset)
             self._state.offsets.drop_unlogged(group, topic, queue_id)
 
         def logged(failure: Failure | None) -> None:
             if failure is None:
                 self._long_poll.wake_topic(topic)
-            for queue_id in offsets:
+            for *_, queue_id, _offset in rows:
                 if failure is None:
                     for listener in self.on_reset:
                         listener(group, topic, queue_id)
@@ -424,8 +425,21 @@ class OffsetService:
                     self.resets.take(group, topic, queue_id)
             done(failure or Reset(offsets, is_stored=True))
 
-        rows = [[group, topic, queue_id, offset] for queue_id, offset in offsets.items()]
         self._state.proposer.propose_op(("offsets", rows), logged)
+
+    def _changes(self, wanted: Iterable[OffsetRow]) -> list[OffsetRow]:
+        """Return the rows to log for a reset or clone, none of which rewinds a work queue over finished tasks.
+
+        A group that is already as far back as it may be gets no row, which would undo what it finishes meanwhile.
+        """
+        state, rows = self._state, []
+        for group, topic, queue_id, offset in wanted:
+            start = state.holds.start(group, topic, queue_id) if state.holds.is_work_queue(topic) else None
+            if start is None or offset > start:
+                rows.append([group, topic, queue_id, offset])
+            elif state.offsets.query(group, topic, queue_id) != start:
+                rows.append([group, topic, queue_id, start])
+        return rows
 
     def clone(self, caller: Caller, source: str, destination: str, topic: str, done: Done) -> None:
         """Copy the offsets of group `source` in `topic` to group `destination`. An empty `topic` means all topics."""
@@ -434,12 +448,12 @@ class OffsetService:
         if problem is not None:
             done(Failure(ErrorCode.INVALID_ARGUMENT, problem))
             return
-        rows: list[OffsetRow] = [
+        rows = self._changes(
             [destination, name, queue_id, offset]
             for name in ([topic] if topic else state.offsets.topics_of(source))
             if state.topics.get(name) is not None and not state.topics.is_being_deleted(name)
             for queue_id, offset in state.offsets.of_topic(source, name).items()
-        ]
+        )
 
         def logged(failure: Failure | None) -> None:
             for row in rows if failure is None else ():

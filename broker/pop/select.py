@@ -129,7 +129,8 @@ class Selector:
         topic = config.topic_name
         from_end = from_end and topic not in self._state.holds
         for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
-            if self._batcher.next_offset(group, topic, queue_id) is None:
+            queue = group, topic, queue_id
+            if self._batcher.next_offset(*queue) is None and not self._state.offsets.has_unlogged(*queue):
                 low, high = self._queues.offsets_of(topic, queue_id)
                 is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
                 is_late = is_late and not is_new_queue(self._state, topic, queue_id)

@@ -201,7 +201,7 @@ class Holds:
         """Return `start` for several queues, with one search for the subscribers."""
         offsets, groups = self._tables.offsets, []
         started: dict[int, int] = {}
-        if self.is_work_queue(topic) and self.are_subscribers_known(topic):
+        if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or offsets.has_offsets(group, topic)):
             started = self.started.setdefault(topic, {})
             left = sorted(self.departed(topic), key=lambda each: sum(offsets.of_topic(each, topic).values()))
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))

@@ -496,6 +496,9 @@ class GroupAdmin(AdminRequests):
             if stored is not None and (stored == reset.to_offset or "workQueue" in response.ext):
                 return evolve(reset, to_offset=stored)
         elif not is_connected:
+            # Any other error may come from a broker that stores resets, and would have set another offset.
+            if response.code == ResponseCode.SYSTEM_ERROR and "not exist" not in (response.remark or ""):
+                raise QuorateError(f"the reset in Raft group {reset.broker_name} failed ({response.remark}): repeat it")
             await PullConsumer(self._client, group).commit(queue, reset.to_offset)
             return reset
         raise QuorateError(

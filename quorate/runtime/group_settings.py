@@ -211,5 +211,7 @@ class RuntimeSettings:
         True, "store replies in addition to pushing them to the requester", "storeReplyMessageEnable"
     )
     server_side_reset: bool = setting(
-        True, "reset offsets on the broker; otherwise ask the group's clients to do it", "useServerSideResetOffset"
+        True,
+        "reset offsets on the broker; otherwise ask the group's clients, except in work queues",
+        "useServerSideResetOffset",
     )

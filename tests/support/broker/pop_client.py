@@ -10,7 +10,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.message import MessageExt
 from quorate.remoting.message_codec import decode_stored
 from quorate.remoting.pop_info import PopInfo, pop_retry_topic
-from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 Popped = tuple[MessageExt, PopInfo]
 
@@ -44,6 +44,14 @@ class PopClient:
     @property
     def now(self) -> float:
         return self.rig.env.clock.monotonic()
+
+    def begin(self, code: int, ext: dict[str, Any], body: bytes = b"") -> RigConnection:
+        """Make a request in a socket read of its own, and let the node propose it."""
+        conn = RigConnection()
+        self.rig.router.on_frames(conn, [self.rig.frame(code, ext, body)])
+        self.rig.router.on_read_done()
+        self.rig.group.turn()
+        return conn
 
     def pop(self, **changes: Any) -> Command:
         return self.rig.ask(RequestCode.POP_MESSAGE, pop_ext(**changes))

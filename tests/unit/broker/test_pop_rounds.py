@@ -29,14 +29,6 @@ class Consumers(PopClient):
         assert self.take() == []
         self.settle()
 
-    def begin(self, code: int, ext: dict[str, Any], body: bytes = b"") -> RigConnection:
-        """Make a request in a socket read of its own, and let the node propose it."""
-        conn = RigConnection()
-        self.rig.router.on_frames(conn, [self.rig.frame(code, ext, body)])
-        self.rig.router.on_read_done()
-        self.rig.group.turn()
-        return conn
-
     def waiting(self, **changes: Any) -> RigConnection:
         conn = RigConnection()
         assert self.rig.tell(RequestCode.POP_MESSAGE, pop_ext(pollTime=20_000, **changes), conn=conn) == []
@@ -216,6 +208,19 @@ async def test_cloned_offsets_take_effect_while_the_group_is_popping(tmp_path: P
     second = node.waiting(maxMsgNums=1)
     node.settle()
     assert (deliveries(second), node.bodies()) == ([(b"8", 0)], ["9"])
+
+
+@pytest.mark.parametrize("init_mode", [0, 1])
+async def test_the_first_pop_of_a_group_begins_at_offsets_that_are_being_cloned(tmp_path: Path, init_mode: int) -> None:
+    node = Consumers(tmp_path)
+    for number in range(10):
+        node.rig.send("T", b"%d" % number)
+    node.rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, TO_END | {"offset": 8})
+    node.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"H"}')
+    node.begin(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "G", "destGroup": "H", "topic": "T"})
+    first = node.waiting(consumerGroup="H", initMode=init_mode)
+    node.settle()
+    assert deliveries(first) == [(b"8", 0), (b"9", 0)]
 
 
 @pytest.mark.parametrize("order", ["false", "true"])

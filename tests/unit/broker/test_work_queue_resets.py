@@ -1,0 +1,113 @@
+"""No reset or clone makes a work queue deliver a finished task again."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+import quorate
+from broker.service import ErrorCode, Failure
+from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext, popped
+from tests.support.client.jobs import WORK, declare, receive
+from tests.support.client.whole_cluster import whole_cluster
+
+REWINDS = {
+    "reset": (
+        RequestCode.INVOKE_BROKER_TO_RESET_OFFSET,
+        {"topic": "T", "group": "G", "timestamp": 0, "isForce": "true"},
+    ),
+    "clone": (RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "old", "destGroup": "G", "topic": "T"}),
+}
+
+
+def commit_ext(group, offset):
+    return {"consumerGroup": group, "topic": "T", "queueId": 0, "commitOffset": offset}
+
+
+def work_queue(folder):
+    """Return a node whose work queue has the subscriber G, and the offset 0 of a deleted group."""
+    node = PopClient(folder)
+    rig = node.rig
+    rig.create_topic("T", 1, attributes="+work.queue=true")
+    for group in ("G", "old"):
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"%s"}' % group.encode())
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("old", 0)).code == ResponseCode.SUCCESS
+    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "old"}).code == ResponseCode.SUCCESS
+    assert node.take() == []
+    return node
+
+
+@pytest.mark.parametrize("rewind", REWINDS)
+@pytest.mark.parametrize("order", ["false", "true"])
+@pytest.mark.parametrize("seed", range(3))
+async def test_rewinds_among_pops_and_acknowledgements_repeat_no_task(tmp_path, seed, order, rewind):
+    node, rng = work_queue(tmp_path), random.Random(seed)
+    pops, unfinished, delivered, sent = [], [], [], 0
+
+    def collect():
+        for conn in pops:
+            for message, info in (each for response in conn.received() for each in popped(response)):
+                delivered.append(int(message.body))
+                unfinished.append(info)
+
+    for _ in range(150):
+        match rng.randrange(6):
+            case 0:
+                node.begin(RequestCode.SEND_MESSAGE_V2, node.rig.send_ext("T"), b"%d" % sent)
+                sent += 1
+            case 1:
+                pops.append(node.begin(RequestCode.POP_MESSAGE, pop_ext(order=order)))
+            case 2 if unfinished:
+                node.begin(RequestCode.ACK_MESSAGE, ack_ext(unfinished.pop(rng.randrange(len(unfinished)))))
+            case 3:
+                node.begin(*REWINDS[rewind])
+            case _:
+                node.rig.group.commit(rng.randint(1, 3))
+        collect()
+    node.settle()
+    collect()
+    assert [node.ack(info) for info in unfinished] == [ResponseCode.SUCCESS] * len(unfinished)
+    assert sorted(delivered + [int(body) for body in node.bodies(order=order)]) == list(range(sent))
+
+
+async def test_a_reset_keeps_an_offset_that_is_committed_while_it_waits(tmp_path):
+    node = work_queue(tmp_path)
+    node.rig.send("T", b"finished")
+    node.begin(RequestCode.SEND_MESSAGE_V2, node.rig.send_ext("T"), b"next")
+    reset = node.begin(*REWINDS["reset"])
+    node.begin(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 1))
+    node.rig.group.commit(1)
+    node.rig.group.commit(1)
+    assert (node.rig.state.offsets.query("G", "T", 0), reset.received()) == (1, [])
+    node.settle()
+    assert (reset.received()[0].code, node.bodies()) == (ResponseCode.SUCCESS, ["next"])
+
+
+@pytest.mark.parametrize("trouble", ["clients reset", "unknown subscribers", "failed reset"])
+async def test_the_reset_of_a_stopped_group_repeats_no_task(tmp_path, monkeypatch, trouble):
+    async def unanswered(*_):
+        return False
+
+    def fail(_service, _caller, _request, done):
+        done(Failure(ErrorCode.OUTCOME_UNKNOWN, "the leader has changed"))
+
+    if trouble == "unknown subscribers":
+        monkeypatch.setattr("broker.cluster.subscriptions.SubscriptionExchange._poll", unanswered)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        if trouble == "clients reset":
+            setting = b"useServerSideResetOffset=false\n"
+            await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_BROKER_CONFIG, body=setting)
+        await declare(mq, 3, WORK, "g")
+        async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+            for _ in range(3):
+                await (await receive(inbox)).ack()
+        if trouble == "failed reset":
+            monkeypatch.setattr("broker.consume.offsets.OffsetService.reset", fail)
+            with pytest.raises(quorate.QuorateError, match="the leader has changed"):
+                await mq.admin.reset_offsets("g", "jobs", "earliest")
+        else:
+            await mq.admin.reset_offsets("g", "jobs", "earliest")
+        async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+            assert await inbox.receive(timeout=1) is None
