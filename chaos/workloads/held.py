@@ -150,6 +150,8 @@ class Held(Workload):
         self._history.add(Settled(self._history.now(), "operator", "work queue" in self._features))
         if deleted == "workers":
             await self._make_again("workers")
+            if "grow" in self._features:  # a first request subscribes in only one Raft group, and sends follow at once
+                await self._declare("workers")
 
     async def _shorten_logs(self) -> None:
         letters = await self._list_letters()
@@ -248,10 +250,13 @@ class Held(Workload):
     async def _subscribe(self, name: str) -> None:
         await until_done(self.context, partial(self._groups[name].configure, self._admin, self._history))
         if "declared" in self._features:
-            await until_done(self.context, partial(self._admin.create_group, name, topics=[GROUPS[name]]))
+            await self._declare(name)
             self._history.add(Subscribed(self._history.now(), "operator", name))
         else:
             await self._member(name).begin_group()
+
+    async def _declare(self, name: str) -> None:
+        await until_done(self.context, partial(self._admin.create_group, name, topics=[GROUPS[name]]))
 
     async def _make_again(self, name: str) -> None:
         self._history.add(Unsubscribed(self._history.now(), "operator", name))
