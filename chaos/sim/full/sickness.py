@@ -112,7 +112,9 @@ class Sickness:
     def _problem(self, first_leader: str | None) -> str | None:
         system, sick = self._system, self._world.plan.sick
         moves = sum(group.statistics().counters["slow_transfers"] for group in system.groups.values())
-        if sick != "leader" and moves:
+        # A black hole on every link also holds back the reports, so each member may act once on outdated ones.
+        is_cut_off = self._world.plan.sickness == BLACK_HOLE and sick in ("followers", "all")
+        if sick != "leader" and moves > (len(system.groups) if is_cut_off else 0):
             return f"health caused {moves} leadership transfers"
         if self._world.plan.complication == FULL_DISK:
             return f"{first_leader} still leads with {FULL_DISK}" if system.leader() == first_leader else None
