@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 VERSION_READS_LONG_TOPICS: Final = 413
 """The version code of RocketMQ 5.0.0. Older clients cannot decode messages with long topic names."""
+MESSAGE_GONE: Final = "look message by offset failed"
 REMEMBERED_S: Final = 5.0
 """How long the broker remembers a consumer's redelivery request (send-back), to detect duplicates.
 
@@ -238,7 +239,7 @@ class SendBackService:
         if data is not None:
             self._redeliver(principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):
-            done(Failure(ErrorCode.FAILED, f"look message by offset failed, {position}"))
+            done(Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
         elif not self._jobs.start(read_and_retry, done, caller.peer_text):
             done(TOO_MANY_READS)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, cast
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.forwarding import BUDGET_S, BUNDLE_BYTES, CONGESTED_AT, Operation, Retry
 from broker.remoting.responses import Client, failure_response
+from broker.remoting.send_back import is_withheld
 from broker.remoting.stale_offsets import stale_offset_response
 from broker.service import DISK_FULL, ErrorCode, Failure
 from quorate._native import hot
@@ -119,7 +120,7 @@ class RemotingOperation:
         return response.startswith(_NEVER_LOGGED, 8) and _DISK_FULL not in response[:_HEADER_SCAN_BYTES]
 
     def respond(self, response: bytes) -> None:
-        if not self.is_oneway and not self.caller.is_closed:
+        if not self.is_oneway and not self.caller.is_closed and not is_withheld(self._request, response):
             self.caller.write(response)
             self._loop.flush_later(self.caller)
 

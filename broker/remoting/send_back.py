@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from broker.produce.retries import SendBack, SendBackService
+from broker.produce.retries import MESSAGE_GONE, SendBack, SendBackService
 from broker.remoting.responses import Client, failure_response, respond_later
 from broker.service import ErrorCode, Failure
-from quorate.remoting.codes import VERSION_MAX_RECONSUME_IN_REQUEST, ResponseCode
+from quorate.remoting.codes import VERSION_MAX_RECONSUME_IN_REQUEST, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.errors import HeaderError
+from quorate.remoting.frames import FrameReader, peek_code
 from quorate.remoting.headers import optional, require
 
 if TYPE_CHECKING:
@@ -35,10 +36,23 @@ class SendBackProcessor:
                 response = encode_response(request, ResponseCode.SUCCESS)
             else:
                 response = failure_response(request, failure, {} if failure.code is ErrorCode.INTERNAL else None)
-            respond_later(self._loop, request, conn, response)
+            if conn.is_forwarded or not is_withheld(request, response):  # a follower may retry, and then decides
+                respond_later(self._loop, request, conn, response)
 
         self._service.send_back(conn, send_back, done)
         return None
+
+
+def is_withheld(request: Command, response: bytes) -> bool:
+    """Return whether a response is an error that the client must not get, because it would drop its message.
+
+    The classic Go client takes any response to a send-back for success. Without one, it retries the message locally.
+    That would never end for a message that the broker no longer has.
+    """
+    if request.code != RequestCode.CONSUMER_SEND_MSG_BACK or request.language != "GO":
+        return False
+    has_failed = any(peek_code(frame) != ResponseCode.SUCCESS for frame in FrameReader().parse(response))
+    return has_failed and MESSAGE_GONE.encode() not in response
 
 
 def _decode(request: Command) -> SendBack:

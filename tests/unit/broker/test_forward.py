@@ -297,6 +297,31 @@ async def test_everything_else_is_not_forwarded_twice(two: Two, code: int, ext: 
     assert two.follower.group.sent == []
 
 
+@pytest.mark.parametrize("language", ["GO", "JAVA"])
+@pytest.mark.parametrize("node", ["leader", "follower"])
+@pytest.mark.parametrize("outcome", ["stored", "gone", "rejected", "new leader"])
+async def test_the_go_client_gets_no_error_for_a_send_back_that_it_can_repeat(
+    two: Two, outcome: str, node: str, language: str
+) -> None:
+    """It takes any response for success."""
+    position = int(two.leader.send("T", b"failed").ext["msgId"][16:], 16)
+    two.leader.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
+    if outcome == "rejected":
+        two.leader.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=4\n")
+    rig, ext = getattr(two, node), {"group": "G", "offset": position + (outcome == "gone"), "delayLevel": 1}
+    responses = rig.tell(RequestCode.CONSUMER_SEND_MSG_BACK, ext, language=language)
+    two.carry()
+    if outcome == "new leader":
+        rig.group.term += 1
+        rig.group.follow("n2")
+    for _ in range(3):
+        two.leader.group.commit()
+    two.carry()
+    is_silent = language == "GO" and outcome in ("rejected", "new leader")
+    successes = [each.code == ResponseCode.SUCCESS for each in responses + rig.conn.received()]
+    assert successes == ([] if is_silent else [outcome == "stored"])
+
+
 async def test_a_response_that_never_comes_is_unknown(two: Two) -> None:
     two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     async with trio.open_nursery() as nursery:
