@@ -326,7 +326,7 @@ class ClusterSystem(ServerSystem):
         Early delivery needs a leader whose wall clock has jumped. If that node was lagging when a message was sent, it
         computes the message's age from its own wall clock, so the delay can end too soon.
         """
-        leaders = {name for name in self.oracle.leaders.values() if self._world.machines[name].clock.stepped_at >= 0}
+        leaders = {name for name in self.oracle.leaders.values() if self._world.machines[name].clock.steps}
         return max((self._behind_at.get(name, -1.0) + POLL_SECONDS for name in leaders), default=-1.0)
 
     async def finish_workload(self) -> None:

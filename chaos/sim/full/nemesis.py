@@ -174,7 +174,7 @@ class Nemesis:
     def _clock_ahead(self, fault: Fault, name: str, rng: Random) -> None:
         """Restart one node, once per run, with its wall clock an hour ahead. Then ask that it leads."""
         name = self._system.victim
-        if self._machine(name).clock.stepped_at < 0:
+        if not self._machine(name).clock.steps:
             self._world.kill_process(name, power=False, down_seconds=fault.seconds / 2)
             self._note(f"the wall clock of {name} is set ahead")
             self._machine(name).clock.step_wall(max(WALL_STEPS_MS))

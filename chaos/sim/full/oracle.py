@@ -22,6 +22,8 @@ from dledger.core.types import Role
 
 DRIFT_SHARE: Final = 0.1
 """The tolerated clock drift, as a fraction of a duration."""
+SCAN_SECONDS: Final = 0.1
+"""How often a node looks for new delayed messages."""
 EARLY_SECONDS_MAX: Final = 0.25
 """How many seconds early a delayed message may arrive, on top of the tolerance for clock drift."""
 
@@ -285,12 +287,15 @@ class Oracle:
 
         Early delivery is possible if a node was down or lagging during the send, and later becomes leader. That node
         computes the message's age from the old leader's timestamp, so the age is wrong if their wall clocks disagree.
+        A follower also takes a step of the leader's clock for its own lag, if it sees both in one scan.
         """
         before = [node for when, node in self._led_from if when <= begun_at][-1:]
         leaders = before + [node for when, node in self._led_from if when > begun_at]
         clocks = [self._world.machines[node].clock for node in leaders]
+        if len(leaders) > 1 and any(0 <= at - begun_at <= SCAN_SECONDS for at in clocks[0].steps):
+            return True
         dates = [clock.wall_ms() for clock in clocks]
-        differ = max(dates) - min(dates) > EARLY_SECONDS_MAX * 1000 or any(clock.stepped_at >= 0 for clock in clocks)
+        differ = max(dates) - min(dates) > EARLY_SECONDS_MAX * 1000 or any(clock.steps for clock in clocks)
         return differ and any(self._has_missed(node, begun_at) for node in leaders)
 
     # Consumers

@@ -136,8 +136,8 @@ class NodeClock:
         self._spent_until = 0.0
         self._frozen_at: float | None = None
         self._wall_offset_ms = wall_offset_ms
-        self.stepped_at = -1.0
-        """The virtual time at which the wall clock was last stepped, or -1 if it never was."""
+        self.steps: list[float] = []
+        """The virtual times at which the wall clock was stepped."""
         self.is_paused = False
         self.is_retired = False
         """If set, new timers expire at once. A killed client then wastes no time on a shutdown that has no effect."""
@@ -214,7 +214,7 @@ class NodeClock:
                     scope.set()
 
     def step_wall(self, milliseconds: int) -> None:
-        self.stepped_at = self._time.now
+        self.steps.append(self._time.now)
         self._wall_offset_ms += milliseconds
 
     def pause(self, *, stops: bool) -> None:
