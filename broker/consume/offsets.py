@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -358,11 +358,11 @@ class OffsetService:
             unknown = Failure(ErrorCode.FAILED, f"THe consumer group <{group}> not exist")  # RocketMQ's spelling
             done(Reset(offsets, is_stored=False) if offsets else unknown)
             return
-        offsets, start = {}, partial(state.holds.start, group)
+        offsets = {}
         for queue_id in range(config.read_queue_nums) if request.queue_id < 0 else (request.queue_id,):
             if request.offset >= 0:
-                offset = max(state.tables.moves.translate(topic, queue_id, request.offset), start(topic, queue_id))
-                offsets[queue_id] = min(offset, self._queues.max_offset(topic, queue_id))
+                low, high = self._queues.offsets_of(topic, queue_id)
+                offsets[queue_id] = min(high, max(low, state.tables.moves.translate(topic, queue_id, request.offset)))
             else:
                 offsets[queue_id] = self._reset_target(request, queue_id, found, known)
         self._store_reset(group, topic, offsets, done)
@@ -398,8 +398,6 @@ class OffsetService:
                     self._queues, request.topic, queue_id, request.timestamp_ms, LOWER, known
                 )
             offset = found[queue_id]
-        if self._state.holds.is_work_queue(request.topic):
-            offset = max(offset, self._state.holds.start(request.group, request.topic, queue_id))
         consumed = self._state.offsets.query(request.group, request.topic, queue_id)
         return offset if request.is_forced or consumed is None else min(offset, consumed)
 
@@ -408,7 +406,7 @@ class OffsetService:
             message = f"{RESETS_MAX} resets await their consumers: stop the members of {group}, then reset again"
             done(Failure(ErrorCode.FAILED, message))
             return
-        rows = self._changes([group, topic, queue_id, offset] for queue_id, offset in offsets.items())
+        offsets, rows = self._changes(group, topic, offsets)
         # Ignore the members' updates from now on, and drop the unlogged ones, which would overwrite the reset.
         for *_, queue_id, offset in rows:
             self.resets.put(group, topic, queue_id, offset)
@@ -427,19 +425,19 @@ class OffsetService:
 
         self._state.proposer.propose_op(("offsets", rows), logged)
 
-    def _changes(self, wanted: Iterable[OffsetRow]) -> list[OffsetRow]:
-        """Return the rows to log for a reset or clone, none of which rewinds a work queue over finished tasks.
+    def _changes(self, group: str, topic: str, wanted: dict[int, int]) -> tuple[dict[int, int], list[OffsetRow]]:
+        """Return the offsets that a reset or clone sets instead of `wanted`, and the rows to log for them.
 
-        A group that is already as far back as it may be gets no row, which would undo what it finishes meanwhile.
+        A work queue is not rewound over finished tasks. A group that is already as far back as it may be gets no row,
+        which would undo what it finishes meanwhile.
         """
-        state, rows = self._state, []
-        for group, topic, queue_id, offset in wanted:
-            start = state.holds.start(group, topic, queue_id) if state.holds.is_work_queue(topic) else None
-            if start is None or offset > start:
+        state, offsets, rows = self._state, dict(wanted), []
+        starts = state.holds.starts(group, topic, wanted) if state.holds.is_work_queue(topic) else [None] * len(wanted)
+        for queue_id, start in zip(wanted, starts, strict=True):
+            offset = offsets[queue_id] = wanted[queue_id] if start is None else max(wanted[queue_id], start)
+            if offset != start or state.offsets.query(group, topic, queue_id) != start:
                 rows.append([group, topic, queue_id, offset])
-            elif state.offsets.query(group, topic, queue_id) != start:
-                rows.append([group, topic, queue_id, start])
-        return rows
+        return offsets, rows
 
     def clone(self, caller: Caller, source: str, destination: str, topic: str, done: Done) -> None:
         """Copy the offsets of group `source` in `topic` to group `destination`. An empty `topic` means all topics."""
@@ -448,12 +446,10 @@ class OffsetService:
         if problem is not None:
             done(Failure(ErrorCode.INVALID_ARGUMENT, problem))
             return
-        rows = self._changes(
-            [destination, name, queue_id, offset]
-            for name in ([topic] if topic else state.offsets.topics_of(source))
-            if state.topics.get(name) is not None and not state.topics.is_being_deleted(name)
-            for queue_id, offset in state.offsets.of_topic(source, name).items()
-        )
+        rows: list[OffsetRow] = []
+        for name in [topic] if topic else state.offsets.topics_of(source):
+            if state.topics.get(name) is not None and not state.topics.is_being_deleted(name):
+                rows += self._changes(destination, name, state.offsets.of_topic(source, name))[1]
 
         def logged(failure: Failure | None) -> None:
             for row in rows if failure is None else ():
