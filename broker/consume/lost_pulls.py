@@ -20,7 +20,7 @@ from broker.cluster.topics import RouteOf
 from broker.consume.clients import ConsumerGroup
 from broker.consume.groups import GroupService
 from broker.service import Caller
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import GO_LANGUAGE, RETRY_TOPIC_PREFIX
 from quorate.remoting.errors import RemotingError
 
 if TYPE_CHECKING:
@@ -37,7 +37,6 @@ NOTIFY_EVERY_S: Final = 0.1
 REFUSALS_PER_TOPIC: Final = 2
 """A rebalance sends one request per topic, without naming the topic. The first rebalance may have begun on the old
 connection, so only two rebalances' worth of requests are certain to cover every topic."""
-_LANGUAGE: Final = "GO"
 
 
 class LostPulls:
@@ -66,7 +65,7 @@ class LostPulls:
     def refuse(self, caller: Caller, language: str, group: ConsumerGroup) -> bool:
         """Return whether to refuse this request for the group's members. If so, the caller is soon told to retry."""
         key = caller, group.name
-        if language != _LANGUAGE or self._refusals[key] >= self._refusals_max.get(group.name, 0):
+        if language != GO_LANGUAGE or self._refusals[key] >= self._refusals_max.get(group.name, 0):
             return False
         member = group.members.get(caller)
         if member is not None and member.joined < self._changed_at - WINDOW_S:
@@ -139,4 +138,4 @@ class LostPulls:
 
 
 def _go_members(group: ConsumerGroup) -> list[Caller]:
-    return [member.conn for member in group.members.values() if member.language == _LANGUAGE and not member.is_grpc]
+    return [member.conn for member in group.members.values() if member.language == GO_LANGUAGE and not member.is_grpc]

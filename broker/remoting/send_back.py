@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from broker.produce.retries import MESSAGE_GONE, SendBack, SendBackService
 from broker.remoting.responses import Client, failure_response, respond_later
 from broker.service import ErrorCode, Failure
-from quorate.remoting.codes import VERSION_MAX_RECONSUME_IN_REQUEST, RequestCode, ResponseCode
+from quorate.remoting.codes import GO_LANGUAGE, VERSION_MAX_RECONSUME_IN_REQUEST, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.errors import HeaderError
 from quorate.remoting.frames import FrameReader, peek_code
@@ -49,7 +49,7 @@ def is_withheld(request: Command, response: bytes) -> bool:
     The classic Go client takes any response to a send-back for success. Without one, it retries the message locally.
     That would never end for a message that the broker no longer has.
     """
-    if request.code != RequestCode.CONSUMER_SEND_MSG_BACK or request.language != "GO":
+    if request.code != RequestCode.CONSUMER_SEND_MSG_BACK or request.language != GO_LANGUAGE:
         return False
     has_failed = any(peek_code(frame) != ResponseCode.SUCCESS for frame in FrameReader().parse(response))
     return has_failed and MESSAGE_GONE.encode() not in response

@@ -344,6 +344,7 @@ class LanguageCode(IntEnum):
 
 LANGUAGE_NAMES: Final[dict[int, str]] = {code.value: code.name for code in LanguageCode}
 LANGUAGE_CODES: Final[dict[str, int]] = {code.name: code.value for code in LanguageCode}
+GO_LANGUAGE: Final = LanguageCode.GO.name
 
 # Topic and queue permissions.
 PERM_INHERIT: Final = 1
