@@ -23,7 +23,7 @@ from dledger.core.types import Role
 DRIFT_SHARE: Final = 0.1
 """The tolerated clock drift, as a fraction of a duration."""
 SCAN_SECONDS: Final = 0.1
-"""How often a node looks for new delayed messages."""
+"""For how long after a delayed send a step of the clock may shorten the delay, according to docs/guarantees.md."""
 EARLY_SECONDS_MAX: Final = 0.25
 """How many seconds early a delayed message may arrive, on top of the tolerance for clock drift."""
 
