@@ -50,6 +50,7 @@ CLIENT_IDS_MAX: Final = 200_000
 CLIENT_IDS_PER_USER_MAX: Final = 50_000
 CLIENT_ID_LENGTH: Final = 256
 """Client ids that begin with the same characters, up to this length, count as one id."""
+USE_UNQUEUED: Final = "use a message that is in no queue"
 
 _NOBODY: Final = Principal("", "")
 WAITING_TOPICS: Final = frozenset({SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, CHECK_MAX_TIME_TOPIC})
@@ -263,7 +264,7 @@ class AccessService:
         # A producer can make part of a message body look like a record that spans other topics' messages.
         unit = self._state.queues.units(topic, message.queue_id, message.queue_offset, 1)
         if not unit or UNIT_RANGE.unpack_from(unit) != (message.physical_offset, message.size):
-            return self.check_super(principal, "use a message that is in no queue")
+            return self.check_super(principal, USE_UNQUEUED)
         if topic in WAITING_TOPICS:
             topic = real_topic(message)
         return self.check_unnamed(principal, self.topic_rights(any_of, topic, group), "access this message")

@@ -15,7 +15,7 @@ from broker.jobs import TOO_MANY_READS, Jobs
 from broker.produce.policy import invalid_size
 from broker.produce.spent_properties import ERROR_TEXT, ERROR_TYPE, pairs_of_retry
 from broker.produce.target import Target, delayed
-from broker.service import Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
+from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.storage.records import (
@@ -238,6 +238,8 @@ class SendBackService:
         data = from_disk or (state.reader.read_message(position) if position >= 0 else None)
         if data is not None:
             self._redeliver(principal, request, group, decode_record(data), done)
+        elif from_disk is not None and position >= state.raft.first_position and state.raft.is_unreadable(position):
+            done(LOG_UNAVAILABLE)
         elif from_disk is not None or not state.reader.is_cold(position):
             done(Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
         elif not self._jobs.start(read_and_retry, done, caller.peer_text):

@@ -120,7 +120,7 @@ class RemotingOperation:
         return response.startswith(_NEVER_LOGGED, 8) and _DISK_FULL not in response[:_HEADER_SCAN_BYTES]
 
     def respond(self, response: bytes) -> None:
-        if not self.is_oneway and not self.caller.is_closed and not is_withheld(self._request, response):
+        if not self.is_oneway and not self.caller.is_closed and not is_withheld(self._request, self.caller, response):
             self.caller.write(response)
             self._loop.flush_later(self.caller)
 

@@ -31,6 +31,7 @@ from broker.remoting.routes import (
     Routes,
 )
 from broker.remoting.send import SendProcessor
+from broker.remoting.send_back import is_withheld
 from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import Failure, failure_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -380,7 +381,9 @@ class Router:
     def _reject(self, frame: Frame, conn: Client, code: int, remark: str, fields: dict[str, str] | None = None) -> None:
         request = decode_frame(frame)
         if not request.is_oneway:
-            conn.write(encode_response(request, code, fields or {}, remark=remark))
+            response = encode_response(request, code, fields or {}, remark=remark)
+            if not is_withheld(request, conn, response):
+                conn.write(response)
         elif request.code in self._sends:
             self._counters.dropped_oneway["rejected"] += 1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from broker.access.service import USE_UNQUEUED
 from broker.produce.retries import MESSAGE_GONE, SendBack, SendBackService
 from broker.remoting.responses import Client, failure_response, respond_later
 from broker.service import ErrorCode, Failure
@@ -36,23 +37,23 @@ class SendBackProcessor:
                 response = encode_response(request, ResponseCode.SUCCESS)
             else:
                 response = failure_response(request, failure, {} if failure.code is ErrorCode.INTERNAL else None)
-            if conn.is_forwarded or not is_withheld(request, response):  # a follower may retry, and then decides
+            if not is_withheld(request, conn, response):
                 respond_later(self._loop, request, conn, response)
 
         self._service.send_back(conn, send_back, done)
         return None
 
 
-def is_withheld(request: Command, response: bytes) -> bool:
+def is_withheld(request: Command, conn: Client, response: bytes) -> bool:
     """Return whether a response is an error that the client must not get, because it would drop its message.
 
     The classic Go client takes any response to a send-back for success. Without one, it retries the message locally.
-    That would never end for a message that the broker no longer has.
+    That would never end for a message that the broker no longer has. A follower gets every error, because it may retry.
     """
-    if request.code != RequestCode.CONSUMER_SEND_MSG_BACK or request.language != GO_LANGUAGE:
+    if request.code != RequestCode.CONSUMER_SEND_MSG_BACK or request.language != GO_LANGUAGE or conn.is_forwarded:
         return False
     has_failed = any(peek_code(frame) != ResponseCode.SUCCESS for frame in FrameReader().parse(response))
-    return has_failed and MESSAGE_GONE.encode() not in response
+    return has_failed and not any(text.encode() in response for text in (MESSAGE_GONE, USE_UNQUEUED))
 
 
 def _decode(request: Command) -> SendBack:

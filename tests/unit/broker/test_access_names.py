@@ -170,6 +170,38 @@ async def test_the_stored_topic_decides(tmp_path: Path, monkeypatch: pytest.Monk
         await rig.rejected("consumer", pull(f"%DLQ%{G}"))
 
 
+async def send_back_as_go(rig: Secured, position: int, at: str) -> int | None:
+    """Return the response code, or None if the 3 s that the classic Go client waits pass without one."""
+    command = await rig.signed("consumer", send_back(position))
+    command.language = "GO"
+    with trio.move_on_after(3):
+        return (await (await rig.client()).invoke(rig.cluster.address(getattr(rig, at)), command, 40)).code
+    return None
+
+
+@pytest.mark.parametrize("at", ["leader", "follower"])
+async def test_the_go_client_keeps_a_message_while_it_lacks_a_right(tmp_path: Path, at: str) -> None:
+    """It takes any response to a send-back for success."""
+    async with secured(tmp_path) as rig:
+        position, consumer = position_of(await rig.ok("producer", send())), rig.users["consumer"]
+        rig.set_users(user("consumer", f"Sub Topic:{T}"))
+        assert await send_back_as_go(rig, position, at) is None
+        rig.set_users(consumer)
+        assert await send_back_as_go(rig, position, at) == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize("at", ["leader", "follower"])
+async def test_the_go_client_gives_up_a_message_that_retention_has_removed(tmp_path: Path, at: str) -> None:
+    async with secured(tmp_path) as rig:
+        position = position_of(await rig.ok("root", send()))
+        for _ in range(3):
+            await rig.ok("root", send(body=bytes(600_000)))
+        ext = {"topic": T, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "+reserve.bytes=1048576"}
+        await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
+        await wait_until(lambda: rig.broker().state.queues.min_offset(T, 0) > 1, limit=30, every=0.5)
+        assert await send_back_as_go(rig, position, at) == ResponseCode.NO_PERMISSION
+
+
 async def test_a_record_inside_a_body_is_not_a_message(tmp_path: Path) -> None:
     """Such a record could begin in one message and end in a later one, and so include other topics' messages."""
 

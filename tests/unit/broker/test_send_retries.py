@@ -114,6 +114,18 @@ async def test_a_failed_send_back_can_be_retried(rig: ProcessorRig) -> None:
     assert rig.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 0) == 1
 
 
+async def test_a_message_that_awaits_repair_is_not_reported_as_gone(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    ext = {"offset": int(rig.send("T", b"m").ext["msgId"][16:], 16), "group": "CG", "delayLevel": 1}
+    monkeypatch.setattr(rig.group, "read", lambda *_: None)
+    monkeypatch.setattr(rig.group, "is_unreadable", lambda _: True)
+    async with trio.open_nursery() as nursery:
+        rig.broker.jobs.attach(nursery)
+        assert rig.tell(RequestCode.CONSUMER_SEND_MSG_BACK, ext) == []
+    assert [each.code for each in rig.conn.received()] == [ResponseCode.SERVICE_NOT_AVAILABLE]
+
+
 def test_a_retry_whose_topic_is_deleted_meanwhile(node: Node) -> None:
     node.send_now("T", b"m")
     assert send_back(node, position(node, "T", 0, 0)).code == ResponseCode.SUCCESS
