@@ -165,6 +165,9 @@ class OffsetService:
             return False
         if self.recreated and self.recreated.is_stale(group, topic, queue_id, offset):
             return False
+        holds = self._state.holds
+        if holds.is_work_queue(topic) and 0 <= offset < (self._state.offsets.query(group, topic, queue_id) or 0):
+            offset = max(offset, holds.start(group, topic, queue_id))
         if offset >= 0:  # the Node client sends -1 before its first message
             self._state.offsets.update(group, topic, queue_id, offset)
         return True
@@ -303,22 +306,30 @@ class OffsetService:
         The new offsets are computed from committed state. So the group's earlier pops are committed first, or their
         messages would be repeated.
         """
+        if isinstance(invalid := self._validate_reset(request), Failure):
+            done(invalid)
+            return
         finish = self._pause_pops(request.group, {request.topic}, done)
         # Results are kept between attempts. With hundreds of queues, searching them all again would take minutes.
         found: dict[int, int] = {}
+        attempt = partial(self._reset, request, finish, found)
+        self._after_in_flight(caller, partial(self._with_store_times, caller, attempt, finish), finish)
+
+    def _after_in_flight(self, caller: Caller, change: Callable[[], None], fail: Callable[[Failure], None]) -> None:
+        """Run a reset or clone once all earlier proposals are committed, or call `fail`."""
 
         def begin() -> None:
             with self._loop.failures.request(
-                "reset", caller.peer_text, lambda text: finish(Failure(ErrorCode.INTERNAL, text))
+                "reset", caller.peer_text, lambda text: fail(Failure(ErrorCode.INTERNAL, text))
             ):
-                self._with_store_times(caller, partial(self._reset, request, finish, found), finish)
+                change()
 
         def committed(failure: Failure | None) -> None:
             # Messages are readable only at the end of the driver iteration.
-            self._loop.defer(begin if failure is None else partial(finish, failure))
+            self._loop.defer(begin if failure is None else partial(fail, failure))
             self._state.raft.schedule_iteration()
 
-        if self._state.in_flight and not isinstance(self._validate_reset(request), Failure):
+        if self._state.in_flight:
             self._state.proposer.after_in_flight(committed)
         else:
             begin()
@@ -431,13 +442,23 @@ class OffsetService:
         A work queue is not rewound over finished tasks. A group that is already as far back as it may be gets no row,
         which would undo what it finishes meanwhile.
         """
-        state, offsets, rows = self._state, dict(wanted), []
-        starts = state.holds.starts(group, topic, wanted) if state.holds.is_work_queue(topic) else [None] * len(wanted)
-        for queue_id, start in zip(wanted, starts, strict=True):
-            offset = offsets[queue_id] = wanted[queue_id] if start is None else max(wanted[queue_id], start)
-            if offset != start or state.offsets.query(group, topic, queue_id) != start:
-                rows.append([group, topic, queue_id, offset])
-        return offsets, rows
+        state = self._state
+        config = state.topics.get(topic)
+        if config is None or not state.holds.is_work_queue(topic):
+            return wanted, [[group, topic, queue_id, offset] for queue_id, offset in wanted.items()]
+        lowest = dict(wanted)
+        if wanted and not state.offsets.has_offsets(group, topic):
+            # The rows subscribe the group, which would then read a queue without an offset from its first message.
+            for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
+                key = (group, topic, queue_id)
+                if self.resets.get(*key) is None and not state.offsets.has_unlogged(*key):
+                    lowest.setdefault(queue_id, 0)
+        offsets, rows = {}, []
+        for queue_id, start in zip(lowest, state.holds.starts(group, topic, lowest), strict=True):
+            offsets[queue_id] = max(lowest[queue_id], start)
+            if offsets[queue_id] > start or state.offsets.query(group, topic, queue_id) != start:
+                rows.append([group, topic, queue_id, offsets[queue_id]])
+        return {queue_id: offsets[queue_id] for queue_id in wanted}, rows
 
     def clone(self, caller: Caller, source: str, destination: str, topic: str, done: Done) -> None:
         """Copy the offsets of group `source` in `topic` to group `destination`. An empty `topic` means all topics."""
@@ -446,8 +467,14 @@ class OffsetService:
         if problem is not None:
             done(Failure(ErrorCode.INVALID_ARGUMENT, problem))
             return
+        topics = [topic] if topic else list(state.offsets.topics_of(source))
+        finish = self._pause_pops(destination, set(topics), done)
+        self._after_in_flight(caller, partial(self._clone, source, destination, topics, finish), finish)
+
+    def _clone(self, source: str, destination: str, topics: list[str], done: Done) -> None:
+        state = self._state
         rows: list[OffsetRow] = []
-        for name in [topic] if topic else state.offsets.topics_of(source):
+        for name in topics:
             if state.topics.get(name) is not None and not state.topics.is_being_deleted(name):
                 rows += self._changes(destination, name, state.offsets.of_topic(source, name))[1]
 
@@ -459,9 +486,7 @@ class OffsetService:
         for row in rows:
             state.offsets.drop_unlogged(*row[:3])
         if rows:
-            state.proposer.propose_op(
-                ("offsets", rows), self._pause_pops(destination, {row[1] for row in rows}, logged)
-            )
+            state.proposer.propose_op(("offsets", rows), logged)
         else:
             done(None)
 

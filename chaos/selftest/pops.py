@@ -110,7 +110,7 @@ def order_ignored(patch: Any) -> None:
 
 def reset_repeats_pops(patch: Any) -> None:
     """Injected bug: A reset finds the end of a queue before the group's earlier pops are committed."""
-    reword(patch, OffsetService, "reset", ("if self._state.in_flight and", "if False and"))
+    reword(patch, OffsetService, "_after_in_flight", ("if self._state.in_flight:", "if False:"))
 
 
 def reset_undone(patch: Any) -> None:

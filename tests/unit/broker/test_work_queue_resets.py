@@ -10,8 +10,13 @@ import quorate
 from broker.service import ErrorCode, Failure
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext, popped
-from tests.support.client.jobs import WORK, declare, receive
+from tests.support.client.jobs import WORK, declare, finish_all, receive
 from tests.support.client.whole_cluster import whole_cluster
+
+
+def commit_ext(group, offset):
+    return {"consumerGroup": group, "topic": "T", "queueId": 0, "commitOffset": offset}
+
 
 REWINDS = {
     "reset": (
@@ -22,20 +27,18 @@ REWINDS = {
 }
 
 
-def commit_ext(group, offset):
-    return {"consumerGroup": group, "topic": "T", "queueId": 0, "commitOffset": offset}
-
-
-def work_queue(folder):
-    """Return a node whose work queue has the subscriber G, and the offset 0 of a deleted group."""
+def work_queue(folder, sent=0, old_offset=0):
+    """Return a node whose work queue has the subscriber G, `sent` tasks, and the offset of a deleted group."""
     node = PopClient(folder)
     rig = node.rig
     rig.create_topic("T", 1, attributes="+work.queue=true")
     for group in ("G", "old"):
         rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"%s"}' % group.encode())
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("old", 0)).code == ResponseCode.SUCCESS
-    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "old"}).code == ResponseCode.SUCCESS
     assert node.take() == []
+    for _ in range(sent):
+        rig.send("T", b"task")
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("old", old_offset)).code == ResponseCode.SUCCESS
+    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "old"}).code == ResponseCode.SUCCESS
     return node
 
 
@@ -83,6 +86,32 @@ async def test_a_reset_keeps_an_offset_that_is_committed_while_it_waits(tmp_path
     assert (node.rig.state.offsets.query("G", "T", 0), reset.received()) == (1, [])
     node.settle()
     assert (reset.received()[0].code, node.bodies()) == (ResponseCode.SUCCESS, ["next"])
+
+
+async def test_an_offset_commit_repeats_no_finished_task(tmp_path):
+    node = work_queue(tmp_path, sent=1)
+    assert [node.ack(info) for _, info in node.take()] == [ResponseCode.SUCCESS]
+    assert node.rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 0)).code == ResponseCode.SUCCESS
+    assert node.bodies() == []
+
+
+async def test_a_clone_behind_an_uncommitted_pop_repeats_no_task(tmp_path):
+    node = work_queue(tmp_path, sent=4, old_offset=1)
+    pop = node.begin(RequestCode.POP_MESSAGE, pop_ext())
+    node.begin(*REWINDS["clone"])
+    node.settle()
+    assert [node.ack(info) for _, info in popped(pop.received()[0])] == [ResponseCode.SUCCESS] * 4
+    assert node.bodies() == []
+
+
+@pytest.mark.parametrize("to", ["earliest", "latest", {0: 0}], ids=str)
+async def test_a_reset_that_subscribes_a_group_repeats_no_task(tmp_path, to):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await declare(mq, 8, WORK, "old", queues=4)
+        assert len(await finish_all(mq, "old", pop=True)) == 8
+        await mq.admin.create_group("new")
+        await mq.admin.reset_offsets("new", "jobs", to)
+        assert await finish_all(mq, "new", pop=True) == []
 
 
 @pytest.mark.parametrize("trouble", ["clients reset", "unknown subscribers", "failed reset"])
