@@ -11,12 +11,15 @@ trimmed position, and version 1 no config fields either.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
+from contextlib import closing
 from zlib import crc32
 
 from attrs import frozen
 
 from dledger.store.format import CHECKPOINT_FILE
-from quorate.runtime.env import Files
+from quorate.runtime.env import Buffer, Files
+from quorate.runtime.files import replace_atomically
 
 CHECKPOINT_MAGIC = 0x51524350
 CHECKPOINT_VERSION = 3
@@ -28,6 +31,7 @@ _HEADER_1 = struct.Struct("<IHHQQII")
 _HEADER_2 = struct.Struct("<IHHQQIQIII")
 _HEADER = struct.Struct("<IHHQQIQIIQI")
 _HEADERS = {1: _HEADER_1, 2: _HEADER_2, CHECKPOINT_VERSION: _HEADER}
+_VERIFIED_AT_ONCE = 1 << 20
 
 
 @frozen
@@ -56,6 +60,10 @@ class CheckpointInventory:
 
 
 def pack_checkpoint(checkpoint: Checkpoint) -> bytes:
+    return _pack_all_but_blob(checkpoint) + checkpoint.blob
+
+
+def _pack_all_but_blob(checkpoint: Checkpoint) -> bytes:
     covered = _HEADER.pack(
         CHECKPOINT_MAGIC,
         CHECKPOINT_VERSION,
@@ -69,7 +77,7 @@ def pack_checkpoint(checkpoint: Checkpoint) -> bytes:
         checkpoint.trimmed_position,
         0,
     )[:-4]
-    return b"".join((covered, crc32(covered).to_bytes(4, "little"), checkpoint.config, checkpoint.blob))
+    return b"".join((covered, crc32(covered).to_bytes(4, "little"), checkpoint.config))
 
 
 def unpack_checkpoint(data: bytes, *, with_blob: bool = True) -> Checkpoint | None:
@@ -77,6 +85,12 @@ def unpack_checkpoint(data: bytes, *, with_blob: bool = True) -> Checkpoint | No
 
     Without `with_blob`, the blob is checked but left empty, which saves a copy of all tables.
     """
+    view = memoryview(data)
+    return _unpack(lambda nbytes, offset: view[offset : offset + nbytes], len(data), with_blob=with_blob)
+
+
+def _unpack(read: Callable[[int, int], Buffer], size: int, *, with_blob: bool) -> Checkpoint | None:
+    data = read(_HEADER.size, 0)
     if len(data) < _HEADER_1.size:
         return None
     magic, version, _ = _PREFIX.unpack_from(data)
@@ -87,11 +101,15 @@ def unpack_checkpoint(data: bytes, *, with_blob: bool = True) -> Checkpoint | No
         return None
     index, blob_len, blob_crc, *rest = header.unpack_from(data)[3:-1]
     config_index, config_len, config_crc, trimmed = (*rest, 0, 0, 0, 0)[:4]
-    config = data[header.size : header.size + config_len]
-    blob = memoryview(data)[header.size + config_len :]
-    if len(blob) != blob_len or crc32(blob) != blob_crc or crc32(config) != config_crc:
+    blob_at = header.size + config_len
+    if size != blob_at + blob_len:
         return None
-    return Checkpoint(index, bytes(blob) if with_blob else b"", config, config_index, trimmed)
+    config, crc = bytes(read(config_len, header.size)), 0
+    for offset in range(blob_at, size, _VERIFIED_AT_ONCE):
+        crc = crc32(read(_VERIFIED_AT_ONCE, offset), crc)
+    if crc != blob_crc or crc32(config) != config_crc:
+        return None
+    return Checkpoint(index, bytes(read(blob_len, blob_at)) if with_blob else b"", config, config_index, trimmed)
 
 
 def write_checkpoint(
@@ -111,9 +129,19 @@ def write_checkpoint(
     `trimmed_position` is where the retained log starts.
     """
     newest, older = (f"{folder}/{name}" for name in CHECKPOINT_FILES)
-    if _read(files, newest, with_blob=False) is not None:  # a damaged one must not push out the good one
+    if _is_intact(files, newest):  # a damaged one must not push out the good one
         files.rename(newest, older)
-    files.write_atomic(newest, pack_checkpoint(Checkpoint(index, blob, config, config_index, trimmed_position)))
+    head = _pack_all_but_blob(Checkpoint(index, blob, config, config_index, trimmed_position))
+    replace_atomically(files, newest, head, blob)
+
+
+def _is_intact(files: Files, path: str) -> bool:
+    """Verify a checkpoint file in small parts. A node that saves a checkpoint is at the peak of its memory use."""
+    try:
+        with closing(files.open(path)) as file:
+            return _unpack(file.pread, file.size(), with_blob=False) is not None
+    except OSError:
+        return False
 
 
 def read_checkpoint(files: Files, folder: str, *, up_to: int | None = None) -> Checkpoint | None:

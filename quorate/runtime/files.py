@@ -511,16 +511,16 @@ def _truncate_in_steps(path: str) -> None:
         os.close(descriptor)
 
 
-def replace_atomically(files: Files, path: str, data: bytes) -> None:
+def replace_atomically(files: Files, path: str, data: bytes, *more: bytes) -> None:
     """Implement `Files.write_atomic` for any `Files`: write and sync a temporary file, rename it, sync the
-    directory."""
+    directory. The parts in `more` follow `data`."""
     temporary = f"{path}.tmp"
     if files.exists(temporary) and files.permissions(temporary) != FILE_MODE:
         files.unlink(temporary)  # a leftover would pass its mode on to the new content
     file = files.open(temporary, create=True)
     try:
         file.truncate(0)
-        file.pwrite(data, 0)
+        file.pwritev((data, *more), 0)
         file.sync_now()
     finally:
         file.close()

@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import shutil
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -552,6 +553,20 @@ def test_checkpoints_are_kept_in_pairs_and_version_1_is_read(tmp_path: Path) -> 
     assert scan_checkpoints(files, folder, last_index=7) == one_counts_for_both
     assert scan_checkpoints(files, folder, last_index=6) == CheckpointInventory(None, (0, 0), [7])
     assert read_checkpoint(files, folder) is None
+
+
+def test_saving_a_large_checkpoint_copies_none_and_verifies_the_former_to_its_end(tmp_path: Path) -> None:
+    files, folder, blob = RealFiles(), str(tmp_path), bytes(8 << 20)
+    write_checkpoint(files, folder, 1, blob)
+    tracemalloc.start()
+    try:
+        write_checkpoint(files, folder, 2, blob)
+        assert tracemalloc.get_traced_memory()[1] < len(blob) // 2
+    finally:
+        tracemalloc.stop()
+    (tmp_path / "checkpoint").write_bytes((tmp_path / "checkpoint").read_bytes()[:-1] + b"x")
+    write_checkpoint(files, folder, 3, b"three")
+    assert read_checkpoint(files, folder, up_to=2) == Checkpoint(1, blob)
 
 
 def test_a_checkpoint_of_version_2_is_read_and_tells_of_no_trim(tmp_path: Path) -> None:
