@@ -693,7 +693,7 @@ async def test_after_a_restart_the_checkpoint_that_a_full_disk_has_left_counts_a
 ) -> None:
     """Without that, no segment could go, and there would never be space for the next checkpoint."""
 
-    def full(files: RealFiles, path: str, data: bytes) -> None:
+    def full(files: RealFiles, path: str, *parts: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", path)
 
     async with cluster(tmp_path, 1) as toy:
@@ -701,7 +701,7 @@ async def test_after_a_restart_the_checkpoint_that_a_full_disk_has_left_counts_a
         save_checkpoints(toy)
         node = toy.nodes["n0"]
         with monkeypatch.context() as patch, pytest.raises(OSError, match="No space"):
-            patch.setattr(RealFiles, "write_atomic", full)
+            patch.setattr("dledger.store.checkpoint.replace_atomically", full)
             node.running.save_checkpoint(*node.machine.checkpoint())
         await node.kill()
         await node.start()
