@@ -11,6 +11,7 @@ from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_info import PopInfo
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import (
     HOUR_MS,
     NO_KEY,
@@ -27,7 +28,6 @@ from tests.support.broker.secured import (
     end_transaction,
     heartbeat,
     pop,
-    position_of,
     pull,
     send,
 )

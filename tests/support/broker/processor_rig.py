@@ -294,6 +294,10 @@ class ProcessorRig:
 __all__ = ["ProcessorRig", "RigConnection", "broker_config"]
 
 
+def position_of(sent: Command) -> int:
+    return int(sent.ext["msgId"][16:], 16)
+
+
 def heartbeat(group: str = "CG", expression: str = "*", version: int = 1, model: str = "CLUSTERING") -> bytes:
     return (
         f'{{"clientID":"c1","consumerDataSet":[{{"groupName":"{group}","consumeType":"CONSUME_PASSIVELY",'

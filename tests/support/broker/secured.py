@@ -21,6 +21,7 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.pool import Client
 from quorate.remoting.signature import sign
 from tests.support.broker.node_rig import LOG, Cluster, cluster_of, send_ext
+from tests.support.broker.processor_rig import position_of
 from tests.support.env import wait_until
 from tests.support.security import SECRETS, access_config
 
@@ -58,10 +59,6 @@ class Request(NamedTuple):
     code: int
     ext: Mapping[str, object] = {}
     body: Any = b""
-
-
-def position_of(sent: Command) -> int:
-    return int(sent.ext["msgId"][16:], 16)
 
 
 def heartbeat(client_id: str, groups: Mapping[str, list[str]], producer_group: str = "") -> Request:

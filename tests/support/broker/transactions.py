@@ -7,7 +7,7 @@ from typing import Any
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 
 COMMIT, ROLL_BACK, UNKNOWN = 8, 12, 0
 
@@ -32,7 +32,7 @@ def end_ext(half: Command, decision: int, **changes: Any) -> dict[str, Any]:
     return {
         "producerGroup": "PG",
         "tranStateTableOffset": half.ext["queueOffset"],
-        "commitLogOffset": int(half.ext["msgId"][16:], 16),
+        "commitLogOffset": position_of(half),
         "commitOrRollback": decision,
         "fromTransactionCheck": "false",
         "msgId": half.ext["transactionId"],

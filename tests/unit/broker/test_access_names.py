@@ -16,6 +16,7 @@ from quorate.remoting.frames import FrameReader
 from quorate.remoting.message_codec import decode_stored_many, encode_batch_item, encode_record
 from quorate.remoting.pop_info import PopInfo
 from tests.support.broker.access_examples import long_names
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import (
     HOUR_MS,
     NO_KEY,
@@ -31,7 +32,6 @@ from tests.support.broker.secured import (
     end_transaction,
     heartbeat,
     pop,
-    position_of,
     pull,
     secured,
     send,

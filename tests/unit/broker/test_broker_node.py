@@ -27,6 +27,7 @@ from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import open_client
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
+from tests.support.broker.processor_rig import position_of
 from tests.support.env import test_env, wait_until
 
 CHANGED = RequestCode.NOTIFY_CONSUMER_IDS_CHANGED
@@ -71,7 +72,7 @@ async def test_a_killed_node_reads_its_log_again(tmp_path: Path) -> None:
         await cluster.kill("n0")
         await cluster.start("n0")
         await cluster.leader()
-        offset = int(sent.ext["msgId"][16:], 16)
+        offset = position_of(sent)
         answer = await client.call(address, RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset})
         assert b"kept" in bytes(answer.body)
         again = await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(key="x" * 32), b"kept")

@@ -21,7 +21,7 @@ from quorate._native import hot
 from quorate.remoting.codes import SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import encode_command
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 
 TIMEOUTS = {"election_timeout_ms_min": 1000, "election_timeout_ms_max": 2000}
 KEYED = "UNIQ_KEY\x010A0000051F901B6D7A4F0B1B2C3D0001\x02"
@@ -67,7 +67,7 @@ async def test_a_send_to_a_follower_is_stored_by_the_leader(two: Two) -> None:
     (answer,) = producer.received()
     assert answer.code == ResponseCode.SUCCESS and answer.ext["queueOffset"] == "0"
     assert answer.ext["transactionId"] == "0A0000051F901B6D7A4F0B1B2C3D0001"
-    stored = two.leader.state.reader.read_message(int(answer.ext["msgId"][16:], 16))
+    stored = two.leader.state.reader.read_message(position_of(answer))
     assert stored is not None and bytes(stored[48:56]) == bytes([10, 1, 2, 3]) + (4567).to_bytes(4)
     assert two.follower.forwarder.in_flight == 0
 
@@ -304,7 +304,7 @@ async def test_the_go_client_gets_no_error_for_a_send_back_that_it_can_repeat(
     two: Two, outcome: str, node: str, language: str
 ) -> None:
     """It takes any response for success."""
-    position = int(two.leader.send("T", b"failed").ext["msgId"][16:], 16)
+    position = position_of(two.leader.send("T", b"failed"))
     two.leader.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
     if outcome == "rejected":
         two.leader.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=4\n")
@@ -445,7 +445,7 @@ async def test_garbage_from_a_peer_is_ignored(two: Two, payload: bytes, capfd: p
 
 async def test_view_message_of_what_is_not_committed_here_asks_the_leader(two: Two) -> None:
     stored = two.leader.send("T", b"fresh")
-    offset = int(stored.ext["msgId"][16:], 16)
+    offset = position_of(stored)
     assert two.follower.tell(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset}) == []
     two.carry()
     (answer,) = two.follower.conn.received()
@@ -523,7 +523,7 @@ async def test_bytes_in_flight_are_bounded(two: Two, monkeypatch: pytest.MonkeyP
 async def test_view_message_waits_while_a_leader_is_elected(two: Two) -> None:
     """Acknowledged by a leader that died at once: whether it is committed only the next leader knows."""
     stored = two.leader.send("T", b"fresh")
-    offset = int(stored.ext["msgId"][16:], 16)
+    offset = position_of(stored)
     two.follower.group.leader_id = None
     assert two.follower.tell(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset}) == []
     two.follower.group.follow("n0")

@@ -20,7 +20,7 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message_codec import decode_stored
 from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext, popped
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.state_kit import copy_entries
 
 HOUR_S = 3_600
@@ -140,7 +140,7 @@ async def test_a_batch_can_be_acknowledged_after_retention_has_deleted_its_first
     tmp_path: Path, order: str
 ) -> None:
     client = PopClient(tmp_path)
-    positions = [int(client.rig.send("T", b"x").ext["msgId"][16:], 16) for _ in range(3)]
+    positions = [position_of(client.rig.send("T", b"x")) for _ in range(3)]
     info = client.take(order=order)[0][1]
     assert client.ack(info) == 0
     state = client.rig.state
@@ -206,7 +206,7 @@ async def test_a_rare_tag_is_found_behind_many_others(tmp_path: Path) -> None:
 
 async def test_retention_keeps_messages_that_may_be_redelivered(tmp_path: Path) -> None:
     client = PopClient(tmp_path)
-    positions = [int(client.rig.send("T", b"x").ext["msgId"][16:], 16) for _ in range(3)]
+    positions = [position_of(client.rig.send("T", b"x")) for _ in range(3)]
     taken = client.take()
     assert client.rig.state.trim_floor() == positions[0]
     client.ack(taken[0][1])

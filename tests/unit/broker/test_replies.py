@@ -17,7 +17,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectionLost, RequestTimeout
 from quorate.remoting.message import string_to_properties
 from quorate.remoting.message_codec import decode_stored
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 
 CLIENT = "10.0.0.5@1#2"
 TOPIC = "DefaultCluster_REPLY_TOPIC"
@@ -93,7 +93,7 @@ async def test_a_reply_is_pushed_to_its_requester_and_stored(group: Group, where
     assert push.ext["topic"] == TOPIC and push.ext["flag"] == "7" and push.ext["bornHost"] == "10.1.2.3:4567"
     pairs = string_to_properties(push.ext["properties"])
     assert pairs["CORRELATION_ID"] == "c1" and int(pairs["PUSH_REPLY_TIME"]) > 0
-    stored = group.leader.state.reader.read_message(int(answer.ext["msgId"][16:], 16))
+    stored = group.leader.state.reader.read_message(position_of(answer))
     assert stored is not None and decode_stored(stored).body == b"pong"
 
 

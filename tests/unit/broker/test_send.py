@@ -22,6 +22,7 @@ from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import tags_code
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
 from tests.support.broker.memory import MemoryConnection
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.state_kit import (
     START_MS,
     Node,
@@ -801,7 +802,7 @@ def sent(node: Node, **fields: Any) -> int:
     """Send to T; returns the physical offset."""
     with_topic(node, "T")
     answer = node.send_now("T", b"m", "TAGS\x01TagA\x02UNIQ_KEY\x01S1\x02KEYS\x01k\x02", **fields)
-    return int(answer.ext["msgId"][16:], 16)
+    return position_of(answer)
 
 
 def test_send_back_delays_to_the_retry_topic(node: Node) -> None:

@@ -15,7 +15,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import MessageExt, MessageQueue
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.state_kit import Node, send_backs_of
 
 
@@ -117,7 +117,7 @@ async def test_a_failed_send_back_can_be_retried(rig: ProcessorRig) -> None:
 async def test_a_message_that_awaits_repair_is_not_reported_as_gone(
     rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
-    ext = {"offset": int(rig.send("T", b"m").ext["msgId"][16:], 16), "group": "CG", "delayLevel": 1}
+    ext = {"offset": position_of(rig.send("T", b"m")), "group": "CG", "delayLevel": 1}
     monkeypatch.setattr(rig.group, "read", lambda *_: None)
     monkeypatch.setattr(rig.group, "is_unreadable", lambda _: True)
     async with trio.open_nursery() as nursery:

@@ -25,7 +25,7 @@ from quorate.remoting.message import Message, properties_to_string, string_to_pr
 from quorate.remoting.message_codec import encode_batch
 from tests.support.broker.clocks import HOUR_MS, HostClock, node_of, seconds_until
 from tests.support.broker.node_rig import cluster_of
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.state_kit import START_MS, Node, copy_entries, make_node, send_fields
 from tests.support.broker.trims import SEGMENT_BYTES
 
@@ -324,7 +324,7 @@ async def test_a_resent_retry_has_neither_its_delay_nor_its_topic(tmp_path: Path
     node = Node(rig.state, rig.loop, rig.broker.due_times, rig.group, None, None, None, None)
 
     def fail(sent: Command) -> None:
-        ext = {"offset": int(sent.ext["msgId"][16:], 16), "group": "CG", "delayLevel": 1}
+        ext = {"offset": position_of(sent), "group": "CG", "delayLevel": 1}
         assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, ext).code == ResponseCode.SUCCESS
 
     async with running(node), trio.open_nursery() as nursery:

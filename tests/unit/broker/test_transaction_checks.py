@@ -20,7 +20,7 @@ from broker.transactions.checkback import ROWS_MAX, CheckBackScheduler, Transact
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
-from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.transactions import COMMIT, ROLL_BACK, end, half_ext, send_half, stored
 from tests.support.env import wait_until
 
@@ -92,7 +92,7 @@ async def test_another_producer_of_the_group_ends_the_transaction(tmp_path: Path
         "topic": HALF_TOPIC,
         "bname": "broker-a",
         "tranStateTableOffset": "0",
-        "commitLogOffset": str(int(half.ext["msgId"][16:], 16)),
+        "commitLogOffset": str(position_of(half)),
         "msgId": "K",
         "transactionId": "K",
         "offsetMsgId": half.ext["msgId"],
@@ -120,7 +120,7 @@ async def test_a_follower_asks_the_producers_that_are_connected_to_it(tmp_path: 
             rig.state.app_message("n0", leader.group.sent[0][1])
         await wait_until(lambda: member.pushed)
     question = member.pushed[0]
-    assert question.ext["commitLogOffset"] == str(int(half.ext["msgId"][16:], 16))
+    assert question.ext["commitLogOffset"] == str(position_of(half))
     assert leader.ask(RequestCode.END_TRANSACTION, answer_to(question, COMMIT)).code == ResponseCode.SUCCESS
     assert len(stored(leader, "T")) == 1
 
@@ -245,7 +245,7 @@ async def test_a_half_message_that_an_earlier_release_moved_is_ended_by_its_firs
     halves = [send_half(rig, key) for key in ("A", "B", "C")]
     end(rig, halves[1], ROLL_BACK)
     begin_of_rest = rig.group.end_position
-    positions = (int(half.ext["msgId"][16:], 16) for half in halves[::2])
+    positions = (position_of(half) for half in halves[::2])
     records = [rig.state.reader.read_records(position, 1)[0] for position in positions]
     copies = [Reappend(half, HALF, 0, half.properties, half.sys_flag, half.physical_offset) for half in records]
     propose_reappends(rig.state, copies, [("half_moved", [(0, 3), (2, 4)])], ignore_result)
@@ -259,7 +259,7 @@ async def test_a_half_message_that_an_earlier_release_moved_is_ended_by_its_firs
     ]
     delivered = stored(rig, "T")
     assert [message.properties["UNIQ_KEY"] for message in delivered] == ["A", "C"]
-    first = int(halves[0].ext["msgId"][16:], 16)
+    first = position_of(halves[0])
     assert delivered[0].prepared_transaction_offset == first
     assert rig.state.trim_floor() == NOTHING_NEEDED
     assert rig.state.transactions.count_open(rig.state.queues.max_offset(HALF_TOPIC, 0)) == 0
@@ -269,7 +269,7 @@ async def test_a_half_message_that_a_full_disk_took_is_closed(tmp_path: Path) ->
     rig = make_rig(tmp_path)
     half = send_half(rig)
     rig.send("T", b"newer")
-    rig.group.first_position = int(half.ext["msgId"][16:], 16) + 1
+    rig.group.first_position = position_of(half) + 1
     rig.state.trim(rig.group.first_position)
     async with running(rig):
         await wait_until(lambda: not rig.state.transactions.is_open(0))

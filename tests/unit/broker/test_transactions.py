@@ -15,7 +15,7 @@ from broker.state.holds import NOTHING_NEEDED
 from broker.state.topics import HALF_TOPIC
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
-from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig, position_of
 from tests.support.broker.transactions import COMMIT, ROLL_BACK, UNKNOWN, end, end_ext, half_ext, send_half, stored
 
 
@@ -27,7 +27,7 @@ async def test_a_committed_message_is_delivered_once(rig: ProcessorRig) -> None:
         assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     (message,) = stored(rig, "T")
     assert (message.body, message.queue_id, message.sys_flag & 12) == (b"half K", 1, 8)
-    assert message.prepared_transaction_offset == int(half.ext["msgId"][16:], 16)
+    assert message.prepared_transaction_offset == position_of(half)
     assert message.properties["TAGS"] == "a"
 
 
@@ -173,7 +173,7 @@ async def test_older_members_and_switches_refuse_half_messages(tmp_path: Path) -
 
 async def test_the_log_is_kept_from_the_oldest_open_half_message_on(rig: ProcessorRig) -> None:
     halves = [send_half(rig, f"K{number}") for number in range(3)]
-    positions = [int(half.ext["msgId"][16:], 16) for half in halves]
+    positions = [position_of(half) for half in halves]
     assert rig.state.trim_floor() == positions[0]
     end(rig, halves[1], ROLL_BACK)
     assert rig.state.trim_floor() == positions[0]

@@ -13,6 +13,7 @@ from broker.pop.lease_service import EVIDENCE_WAIT_S
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.node_rig import send_ext
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import G, T, U, heartbeat
 from tests.support.grpc.consumers import (
     HEARTBEAT,
@@ -188,7 +189,7 @@ async def test_retries_of_a_pull_consumer_reach_the_grpc_consumer_that_takes_ove
         address, beat = rig.cluster.address(rig.leader), heartbeat("classic", {G: [T, f"%RETRY%{G}"]})
         await rig.remoting.call(address, beat.code, {}, json.dumps(beat.body).encode())
         for _ in range(5):
-            position = int((await send_to(rig, 0)).ext["msgId"][16:], 16)
+            position = position_of(await send_to(rig, 0))
             ext = {"group": G, "offset": position, "delayLevel": 1}
             await rig.remoting.call(address, RequestCode.CONSUMER_SEND_MSG_BACK, ext)
         ext = {"consumerGroup": G, "topic": T, "queueId": 0, "commitOffset": 5}
