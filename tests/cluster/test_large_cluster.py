@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness import wire
+from dledger.store.format import CHECKPOINT_FILE
 from quorate._limits import FRAME_BYTES
 from quorate.remoting.codes import RequestCode
 from tests.support.cluster.harness import BROKERS, Cluster, cluster, quorate, wait_for
@@ -92,6 +93,21 @@ def check_peak_memory(running: Cluster) -> None:
         assert int(peak_kib) * 1024 < MEMORY_BYTES
 
 
+def take_checkpoints(running: Cluster) -> None:
+    """Make every broker save a checkpoint, which is the peak of its memory use, by deleting a topic."""
+    running.run_json("topic", "create", "short-lived")
+    asked_at = time.time()
+    running.run_json("topic", "delete", "short-lived", "--yes")
+
+    def are_saved() -> bool:
+        try:
+            return all((running.data / name / "raft" / CHECKPOINT_FILE).stat().st_mtime > asked_at for name in BROKERS)
+        except FileNotFoundError:  # a broker is replacing it
+            return False
+
+    wait_for(are_saved, HANG_S, "the checkpoints", 1.0)
+
+
 def terms(running: Cluster) -> set[int]:
     return {row["term"] for name, row in running.status().items() if name in BROKERS}
 
@@ -156,8 +172,8 @@ def test_every_listing_works_without_an_election(tmp_path: Path, other_ports: in
         assert shown["summary"]["groups"] == shown["summary"]["lag"] == GROUPS
         metrics = "".join(fetch(f"http://127.0.0.1:{other_ports + port}/metrics") for port in (1, 11, 21, 31))
         assert sum(map(float, re.findall(r"(?m)^rocketmq_consumer_lag_messages\{.* (\S+)$", metrics))) == GROUPS
-        running.run_json("topic", "create", "short-lived")
-        running.run_json("topic", "delete", "short-lived", "--yes")  # makes every broker take a checkpoint
+        with timed("checkpoints"):
+            take_checkpoints(running)
         assert children(running) == pids
         for other in (each for each in running.processes() if each != name):
             check_peak_memory(running)  # a restart resets it
