@@ -165,7 +165,15 @@ class BrokerContext:
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.pop_batcher = PopBatcher(state, loop)
         self.offsets = OffsetService(
-            state, loop, settings, self.clients, self.long_poll, self.pop_waits, self.pop_batcher.flush, self.jobs
+            state,
+            loop,
+            settings,
+            self.clients,
+            self.long_poll,
+            self.pop_waits,
+            self.pop_batcher.flush,
+            self.jobs,
+            self.subscribers.subscribe,
         )
         self.windows = WindowService(state, self.offsets)
         host, stats = self.config.advertised[0], self.stats

@@ -233,6 +233,7 @@ class PullConsumer:
         """Commit the group's offset in `queue` and wait until it is stored. Raises RequestRefused or Unavailable.
 
         The last write wins. In a failover the request is retried, and its first attempt may overwrite a later commit.
+        A work queue is not rewound over finished tasks, and rejects an offset beyond its end.
         """
         try:
             await update_offset(self._client, self.group, queue, offset, timeout=timeout)

@@ -117,6 +117,7 @@ class OffsetService:
         pop_waits: PopWaits,
         flush_pops: Callable[[], None],
         jobs: Jobs,
+        subscribe: Callable[[str, str], None],
     ) -> None:
         self._state = state
         self._loop = loop
@@ -127,6 +128,7 @@ class OffsetService:
         self._pop_waits = pop_waits
         self._flush_pops = flush_pops
         self._jobs = jobs
+        self._subscribe = subscribe
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
@@ -155,7 +157,7 @@ class OffsetService:
 
     # --------------------------------------------------------------------------------------------------- committing
 
-    def update(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
+    def update(self, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
 
         Returns False and ignores the offset in two cases: the consumer has not yet seen an offset reset, or the offset
@@ -165,12 +167,29 @@ class OffsetService:
             return False
         if self.recreated and self.recreated.is_stale(group, topic, queue_id, offset):
             return False
-        holds = self._state.holds
-        if holds.is_work_queue(topic) and 0 <= offset < (self._state.offsets.query(group, topic, queue_id) or 0):
-            offset = max(offset, holds.start(group, topic, queue_id))
-        if offset >= 0:  # the Node client sends -1 before its first message
-            self._state.offsets.update(group, topic, queue_id, offset)
+        if offset < 0:  # the Node client sends -1 before its first message
+            return True
+        if self._state.holds.is_work_queue(topic):
+            return self._update_work_queue(group, topic, queue_id, offset) or True
+        self._state.offsets.update(group, topic, queue_id, offset)
         return True
+
+    def _update_work_queue(self, group: str, topic: str, queue_id: int, offset: int) -> Failure | None:
+        """Buffer an offset so that it neither repeats finished tasks nor skips those that are yet to be sent."""
+        state, key = self._state, (group, topic, queue_id)
+        if offset > (end := self._queues.max_offset(topic, queue_id)):
+            message = f"queue {queue_id} of the work queue {topic} ends at {end}: commit at most that, not {offset}"
+            return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)
+        if stored is None:
+            self._subscribe(group, topic)  # or it would read its other queues from their first messages
+        elif offset < stored <= end:  # 0.5.0 stored offsets beyond the end, which may be corrected
+            offset = max(offset, state.holds.start(*key))
+        # That bound is computed from committed offsets, so it does not protect the progress that is on its way.
+        ahead = max(state.offsets.uncommitted(*key) or 0, state.tables.pop.next_offset(key) or 0)
+        if offset > ahead or ahead <= (stored or 0):
+            state.offsets.update(*key, offset)
+        return None
 
     def commit(
         self, caller: Caller, group: str, topic: str, queue_id: int, offset: int, done: Callback[bool] | None

@@ -205,8 +205,10 @@ class Holds:
             started = self.started.setdefault(topic, {})
             left = sorted(self.departed(topic), key=lambda each: sum(offsets.of_topic(each, topic).values()))
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
+            # The offsets of a deleted group count only if no other group has taken over.
+            is_replaced = bool(groups or left) and self._tables.groups.get(group) is None
             groups = groups or left[-1:] or list(islice(offsets.groups_of(topic), 1))
-            groups += [group] * offsets.has_offsets(group, topic)
+            groups += [group] * (offsets.has_offsets(group, topic) and not is_replaced)
         found = []
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)

@@ -117,8 +117,8 @@ class OffsetTable:
         self.moves = QueueMoves()
         """Every offset is translated with these before it is stored."""
         self._delta: dict[tuple[str, str, int], int] = {}
-        self._in_flight: dict[tuple[str, str, int], int] = {}
-        """Number of uncommitted entries that change each (group, topic, queue id)."""
+        self._in_flight: dict[tuple[str, str, int], list[int]] = {}
+        """The offsets that uncommitted entries set for each (group, topic, queue id), oldest first."""
         self.on_buffered: list[Callable[[], None]] = []
         """Called when an update has been buffered, which must be written to the log soon."""
         self.on_moving: list[Callable[[str, str, int, int, bool], None]] = []
@@ -170,6 +170,13 @@ class OffsetTable:
         """Return the new consumer offset that the leader has received but not yet written to the log, or None."""
         offset = self._delta.get((group, topic, queue_id), BEGUN)
         return offset if offset >= 0 else None
+
+    def uncommitted(self, group: str, topic: str, queue_id: int) -> int | None:
+        """Return the newest update of a consumer offset that is buffered or proposed, or None if there is none."""
+        offset, proposed = self.unlogged(group, topic, queue_id), self._in_flight.get((group, topic, queue_id))
+        if offset is None and proposed and proposed[-1] >= 0:
+            return self.moves.translate(topic, queue_id, proposed[-1])
+        return offset
 
     def has_offsets(self, group: str, topic: str) -> bool:
         """Return whether the group has a committed offset in any queue of the topic."""
@@ -283,17 +290,16 @@ class OffsetTable:
             self.remove_group(name)
 
     def stage(self, rows: list[OffsetRow]) -> None:
-        for group, topic, queue_id, _offset in rows:
-            key = (group, topic, queue_id)
-            self._in_flight[key] = self._in_flight.get(key, 0) + 1
+        for group, topic, queue_id, offset in rows:
+            self._in_flight.setdefault((group, topic, queue_id), []).append(offset)
 
     def discard(self, rows: list[OffsetRow]) -> None:
         for group, topic, queue_id, _offset in rows:
-            self._untrack((group, topic, queue_id))
+            self._untrack((group, topic, queue_id), -1)
 
     def apply(self, rows: list[OffsetRow]) -> None:
         for group, topic, queue_id, offset in rows:
-            self._untrack((group, topic, queue_id))
+            self._untrack((group, topic, queue_id), 0)
             if self.moves.committed:
                 offset = self.moves.translate(topic, queue_id, offset)
             queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
@@ -317,10 +323,10 @@ class OffsetTable:
             self._readers.setdefault(topic, []).append(group)
         return topics[topic]
 
-    def _untrack(self, key: tuple[str, str, int]) -> None:
-        count = self._in_flight.get(key, 0)
+    def _untrack(self, key: tuple[str, str, int], index: int) -> None:
+        count = len(self._in_flight.get(key, ()))
         if count > 1:
-            self._in_flight[key] = count - 1
+            del self._in_flight[key][index]
         elif count == 1:
             del self._in_flight[key]
         else:

@@ -1,4 +1,4 @@
-"""No reset or clone makes a work queue deliver a finished task again."""
+"""No reset, clone or offset commit makes a work queue deliver a finished task again, or skip a later one."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ REWINDS = {
         {"topic": "T", "group": "G", "timestamp": 0, "isForce": "true"},
     ),
     "clone": (RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "old", "destGroup": "G", "topic": "T"}),
+    "old commit": (RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 0)),
+    "commit beyond the end": (RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 1000)),
 }
 
 
@@ -93,6 +95,57 @@ async def test_an_offset_commit_repeats_no_finished_task(tmp_path):
     assert [node.ack(info) for _, info in node.take()] == [ResponseCode.SUCCESS]
     assert node.rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 0)).code == ResponseCode.SUCCESS
     assert node.bodies() == []
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_the_highest_of_concurrent_commits_wins(tmp_path, seed):
+    node, rng, highest = work_queue(tmp_path, sent=40), random.Random(seed), 0
+    for step in range(40):
+        node.begin(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", offset := rng.randint(0, step)))
+        highest = max(highest, offset)
+        if rng.random() < 0.3:
+            node.settle()
+            assert node.rig.state.offsets.query("G", "T", 0) == highest
+        elif rng.random() < 0.3:
+            node.rig.group.commit(1)
+
+
+async def test_an_old_commit_behind_an_uncommitted_pop_repeats_no_task(tmp_path):
+    node = work_queue(tmp_path, sent=4)
+    pop = node.begin(RequestCode.POP_MESSAGE, pop_ext())
+    node.begin(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 1))
+    node.settle()
+    assert [node.ack(info) for _, info in popped(pop.received()[0])] == [ResponseCode.SUCCESS] * 4
+    assert node.bodies() == []
+
+
+async def test_a_commit_beyond_the_end_is_rejected(tmp_path):
+    node = work_queue(tmp_path, sent=1)
+    response = node.rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 2))
+    assert response.code != ResponseCode.SUCCESS
+    assert "ends at 1" in response.remark
+    node.rig.send("T", b"later")
+    assert node.bodies() == ["task", "later"]
+
+
+async def test_a_commit_that_subscribes_a_group_repeats_no_task(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 8, WORK, "old", queues=4)
+        assert len(await finish_all(mq, "old", pop=True)) == 8
+        await mq.admin.create_group("new")
+        ext = commit_ext("new", 0) | {"topic": "jobs"}
+        await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_CONSUMER_OFFSET, ext)
+        assert await finish_all(mq, "new", pop=True) == []
+
+
+@pytest.mark.parametrize("by", ["the operator", "its first pop"])
+async def test_a_deleted_group_that_returns_to_its_offsets_repeats_no_task(tmp_path, by):
+    node = work_queue(tmp_path, sent=4, old_offset=1)
+    assert [node.ack(info) for _, info in node.take()] == [ResponseCode.SUCCESS] * 4
+    node.rig.send("T", b"unfinished")
+    if by == "the operator":
+        node.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"old"}')
+    assert node.bodies(consumerGroup="old") == ["unfinished"]
 
 
 async def test_a_clone_behind_an_uncommitted_pop_repeats_no_task(tmp_path):
