@@ -57,7 +57,7 @@ FILLED_LOOK_S = 0.25
 DRAIN_S = 5.0
 MANAGED_DRAIN_S = 2.0
 MANAGED_STOP_WAIT_S = 15.0
-"""Replaces STOP_WAIT_S under `quorate up`, where `quorate restart NODE` must finish within 30 s."""
+"""Replaces STOP_WAIT_S under `quorate up`, where `quorate restart NODE` gives up on a node that idles for 30 s."""
 RETURN_MEMORY_EVERY_S = 60.0
 
 

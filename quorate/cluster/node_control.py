@@ -12,6 +12,11 @@ from quorate.runtime.system.local_socket import ask_local
 from quorate.runtime.system.processes import is_stopped
 
 RESTART_WITHIN_S: Final = 60.0
+"""The default timeout of each step of `quorate restart --rolling`."""
+RESTART_MAX_S: Final = 600.0
+"""The supervisor's longest wait for a restart that makes progress. A node in an endless loop also uses CPU time."""
+RESPONSE_WITHIN_S: Final = RESTART_MAX_S + 30.0
+"""The timeout at both ends of the control socket, which leaves the supervisor time to report a failed restart."""
 
 
 class ControlFailed(ClusterError):
@@ -23,7 +28,7 @@ class SupervisorUnreachable(ControlFailed):
 
 
 class RestartTimedOut(ControlFailed):
-    """Raised when a restarted node is not ready within RESTART_WITHIN_S."""
+    """Raised when a restarted node is not ready within RESPONSE_WITHIN_S."""
 
 
 def process_state(node: RunningNode) -> str:
@@ -61,11 +66,11 @@ async def restart_node(state: UpState, name: str) -> int:
     Raises ControlFailed.
     """
     try:
-        reply = await ask_local(state.control, {"do": "restart", "node": name}, timeout_s=RESTART_WITHIN_S)
+        reply = await ask_local(state.control, {"do": "restart", "node": name}, timeout_s=RESPONSE_WITHIN_S)
     except (OSError, ValueError) as error:
         raise SupervisorUnreachable(f"the supervisor does not respond ({error})") from None
     except trio.TooSlowError:
-        raise RestartTimedOut(f"{name} not ready again within {RESTART_WITHIN_S:.0f} s") from None
+        raise RestartTimedOut(f"{name} not ready again within {RESPONSE_WITHIN_S:.0f} s") from None
     if "error" in reply:
         raise ControlFailed(str(reply["error"]))
     return int(reply["pid"])

@@ -11,7 +11,7 @@ import json
 import signal
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -34,6 +34,7 @@ from quorate.cluster.layout import (
     lost_folders,
     prepare,
 )
+from quorate.cluster.node_control import RESPONSE_WITHIN_S, RESTART_MAX_S
 from quorate.cluster.ports import refuse_taken_ports
 from quorate.cluster.state_writer import StateWriter
 from quorate.runtime.env import Env
@@ -48,10 +49,10 @@ RESTART_AFTER_FAILED_STARTS_S = 10.0
 FAILED_STARTS_MAX = 5
 """After this many consecutive failed starts, the restart delay rises to RESTART_AFTER_FAILED_STARTS_S."""
 READY_WITHIN_S = 30.0
-"""Startup fails after this many seconds without progress. As long as the nodes make progress, it may take longer."""
+"""Startup or a requested restart fails after this many seconds without progress. With progress, it may take longer."""
 PROGRESS_LOOK_S = 0.5
 WORK_CPU_S = 0.5
-"""A starting node counts as making progress while it uses CPU time, measured in steps of this many seconds."""
+"""A starting or restarting node makes progress while it uses CPU time, measured in steps of this many seconds."""
 STOP_WITHIN_S = 8.0
 DOUBLED_WITHIN_S = 0.5
 MENDING = frozenset({"repairing", "installing"})
@@ -111,6 +112,10 @@ class _Slot:
     """Set to end the wait before the node's automatic restart early, because a restart or shutdown was requested."""
     ready: trio.Event = field(factory=trio.Event)
     """Set when the current process is ready."""
+
+    def work(self) -> tuple[int, int] | None:
+        """Return the pid of the current process and its CPU time in steps of WORK_CPU_S, or None if there is none."""
+        return None if self.child is None else (self.child.pid, int(cpu_seconds(self.child.pid) / WORK_CPU_S))
 
 
 @define
@@ -284,7 +289,8 @@ class Supervisor:
             nursery.start_soon(self._files.run)
             for slot in self._slots.values():
                 nursery.start_soon(self._supervise, slot)
-            await nursery.start(serve_local, self._control, self._handle_request)
+            serve = partial(serve_local, respond_within_s=RESPONSE_WITHIN_S)
+            await nursery.start(serve, self._control, self._handle_request)
             with trio.CancelScope() as starting:
                 nursery.start_soon(self._cancel_on_stop, starting)
                 await self._wait_ready()
@@ -319,17 +325,28 @@ class Supervisor:
 
     async def _is_ready_in_time(self) -> bool:
         """Wait until all nodes are ready and all leaders registered. Return False if startup stops making progress."""
+
+        async def all_ready() -> None:
+            for slot in self._slots.values():
+                await slot.ready.wait()
+            for leadership in self._leaderships.values():
+                await leadership.known.wait()
+                await leadership.routed.wait()
+
+        return await self._wait_while_progressing(all_ready, self._progress)
+
+    async def _wait_while_progressing(self, wait: Callable[[], Awaitable[None]], measure: Callable[[], object]) -> bool:
+        """Return True once `wait` returns, or False once the result of `measure` has not changed for READY_WITHIN_S.
+
+        `wait` is cancelled for each measurement, and then called again.
+        """
         clock = self._env.clock
-        progress, since = self._progress(), clock.monotonic()
+        progress, since = measure(), clock.monotonic()
         while clock.monotonic() - since < READY_WITHIN_S:
             with clock.move_on_after(PROGRESS_LOOK_S):
-                for slot in self._slots.values():
-                    await slot.ready.wait()
-                for leadership in self._leaderships.values():
-                    await leadership.known.wait()
-                    await leadership.routed.wait()
+                await wait()
                 return True
-            before, progress = progress, self._progress()
+            before, progress = progress, measure()
             if progress != before:
                 since = clock.monotonic()
         return False
@@ -340,11 +357,7 @@ class Supervisor:
         It consists of the CPU time of each starting node and the number of Raft groups without a leader. Restarted
         nodes are left out, so that a crash loop does not count as progress.
         """
-        work = [
-            int(cpu_seconds(slot.child.pid) / WORK_CPU_S)
-            for slot in self._slots.values()
-            if slot.child is not None and not slot.was_ready
-        ]
+        work = [slot.work() for slot in self._slots.values() if not slot.was_ready]
         return work, len(self._leaderless())
 
     async def _why_not_ready(self) -> str:
@@ -657,20 +670,27 @@ class Supervisor:
         if reason is not None:
             return {"error": reason}
         before = slot.child.pid if slot.child is not None else None
-        ended_ready = slot.ready
-        self._begin_restart(slot, signal.SIGTERM)
-        with self._env.clock.move_on_after(READY_WITHIN_S):
-            while slot.ready is ended_ready:
+        name = slot.node.name
+        ended_ready = begun = slot.ready
+
+        async def ready_or_exited() -> None:
+            nonlocal begun
+            while begun is ended_ready:
                 await self._env.clock.sleep(0.01)
-            begun = slot.ready
+                begun = slot.ready
             while not begun.is_set() and slot.ready is begun and slot.failed_starts == 0:
                 await self._env.clock.sleep(0.01)
-            if slot.child is not None and begun.is_set():
-                return {"node": slot.node.name, "pid": slot.child.pid, "pid_before": before}
-            return {"error": f"{slot.node.name} exited before it was ready\n{self._log_tail(slot.node.name)}"}
-        return {
-            "error": f"{slot.node.name} not ready again within {READY_WITHIN_S:.0f} s\n{self._log_tail(slot.node.name)}"
-        }
+
+        self._begin_restart(slot, signal.SIGTERM)
+        problem = f"not ready again within {RESTART_MAX_S:.0f} s"
+        with self._env.clock.move_on_after(RESTART_MAX_S):
+            if not await self._wait_while_progressing(ready_or_exited, slot.work):
+                problem = f"not ready again, and no progress seen for {READY_WITHIN_S:.0f} s"
+            elif slot.child is not None and begun.is_set():
+                return {"node": name, "pid": slot.child.pid, "pid_before": before}
+            else:
+                problem = "exited before it was ready"
+        return {"error": f"{name} {problem}\n{self._log_tail(name)}"}
 
     # --- events ---
 

@@ -50,6 +50,7 @@ async def serve_local(
     handle: Callable[[dict[str, Any]], Awaitable[dict[str, Any]]],
     *,
     connections_max: int = 16,
+    respond_within_s: float = 60.0,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve one JSON request per connection until cancelled, on a Unix socket that only this user can open."""
@@ -66,10 +67,11 @@ async def serve_local(
 
     async def serve_connection(stream: trio.SocketStream) -> None:
         async with stream, limit:
-            with trio.move_on_after(60):
+            with trio.move_on_after(60) as waiting:
                 try:
                     line = await _read_line(stream)
                     request = json.loads(line)
+                    waiting.relative_deadline = respond_within_s
                     reply = await handle(request) if isinstance(request, dict) else {"error": "not a JSON object"}
                     await stream.send_all(json.dumps(reply).encode() + b"\n")
                 except (trio.BrokenResourceError, ValueError, RecursionError):

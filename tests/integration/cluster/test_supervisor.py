@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 from attrs import evolve
 
 from quorate.cluster.config import ClusterConfig
 from quorate.cluster.layout import Layout, UpRefused, read_identity, read_up_state
-from quorate.cluster.node_control import ControlFailed, pause_node, process_state, restart_node
+from quorate.cluster.node_control import RESTART_MAX_S, ControlFailed, pause_node, process_state, restart_node
 from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.cluster.supervisor import Event, NotReadyInTime, StartFailed, Supervisor
 from quorate.runtime.env import Env
@@ -308,6 +309,62 @@ async def test_a_node_may_be_restarted_while_it_starts_again(env: Env, tmp_path:
             await wait_until(lambda: starts() == 3, what="the one after it")
             late.unlink()
         assert replies[0].get("node") == "n1", replies
+
+
+@pytest.mark.parametrize("phase", ["stopping", "late"])
+async def test_a_restart_may_take_long_while_the_node_is_at_work(
+    env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, phase: str
+) -> None:
+    hold, polls = tmp_path / f"n2.{phase}", itertools.count()
+
+    def cpu_seconds(pid: int) -> float:
+        if (seconds := next(polls)) == 20:  # twice READY_WITHIN_S
+            monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", HANG_S)
+            hold.unlink()
+        return seconds
+
+    async with running(env, tmp_path, []) as supervisor:
+        hold.touch()
+        monkeypatch.setattr("quorate.cluster.supervisor.PROGRESS_LOOK_S", 0.05)
+        monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 0.5)
+        monkeypatch.setattr("quorate.cluster.supervisor.cpu_seconds", cpu_seconds)
+        before = pids(supervisor)["n2"]
+        assert await restart_node(supervisor.state(), "n2") == pids(supervisor)["n2"] != before
+
+
+@pytest.mark.parametrize("phase", ["stopping", "late"])
+@pytest.mark.parametrize(
+    ("cpu_step", "limit", "text"),
+    [(0, "READY_WITHIN_S", ", and no progress seen for 1 s"), (1, "RESTART_MAX_S", " within 1 s")],
+    ids=["idle", "spinning"],
+)
+async def test_a_restart_reports_a_stuck_node(
+    env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, phase: str, cpu_step: int, limit: str, text: str
+) -> None:
+    hold, seconds = tmp_path / f"n2.{phase}", itertools.count(step=cpu_step)
+    async with running(env, tmp_path, []) as supervisor:
+        hold.touch()
+        monkeypatch.setattr(f"quorate.cluster.supervisor.{limit}", 0.6)
+        monkeypatch.setattr("quorate.cluster.supervisor.cpu_seconds", lambda pid: next(seconds))
+        with pytest.raises(ControlFailed, match=f"n2 not ready again{text}\n.*its log"):
+            await restart_node(supervisor.state(), "n2")
+        hold.unlink()
+
+
+def test_the_control_socket_outwaits_the_longest_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = trio.testing.MockClock(rate=1)
+
+    async def restart(self: Supervisor, slot: object) -> dict[str, int]:
+        clock.jump(RESTART_MAX_S)
+        await trio.testing.wait_all_tasks_blocked()
+        return {"pid": 7}
+
+    async def main() -> None:
+        async with running(real_env(), tmp_path, []) as supervisor:
+            assert await restart_node(supervisor.state(), "n2") == 7
+
+    monkeypatch.setattr(Supervisor, "_restart", restart)
+    trio.run(main, clock=clock)
 
 
 async def refusal(env: Env, config: ClusterConfig, folder: Path) -> str:

@@ -3,7 +3,7 @@
 DATA/leader with "n1 2" makes that node lead in that term. DATA/n1.exit has words to print and an exit code, and ends
 the node at once. If DATA/n1.filled exists, n1 reports that it has been filled. While DATA/n1.late exists, n1 is not
 ready. While DATA/n1.loading exists, n1 does not even have its signal handlers. While DATA/unregistered exists, no
-leader registers.
+leader registers. While DATA/n1.stopping exists, n1 does not exit after SIGTERM.
 """
 
 import json
@@ -22,6 +22,11 @@ def main() -> None:
     def say(**event: object) -> None:
         os.write(events, json.dumps(event).encode() + b"\n")
 
+    def stop(*_: object) -> None:
+        while (data / f"{name}.stopping").exists():
+            time.sleep(0.05)
+        sys.exit(0)
+
     with (data / f"{name}.starts").open("a") as starts:
         starts.write(" ".join(arguments) + "\n")
     order = data / f"{name}.exit"
@@ -31,7 +36,7 @@ def main() -> None:
         sys.exit(int(code))
     while (data / f"{name}.loading").exists():
         time.sleep(0.05)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    signal.signal(signal.SIGTERM, stop)
     signal.signal(signal.SIGINT, lambda *_: sys.exit(0))
     (data / name / "raft").mkdir(parents=True, exist_ok=True)
     (data / name / "raft" / "format.json").touch()
