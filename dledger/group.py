@@ -413,8 +413,10 @@ class RaftGroup:
 
     def is_unreadable(self, position: int) -> bool:
         """Return whether a read at `position` may fail because of damage, or because the log is not being served."""
-        spans = () if self._driver is None else self._driver.store.retained.spans(position, position + 1)
-        return self._driver is None or any(file.is_damaged for _start, _end, file in spans)
+        driver = self._driver
+        if driver is None or driver.is_reopening:
+            return True
+        return any(file.is_damaged for _start, _end, file in driver.store.retained.spans(position, position + 1))
 
     def count_retained(self, start: int, end: int) -> int:
         """Return an upper bound of the number of ranges that compaction has kept in [start, end)."""

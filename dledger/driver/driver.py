@@ -404,6 +404,11 @@ class Driver:
             self._leaving = reason
         self.schedule_iteration()
 
+    @property
+    def is_reopening(self) -> bool:
+        """Whether `reopen` has been called, for example because a read has found damage."""
+        return self._leaving is not None
+
     def stop(self) -> None:
         self._is_stopping = True
         self.schedule_iteration()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import zlib
 from pathlib import Path
 
 import pytest
 import trio
 
+from broker.produce.retries import MESSAGE_GONE
+from broker.service import LOG_UNAVAILABLE
 from broker.storage.key_index import index_key
+from dledger.store.verify import CHUNK_BYTES
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
@@ -200,6 +204,47 @@ async def test_the_go_client_gives_up_a_message_that_retention_has_removed(tmp_p
         await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
         await wait_until(lambda: rig.broker().state.queues.min_offset(T, 0) > 1, limit=30, every=0.5)
         assert await send_back_as_go(rig, position, at) == ResponseCode.NO_PERMISSION
+
+
+@pytest.mark.parametrize("is_hot", [True, False], ids=["hot", "cold"])
+@pytest.mark.parametrize("bad_byte", [0, 50], ids=["size", "rest"])
+async def test_a_disk_error_does_not_make_a_message_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_hot: bool, bad_byte: int
+) -> None:
+    async with secured(tmp_path) as rig:
+        position, raft = position_of(await rig.ok("producer", send())), rig.broker().state.raft
+        monkeypatch.setattr(raft, "is_hot", lambda _: is_hot)
+        assert (await rig.ask("consumer", send_back(position + 1))).remark == f"{MESSAGE_GONE}, {position + 1}"
+        driver = raft._driver
+        file = driver.store._by_base[0].file
+        pread = type(file).pread
+
+        def failing(self: object, nbytes: int, offset: int) -> bytes:
+            if self is file and offset <= position + bad_byte < offset + nbytes:
+                raise OSError(errno.EIO, "Input/output error")
+            return pread(self, nbytes, offset)
+
+        async def failing_in_thread(self: object, nbytes: int, offset: int) -> bytes:
+            await trio.lowlevel.checkpoint()
+            return failing(self, nbytes, offset)
+
+        monkeypatch.setattr(type(file), "pread", failing)
+        monkeypatch.setattr(type(file), "pread_in_thread", failing_in_thread)
+        monkeypatch.setattr(driver, "_transfer_leadership", trio.Event().wait)  # the node stays the leader
+        assert (await rig.ask("consumer", send_back(position))).remark == LOG_UNAVAILABLE.message
+        assert await send_back_as_go(rig, position, "leader") is None
+        assert (await rig.ask("consumer", send_back(-1))).remark == f"{MESSAGE_GONE}, -1"
+
+
+async def test_a_large_message_with_unverified_checksums_is_not_gone(tmp_path: Path) -> None:
+    """After a restart, the event loop can read the size of such a message, but only a thread can read all of it."""
+    async with secured(tmp_path) as rig:
+        position = position_of(await rig.ok("producer", send(body=bytes(3 * CHUNK_BYTES))))
+        state = rig.broker().state
+        segment = state.raft._driver.store._by_base[0]
+        segment.unverified = bytearray(b"\1") * -(-segment.nbytes // CHUNK_BYTES)
+        assert state.reader.read_message(position) is None
+        await rig.ok("consumer", send_back(position))
 
 
 async def test_a_record_inside_a_body_is_not_a_message(tmp_path: Path) -> None:
