@@ -19,8 +19,6 @@ from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, fa
 from broker.state.groups import retry_topic_config, validate_retry_topic
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.storage.records import (
-    MAGIC_V1,
-    MAGIC_V2,
     MAX_V1_TOPIC_BYTES,
     SYS_TRANSACTION_MASK,
     Record,
@@ -240,21 +238,11 @@ class SendBackService:
         data = from_disk or (state.reader.read_message(position) if position >= 0 else None)
         if data is not None:
             self._redeliver(principal, request, group, decode_record(data), done)
-        elif from_disk is not None or not self._needs_cold_read(position):
+        elif from_disk is not None or not state.reader.is_cold(position):
             may_exist = position >= state.raft.first_position and state.raft.is_unreadable(position)
             done(LOG_UNAVAILABLE if may_exist else Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
         elif not self._jobs.start(read_and_retry, done, caller.peer_text):
             done(TOO_MANY_READS)
-
-    def _needs_cold_read(self, position: int) -> bool:
-        """Return whether a thread may find a message that the event loop could not read.
-
-        `is_cold` checks only the first bytes, but the rest of a large message may still be unverified after a restart.
-        """
-        if self._state.reader.is_cold(position):
-            return True
-        head = self._state.raft.read(position, 8) if position >= 0 else None
-        return head is not None and int.from_bytes(head[4:]) in (MAGIC_V1, MAGIC_V2)
 
     def _validate(self, request: SendBack) -> SubscriptionGroupConfig | Failure:
         """Return the consumer group's configuration, or the reason to reject the request."""

@@ -17,6 +17,7 @@ from broker.storage.records import (
     store_timestamp_of,
 )
 from broker.storage.store_times import NotCached
+from dledger.store.verify import CHUNK_BYTES
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -58,12 +59,14 @@ class MessageReader:
     def is_cold(self, physical_offset: int) -> bool:
         """Return whether the message at this position must be read from disk, with `read_message_cold`.
 
-        That is the case if it is not in memory, or if its integrity has not been checked since the node started.
+        That is the case if it is not in memory, or so large that only a thread may verify it after a restart.
         """
         raft = self._raft
         if not raft.first_position <= physical_offset <= raft.committed_position - 8:
             return False
-        return not raft.is_hot(physical_offset) or raft.read(physical_offset, 8) is None
+        if not raft.is_hot(physical_offset) or (head := raft.read(physical_offset, 8)) is None:
+            return True
+        return _record_size(head) > CHUNK_BYTES
 
     async def read_message_cold(self, physical_offset: int) -> bytes | None:
         """Read a message from the disk. Return None if no message begins at this position."""

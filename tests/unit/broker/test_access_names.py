@@ -236,15 +236,19 @@ async def test_a_disk_error_does_not_make_a_message_gone(
         assert (await rig.ask("consumer", send_back(-1))).remark == f"{MESSAGE_GONE}, -1"
 
 
-async def test_a_large_message_with_unverified_checksums_is_not_gone(tmp_path: Path) -> None:
+@pytest.mark.parametrize("action", ["send back", "view", "commit"])
+async def test_a_large_message_with_unverified_checksums_is_not_gone(tmp_path: Path, action: str) -> None:
     """After a restart, the event loop can read the size of such a message, but only a thread can read all of it."""
     async with secured(tmp_path) as rig:
-        position = position_of(await rig.ok("producer", send(body=bytes(3 * CHUNK_BYTES))))
-        state = rig.broker().state
+        body = bytes(3 * CHUNK_BYTES)
+        half = send(T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", body, a="PG", f=4)
+        sent = await rig.ok("producer", half if action == "commit" else send(body=body))
+        position, state = position_of(sent), rig.broker().state
         segment = state.raft._driver.store._by_base[0]
         segment.unverified = bytearray(b"\1") * -(-segment.nbytes // CHUNK_BYTES)
         assert state.reader.read_message(position) is None
-        await rig.ok("consumer", send_back(position))
+        request = {"send back": send_back(position), "view": view(position)}.get(action) or end_transaction(sent)
+        await rig.ok("root", request)
 
 
 async def test_a_record_inside_a_body_is_not_a_message(tmp_path: Path) -> None:
