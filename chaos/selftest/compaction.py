@@ -1,12 +1,14 @@
-"""Injected bugs in compaction. The `compaction` workload exposes them."""
+"""Injected bugs in compaction and work queues. The `compaction` workload exposes them."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from broker.consume.offsets import OffsetService
 from broker.retention import visible
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import COMPACTING, INTERRUPT
+from chaos.workloads.compaction import STRAY_COMMITS
 from dledger.retention import Retention
 from dledger.store.retained import RetainedWriter
 
@@ -26,9 +28,16 @@ def pins_not_copied(patch: Any) -> None:
     patch.setattr(visible, "_pinned", lambda *_: [])
 
 
+def commit_skips_tasks(patch: Any) -> None:
+    """Injected bug: A work queue accepts an offset beyond its end."""
+    reword(patch, OffsetService, "_update_work_queue", ("return Failure(ErrorCode.INVALID_ARGUMENT, message)", "pass"))
+
+
+_STRAY = {**COMPACTING, "features": (STRAY_COMMITS,), "fault_interval": 1e9}
 _INTERRUPTED = {**COMPACTING, "flush": "sync", "kinds": (INTERRUPT,)}
 INJECTED = (
     InjectedBug(compacts_after_one_checkpoint, 0, "cannot start from its own files", _INTERRUPTED),
     InjectedBug(retained_file_not_synced, 0, "retained file", _INTERRUPTED),
     InjectedBug(pins_not_copied, 0, "cannot read its visible message", {**_INTERRUPTED, "fault_interval": 1e9}),
+    InjectedBug(commit_skips_tasks, 4, "never reached", _STRAY),
 )

@@ -6,6 +6,7 @@
 3. The old messages are consumed.
 
 With the feature "rolling", nothing stays for longer than `ROLLING_S` during the faults, so trims reach retained files.
+With "stray commits", a client commits offsets beyond the end of the work queue, which must change nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from chaos.history import Acknowledged, Acknowledging, Ended, LogSeen, Received,
 from chaos.workloads.mixed import POLL_S, read_lag, until_done
 from chaos.workloads.workload import REBALANCE_S, Workload, WorkloadContext, number_in
 from quorate.consumer import ReceivedMessage
-from quorate.errors import RequestRefused, SendFailed
+from quorate.errors import QuorateError, RequestRefused, SendFailed
 
 TASKS: Final = "tasks"
 BACKLOG: Final = "backlog"
@@ -36,6 +37,7 @@ ATTRIBUTES: Final = {
 }
 ROLLING: Final = "rolling"
 ROLLING_S: Final = 8.0
+STRAY_COMMITS: Final = "stray commits"
 DELAY_S: Final = 25.0
 SHORTEN_S: Final = 40.0
 """How long a disk may exceed its bound: a scan, the deduplication window, a decision, and two checkpoints."""
@@ -72,6 +74,8 @@ class Compaction(Workload):
                 self._nursery.start_soon(self._consume, group)
             self._nursery.start_soon(self._renew, self._transact)
             self._nursery.start_soon(self._renew, self._send_long_task)
+            if STRAY_COMMITS in self.context.policies.features:
+                self._nursery.start_soon(self._commit_stray_offsets)
             await self._work_under_faults()
             while await until_done(self.context, partial(read_lag, self._admin, "workers")) > len(self._running):
                 await self._clock.sleep(POLL_S)
@@ -164,6 +168,14 @@ class Compaction(Workload):
         history.add(Acknowledging(history.now(), group, number, group))
         message.ack()
         history.add(Acknowledged(history.now(), group, number, group, "unknown"))
+
+    async def _commit_stray_offsets(self) -> None:
+        queues = (await until_done(self.context, partial(self._admin.route, TASKS))).readable
+        consumer = self._client.pull_consumer("workers")
+        while not self._is_released:
+            with suppress(QuorateError):
+                await consumer.commit(self._rng.choice(queues), 1 << 40)
+            await self._clock.sleep(POLL_S)
 
     # The operator
 

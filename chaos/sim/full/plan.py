@@ -12,7 +12,7 @@ from chaos.sim.randomness import stream
 from chaos.sim.scenario import RunPlan
 from chaos.workloads import handlers
 from chaos.workloads.catalogue import SIMULATED, WORKLOADS
-from chaos.workloads.compaction import ROLLING, Compaction
+from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
 from chaos.workloads.workload import OUTAGES
@@ -294,7 +294,7 @@ class FullPlan(RunPlan):
         if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
         features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
-        if unknown := sorted({*self.features} - {*FEATURES, ROLLING, *handlers.CHOICES}):
+        if unknown := sorted({*self.features} - {*FEATURES, ROLLING, STRAY_COMMITS, *handlers.CHOICES}):
             return f"unknown feature {unknown[0]!r}; known are {', '.join(features)}"
         return None
 
@@ -426,8 +426,8 @@ def with_compaction(plan: FullPlan) -> FullPlan:
     else:
         plan = evolve(plan, kinds=tuple(kind for kind in plan.kinds if kind not in (RETAINED_DAMAGE, "bit flip")))
     if rng.random() < 0.5:
-        return evolve(plan, features=(ROLLING,), retention_seconds=5.0, kinds=(*plan.kinds, "retention"))
-    return plan
+        plan = evolve(plan, features=(ROLLING,), retention_seconds=5.0, kinds=(*plan.kinds, "retention"))
+    return evolve(plan, features=(*plan.features, STRAY_COMMITS)) if rng.random() < 0.5 else plan
 
 
 def with_handlers(plan: FullPlan) -> FullPlan:
