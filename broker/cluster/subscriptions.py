@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.peer_versions import WORK_QUEUES_SINCE
-from broker.state.deletions import put_group_operations
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
@@ -189,7 +188,7 @@ class SubscriptionExchange:
                 continue
             if self._has_start(topic):
                 if state.groups.get_pending(group) is None:
-                    create = partial(state.proposer.propose_ops, put_group_operations(state, subscribed.config))
+                    create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
                     if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):
                         return False
                 if not state.is_ready_leader:

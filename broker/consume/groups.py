@@ -16,7 +16,6 @@ from broker.service import OUTCOME_UNKNOWN, Callback, Caller, Done, ErrorCode, F
 from broker.settings import BrokerSettings
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
-from broker.state.deletions import put_group_operations
 from broker.state.groups import retry_topic_config
 from broker.state.locks import Holder
 from broker.state.machine import BrokerState
@@ -68,7 +67,7 @@ class GroupService:
             return found
         config = self._state.groups.find(name)
         if config is not None:
-            self.create_once(f"group {name}", *put_group_operations(self._state, config))
+            self.create_once(f"group {name}", ("group_put", config))
         return config
 
     def ensure(self, name: str) -> SubscriptionGroupConfig | None:
@@ -85,8 +84,8 @@ class GroupService:
                 self.create_once(f"topic {topic.topic_name}", ("topic_put", topic))
         return config
 
-    def create_once(self, what: str, op: tuple[Any, ...], *more: tuple[Any, ...]) -> None:
-        """Propose the log operations that auto-create a consumer group or a topic.
+    def create_once(self, what: str, op: tuple[Any, ...]) -> None:
+        """Propose the log operation `op`, which auto-creates a consumer group or a topic.
 
         `what` names the new object, as in "topic orders". Does nothing if that object is already being created, too
         many creations are pending, or this node is not the leader.
@@ -100,7 +99,7 @@ class GroupService:
             if failure is not None:
                 self._log.info("automatic creation was not logged", what=what, reason=failure.message)
 
-        self._state.proposer.propose_ops([op, *more], done)
+        self._state.proposer.propose_op(op, done)
 
     # --------------------------------------------------------------------------------------------------- membership
 

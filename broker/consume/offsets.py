@@ -183,11 +183,11 @@ class OffsetService:
         offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)
         if stored is None:
             self._subscribe(group, topic)  # or it would read its other queues from their first messages
-        elif offset < stored <= end:  # 0.5.0 stored offsets beyond the end, which may be corrected
-            offset = max(offset, state.holds.start(*key))
-        # That bound is computed from committed offsets, so it does not protect the progress that is on its way.
-        ahead = max(state.offsets.uncommitted(*key) or 0, state.tables.pop.next_offset(key) or 0)
-        if offset > ahead or ahead <= (stored or 0):
+        reached = max(stored or 0, state.offsets.uncommitted(*key) or 0, state.tables.pop.next_offset(key) or 0)
+        # An offset that was stored beyond the end, as by 0.5.0, may be corrected.
+        if stored is None or (offset < reached and stored <= end):
+            offset = max(offset, state.holds.start(*key, reached))
+        if reached == (stored or 0) or not min(reached, end) <= offset <= reached:  # otherwise it is on its way
             state.offsets.update(*key, offset)
         return None
 

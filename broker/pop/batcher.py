@@ -86,7 +86,7 @@ class PopBatcher:
         if found is None:
             found = self._table.next_offset(where)
         if found is None:
-            found = self._state.offsets.uncommitted(group, topic, queue_id)
+            found = self._state.offsets.unlogged(group, topic, queue_id)
         return self._state.offsets.query(group, topic, queue_id) if found is None else found
 
     def remaining(self, group: str, topic: str, queue_id: int) -> int:

@@ -17,7 +17,7 @@ from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
 from broker.service import Failure
-from broker.state.deletions import delete_group, delete_topic, put_group_operations
+from broker.state.deletions import delete_group, delete_topic
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import FirstSendConfig, is_system_topic
@@ -400,7 +400,7 @@ class AdminProcessor:
                 problem = check_upgraded(config, self._broker.raft)
                 if problem is not None:
                     return self._reject(request, ResponseCode.SYSTEM_ERROR, problem)
-                ops += put_group_operations(self._state, config)
+                ops.append(("group_put", config))
         return self._propose_all(request, conn, ops)
 
     def delete_group(self, request: Command, conn: Client) -> bytes | None:

@@ -1,4 +1,4 @@
-"""Deletes topics and consumer groups together with the retry topics that depend on them, and re-creates groups."""
+"""Deletes topics and consumer groups together with the retry topics that depend on them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
-    from quorate.remoting.bodies import SubscriptionGroupConfig
 
 
 def delete_topic(state: BrokerState, name: str, done: Done) -> None:
@@ -44,20 +43,6 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, ops, [topic for topic in topics if topic not in kept], done)
-
-
-def put_group_operations(state: BrokerState, config: SubscriptionGroupConfig) -> list[tuple[Any, ...]]:
-    """Return the operations that store a consumer group.
-
-    A deleted group may return to the offsets that it left. In a work queue, it skips what others have received since.
-    """
-    group, holds, rows = config.group_name, state.holds, []
-    for topic in () if state.groups.get_pending(group) else filter(holds.is_work_queue, state.offsets.topics_of(group)):
-        if holds.are_subscribers_known(topic) and not state.topics.is_being_deleted(topic):
-            left, queue_ids = state.offsets.of_topic(group, topic), state.queues.queues_of(topic)
-            starts = zip(queue_ids, holds.starts(group, topic, queue_ids), strict=True)
-            rows += [[group, topic, queue_id, start] for queue_id, start in starts if start > left.get(queue_id, 0)]
-    return [("group_put", config), *([("offsets", rows)] if rows else [])]
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:

@@ -189,31 +189,36 @@ class Holds:
             return 0 if config is None or queue_id < config.read_queue_nums else None
         return offset
 
-    def start(self, group: str, topic: str, queue_id: int) -> int:
+    def start(self, group: str, topic: str, queue_id: int, reached: int = 0) -> int:
         """Return the lowest offset that a group may start at, or be reset to, in a queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
         Any of them shows where that ends for a new group, and so does the last group that has left its offsets.
+        `reached` is the group's own offset, if that is ahead of the committed one.
         """
-        return self.starts(group, topic, [queue_id])[0]
+        return self.starts(group, topic, [queue_id], reached)[0]
 
-    def starts(self, group: str, topic: str, queue_ids: Iterable[int]) -> list[int]:
+    def starts(self, group: str, topic: str, queue_ids: Iterable[int], reached: int = 0) -> list[int]:
         """Return `start` for several queues, with one search for the subscribers."""
         offsets, groups = self._tables.offsets, []
         started: dict[int, int] = {}
         if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or offsets.has_offsets(group, topic)):
             started = self.started.setdefault(topic, {})
-            left = sorted(self.departed(topic), key=lambda each: sum(offsets.of_topic(each, topic).values()))
+            # Unlike `departed`, this includes a group whose re-creation is not committed yet.
+            departed = self._tables.departures.groups.get(topic, ())
+            left = sorted(departed, key=lambda each: sum(offsets.of_topic(each, topic).values()))
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
-            # The offsets of a deleted group count only if no other group has taken over.
-            is_replaced = bool(groups or left) and self._tables.groups.get(group) is None
             groups = groups or left[-1:] or list(islice(offsets.groups_of(topic), 1))
-            groups += [group] * (offsets.has_offsets(group, topic) and not is_replaced)
+            groups += [group] * offsets.has_offsets(group, topic)
         found = []
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)
-            received = (offsets.query(each, topic, queue_id) or 0 for each in groups if low < high)
-            found.append(min(high, max(low, min(received, default=0))))
+            received = (
+                max(offsets.query(each, topic, queue_id) or 0, reached if each == group else 0)
+                for each in groups
+                if low < high
+            )
+            found.append(min(high, max(low, min(received, default=reached))))
             started[queue_id] = min(found[-1], started.get(queue_id, high))
         return found
 

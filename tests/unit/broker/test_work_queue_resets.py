@@ -138,14 +138,21 @@ async def test_a_commit_that_subscribes_a_group_repeats_no_task(tmp_path):
         assert await finish_all(mq, "new", pop=True) == []
 
 
-@pytest.mark.parametrize("by", ["the operator", "its first pop"])
-async def test_a_deleted_group_that_returns_to_its_offsets_repeats_no_task(tmp_path, by):
+async def test_a_commit_behind_another_rewinds_as_far_as_the_slowest_subscriber(tmp_path):
     node = work_queue(tmp_path, sent=4, old_offset=1)
-    assert [node.ack(info) for _, info in node.take()] == [ResponseCode.SUCCESS] * 4
-    node.rig.send("T", b"unfinished")
-    if by == "the operator":
-        node.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"old"}')
-    assert node.bodies(consumerGroup="old") == ["unfinished"]
+    node.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"old"}')
+    for offset in (4, 0):
+        node.begin(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", offset))
+    node.settle()
+    assert node.rig.state.offsets.query("G", "T", 0) == 1
+
+
+async def test_a_new_group_gets_the_unfinished_tasks_of_a_group_that_is_being_re_created(tmp_path):
+    node = work_queue(tmp_path, sent=4, old_offset=4)
+    node.rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G", "cleanOffset": "true"})
+    node.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"new"}')
+    node.begin(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
+    assert node.bodies(consumerGroup="new") == ["task"] * 4
 
 
 async def test_a_clone_behind_an_uncommitted_pop_repeats_no_task(tmp_path):
