@@ -17,7 +17,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.pool import open_client
 from quorate.runtime.logs import get_logger
 from quorate.runtime.real import real_env
-from tests.support.cluster.harness import BROKERS, Cluster, cluster
+from tests.support.cluster.harness import BROKERS, Cluster, cluster, config_with
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -51,14 +51,16 @@ async def transfer_under_load(running: Cluster, transfers: int) -> list[Remoting
             for pipeline in pipelines:
                 await pipeline.wait()
             await asked.event.wait()
-            assert asked.response is not None and json.loads(bytes(asked.response.body))["leader"] == leader
+            assert asked.response is not None and not asked.response.remark
+            assert json.loads(bytes(asked.response.body))["leader"] == leader
         await read_back(await operator.connect(addresses[leader]), pipelines, 0)
     return pipelines
 
 
 @pytest.mark.parametrize("transfers", [5, pytest.param(200, marks=pytest.mark.slow)])
 def test_transfers_with_4000_sends_in_flight(tmp_path: Path, transfers: int) -> None:
-    with cluster(tmp_path) as running:
+    # On a busy machine, a node may be judged slow, and a transfer to it would be rejected.
+    with cluster(tmp_path, config=config_with(replace_slow_leader=False)) as running:
         pipelines = trio.run(transfer_under_load, running, transfers)
     print(f"{sum(each.stored for each in pipelines):,} sends stored in {transfers} transfers")
     assert first_problem(pipelines) is None
