@@ -22,9 +22,12 @@ def main() -> None:
     def say(**event: object) -> None:
         os.write(events, json.dumps(event).encode() + b"\n")
 
-    def stop(*_: object) -> None:
-        while (data / f"{name}.stopping").exists():
+    def wait_while(state: str) -> None:
+        while (data / f"{name}.{state}").exists():
             time.sleep(0.05)
+
+    def stop(*_: object) -> None:
+        wait_while("stopping")
         sys.exit(0)
 
     with (data / f"{name}.starts").open("a") as starts:
@@ -34,14 +37,12 @@ def main() -> None:
         words, code = order.read_text().rsplit(" ", 1)
         sys.stderr.write(words + "\n")
         sys.exit(int(code))
-    while (data / f"{name}.loading").exists():
-        time.sleep(0.05)
+    wait_while("loading")
     signal.signal(signal.SIGTERM, stop)
     signal.signal(signal.SIGINT, lambda *_: sys.exit(0))
     (data / name / "raft").mkdir(parents=True, exist_ok=True)
     (data / name / "raft" / "format.json").touch()
-    while (data / f"{name}.late").exists():
-        time.sleep(0.05)
+    wait_while("late")
     say(event="ready")
     is_filled = "--join" not in arguments
     told, is_routed = "", False
