@@ -103,7 +103,7 @@ def start_java(tmp_path: Path) -> Callable[..., AbstractContextManager[subproces
     @contextmanager
     def start(main: str, *words: str, version: str = "5.3.3") -> Iterator[subprocess.Popen[str]]:
         command = [*java_command(version, main, tmp_path), *words]
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert process.stdout is not None
         try:
             yield process
