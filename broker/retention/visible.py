@@ -19,7 +19,7 @@ import trio
 
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import UnitsLost
-from broker.storage.records import UNIT_NUMBERS, UNIT_RANGE, numbers_of
+from broker.storage.records import UNIT_NUMBERS, UNIT_RANGE, bytes_of_messages, numbers_of
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -31,6 +31,8 @@ SAMPLE_UNITS: Final = 256
 """A longer run of messages than SAMPLES * SAMPLE_UNITS is measured by that many evenly spaced parts."""
 RESAMPLED_AT: Final = 1 / 16
 """A queue's mean message size is measured again once this share of its messages has changed."""
+BLOCK_UNITS: Final = 4_096
+"""An exact measurement remembers the size of each aligned block of this many messages, and so reads it only once."""
 LISTED_RANGES: Final = 1_024
 LISTED_BYTES: Final = 1 << 20
 EMPTY_AT_ONCE: Final = 1_000
@@ -69,6 +71,26 @@ def bytes_between(queues: QueueTable, queue: QueueState, low: int, high: int) ->
     """Estimate the size of the messages at the visible offsets [low, high). Raises OSError."""
     sizes = numbers_of(sample(queues, queue, low, high))[_SIZE::UNIT_NUMBERS] if low < high else ()
     return sum(sizes) * (high - low) // len(sizes) if sizes else 0
+
+
+async def exact_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
+    """Return the size of the messages at the offsets [low, high) that are visible and unpinned. Raises OSError."""
+    known, nbytes = queue.block_bytes, 0
+    for block in [each for each in known if each * BLOCK_UNITS < queue.min_offset]:
+        del known[block]
+    while (low := max(low, settled(queues, queue)[0])) < (high := min(high, settled(queues, queue)[1])):
+        block = low // BLOCK_UNITS
+        stop = min(high, (block + 1) * BLOCK_UNITS)
+        is_whole = stop - low == BLOCK_UNITS
+        if is_whole and block in known:
+            nbytes += known[block]
+        else:
+            nbytes += (size := bytes_of_messages(queues.files.units(queue, low, stop)))
+            if is_whole:
+                known[block] = size
+                await trio.lowlevel.checkpoint()
+        low = stop
+    return nbytes
 
 
 def queue_bytes(queues: QueueTable, queue: QueueState) -> int:
@@ -185,12 +207,11 @@ async def list_ranges(
 
 
 async def bytes_within(queues: QueueTable, lows: Floors, highs: Floors) -> int:
-    """Estimate the size of the unpinned messages below `highs`, from `lows` on if given there. Raises OSError."""
+    """Return the size of the unpinned messages below `highs`, from `lows` on if given there. Raises OSError."""
     nbytes = 0
-    for queue, limit in highs.items():
-        first, end = settled(queues, queue)
-        if (low := max(first, lows.get(queue, 0))) < (high := min(end, limit)):
-            nbytes += bytes_between(queues, queue, low, high)
+    for queue, high in highs.items():
+        if (low := lows.get(queue, 0)) < high:
+            nbytes += await exact_bytes(queues, queue, low, high)
             await trio.lowlevel.checkpoint()
     return nbytes
 

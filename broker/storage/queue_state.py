@@ -15,6 +15,7 @@ class QueueState:
     """
 
     __slots__ = (
+        "block_bytes",
         "checked_offsets",
         "delay_ms",
         "dirty",
@@ -63,6 +64,8 @@ class QueueState:
         """A log position before all of the queue's messages, and after those of a deleted topic of the same name."""
         self.checked_offsets = -1, -1
         """The entries that compaction last compared with their messages."""
+        self.block_bytes: dict[int, int] = {}
+        """The exact size of each whole block of messages that retention has measured, by block number."""
         self.mean_bytes = 0.0
         self.sampled_at = 0
         """The sum of the minimum and maximum offset when the mean size of a message was last measured."""

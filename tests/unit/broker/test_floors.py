@@ -7,6 +7,7 @@ import trio
 
 import quorate
 from broker.retention.expired import SCAN_INTERVAL_S
+from broker.storage.records import bytes_of_messages
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -149,3 +150,21 @@ async def test_a_late_retry_of_a_send_does_not_bring_back_a_purged_message(tmp_p
     assert rig.ask(RequestCode.PURGE_TOPIC, {"topic": "T"}).ext["messages"] == "1"
     retried = rig.ask(RequestCode.SEND_MESSAGE_V2, ext, b"x", conn=RigConnection(("10.0.0.5", 50002)))
     assert retried.ext["queueOffset"] == "0" and rig.state.queues.offsets_of("T", 0) == (1, 1)
+
+
+async def test_a_few_large_messages_do_not_make_a_topic_exceed_its_size_limit(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.bytes": 20 << 20})
+        for _ in range(20):
+            await store(node, "jobs", 1_000)
+        for _ in range(8):
+            await store(node, "jobs", 1, nbytes=1 << 20)
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 20_008)
+        for _ in range(11):
+            await store(node, "jobs", 1, nbytes=1 << 20)
+        await wait_until(lambda: node.state.queues.min_offset("jobs", 0), limit=3 * SCAN_INTERVAL_S, every=1)
+        low, high = node.state.queues.offsets_of("jobs", 0)
+        kept = bytes_of_messages(node.state.queues.files.units(node.state.queues.get("jobs", 0), low, high))
+        assert 0.99 * (20 << 20) < kept <= 20 << 20
