@@ -57,7 +57,7 @@ from dledger.core.types import BODY_BYTES_MAX, BadFrame, Buffer, Entry, parse_en
 from quorate._native import hot
 from quorate.runtime.node_health import Health
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 PROTOCOL_VERSION_MIN = 1
 RETAINED_SINCE = 7
 FIXED_HEADERS_VERSION = 3
