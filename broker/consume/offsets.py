@@ -186,7 +186,7 @@ class OffsetService:
         reached = max(stored or 0, state.offsets.uncommitted(*key) or 0, state.tables.pop.next_offset(key) or 0)
         # An offset that was stored beyond the end, as by 0.5.0, may be corrected.
         if stored is None or (offset < reached and stored <= end):
-            offset = max(offset, state.holds.start(*key, reached))
+            offset = state.holds.bounded(group, topic, {queue_id: offset}, reached)[queue_id]
         if reached == (stored or 0) or not min(reached, end) <= offset <= reached:  # otherwise it is on its way
             state.offsets.update(*key, offset)
         return None
@@ -273,6 +273,7 @@ class OffsetService:
         `low` and `high` are the queue's minimum and maximum offset. The result is the first of these that applies:
 
         - The group's committed offset, if it is in that range. This covers a log that lost its end in a power failure.
+        - In a work queue, the offset at which a new group starts.
         - `low`, if the topic was deleted and recreated.
         - `high`, as in RocketMQ.
         """
@@ -280,6 +281,8 @@ class OffsetService:
         committed = offsets.query(group, topic, queue_id)
         if committed is not None and low <= committed <= high:
             return committed
+        if self._state.holds.is_work_queue(topic):
+            return self._state.holds.start(group, topic, queue_id)
         return low if offsets.was_recreated(topic) else high
 
     def search(
@@ -465,18 +468,19 @@ class OffsetService:
         config = state.topics.get(topic)
         if config is None or not state.holds.is_work_queue(topic):
             return wanted, [[group, topic, queue_id, offset] for queue_id, offset in wanted.items()]
-        lowest = dict(wanted)
+        asked = dict(wanted)
         if wanted and not state.offsets.has_offsets(group, topic):
             # The rows subscribe the group, which would then read a queue without an offset from its first message.
             for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
                 key = (group, topic, queue_id)
                 if self.resets.get(*key) is None and not state.offsets.has_unlogged(*key):
-                    lowest.setdefault(queue_id, 0)
-        offsets, rows = {}, []
-        for queue_id, start in zip(lowest, state.holds.starts(group, topic, lowest), strict=True):
-            offsets[queue_id] = max(lowest[queue_id], start)
-            if offsets[queue_id] > start or state.offsets.query(group, topic, queue_id) != start:
-                rows.append([group, topic, queue_id, offsets[queue_id]])
+                    asked.setdefault(queue_id, 0)
+        offsets = state.holds.bounded(group, topic, asked)
+        rows: list[OffsetRow] = [
+            [group, topic, queue_id, offsets[queue_id]]
+            for queue_id, start in state.holds.lowest(group, topic, asked).items()
+            if offsets[queue_id] > start or state.offsets.query(group, topic, queue_id) != start
+        ]
         return {queue_id: offsets[queue_id] for queue_id in wanted}, rows
 
     def clone(self, caller: Caller, source: str, destination: str, topic: str, done: Done) -> None:

@@ -78,16 +78,24 @@ class Subscribers:
                     self._waiting[group, topic] = None
                     self._added.set()
 
-    def keep_closing(self, topic: str, queue_ids: range) -> str | None:
-        """Give each subscriber an offset in the queues that are about to be closed, or return why that is refused."""
+    def resize(self, topic: str, old: int, new: int) -> str | None:
+        """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.
+
+        `old` and `new` are numbers of read queues. Without an offset, a client may start at the end of an added queue,
+        and a closed one counts as closed before the group came.
+        """
         state, offsets = self._state, self._state.offsets
-        pending = state.queues.pending.get(topic.encode(), {}).values()
-        lows = {q.queue_id: q.min_offset for q in pending if q.queue_id in queue_ids and q.min_offset < q.next_offset}
-        keys = ((group, topic, each) for group in (state.holds.subscribers(topic) if lows else ()) for each in lows)
+        lows = {each: state.queues.min_offset(topic, each) for each in range(min(old, new), max(old, new))}
+        if new < old:
+            lows = {each: low for each, low in lows.items() if low < state.holds.end(topic, each)}
+        elif topic in state.holds or not is_subscribable(state.config, topic):
+            return None  # these are always read from their first messages
+        keys = ((group, topic, each) for group in (offsets.groups_of(topic) if lows else ()) for each in lows)
         missing = (key for key in keys if offsets.query(*key) is None and not offsets.has_unlogged(*key))
-        if len(new := list(islice(missing, DELTA_LIMIT))) == DELTA_LIMIT:
-            return f"too many groups have yet to read these queues of {topic}: close fewer at a time, or purge it"
-        for key in new:
+        if len(rows := list(islice(missing, DELTA_LIMIT))) == DELTA_LIMIT:
+            step = "close fewer at a time, or purge it" if new < old else "add fewer at a time"
+            return f"too many groups have yet to read these queues of {topic}: {step}"
+        for key in rows:
             offsets.update(*key, lows[key[2]])
         state.proposer.log_offsets()
         return None
@@ -107,6 +115,6 @@ class Subscribers:
             return  # a stored offset would hide that the members must be redirected, which subscribes the group too
         count = max(config.read_queue_nums, config.write_queue_nums)
         new = [queue_id for queue_id in range(count) if not offsets.has_unlogged(group, topic, queue_id)]
-        ends = (state.queues.max_offset(topic, queue_id) for queue_id in new)
-        for queue_id, start in zip(new, ends if at_end else state.holds.starts(group, topic, new), strict=True):
+        wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
+        for queue_id, start in state.holds.bounded(group, topic, wanted).items():
             offsets.update(group, topic, queue_id, start)

@@ -56,7 +56,9 @@ class WindowService:
     def _start(self, caller: Caller, key: QueueKey, start: int) -> int:
         low, high = self._state.queues.offsets_of(*key[1:])
         offset = self._state.offsets.query(*key)
-        if offset is None:
+        if offset is None and key[1] in self._state.holds:
+            offset = self._state.holds.start(*key)
+        elif offset is None:
             offset = low if self._offsets.recreated.is_lost(*key, caller) else start
         return max(low, offset) if offset <= high else self._offsets.resume_offset(*key, low, high)
 
@@ -69,10 +71,16 @@ class WindowService:
             done("ignored")
         elif serial <= row.serial:
             done("stored")
+        elif window.offset < row.window.offset and self._repeats_tasks(key, window.offset):
+            done("ignored")
         elif window.size - row.window.size > max(0, WINDOW_ROWS - self._table.size):
             self._log(key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
         else:
             self._log(key, writer, serial, window, lambda failed: done(failed or "stored"))
+
+    def _repeats_tasks(self, key: QueueKey, offset: int) -> bool:
+        holds, (group, topic, queue_id) = self._state.holds, key
+        return holds.is_work_queue(topic) and holds.bounded(group, topic, {queue_id: offset})[queue_id] != offset
 
     def _validate(self, key: QueueKey, writer: str) -> Failure | None:
         """Check the request, and that no uncommitted entry changes the queue's window."""

@@ -250,8 +250,8 @@ class AdminProcessor:
                 return self._reject(request, ResponseCode.NO_PERMISSION, remark)
             problem = validate_growth(old, config, TOPIC_CONFIG_BYTES)
             problem = problem or self._attribute_problem(TOPIC_ATTRIBUTES, config, old)
-            if old is not None and (closing := range(config.read_queue_nums, old.read_queue_nums)):
-                problem = problem or self._broker.subscribers.keep_closing(config.topic_name, closing)
+            if problem is None and old is not None and old.read_queue_nums != config.read_queue_nums:
+                problem = self._broker.subscribers.resize(old.topic_name, old.read_queue_nums, config.read_queue_nums)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:

@@ -89,12 +89,15 @@ class ProgressProcessor:
         """
         for topic in listing.take(topics):
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
+            holds = self._state.holds
+            lowest = holds.lowest(group, topic, self._queues.queues_of(topic)) if holds.is_work_queue(topic) else {}
             for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic):
                 offsets = OffsetWrapper(
                     broker_offset=self._queues.max_offset(topic, queue_id),
                     consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),
                     resume_offset=resume_offset,
                     lag=lag,
+                    lowest_offset=lowest.get(queue_id),
                 )
                 if queue_id == message[0]:
                     offsets.message_state = message_state(self._state, group, topic, *message)

@@ -8,7 +8,7 @@ messages are needed until they are delivered, and half messages while their tran
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
@@ -189,38 +189,57 @@ class Holds:
             return 0 if config is None or queue_id < config.read_queue_nums else None
         return offset
 
-    def start(self, group: str, topic: str, queue_id: int, reached: int = 0) -> int:
-        """Return the lowest offset that a group may start at, or be reset to, in a queue.
+    def start(self, group: str, topic: str, queue_id: int) -> int:
+        """Return the offset at which a group without one starts in a queue."""
+        return self.bounded(group, topic, {queue_id: 0})[queue_id]
+
+    def bounded(self, group: str, topic: str, wanted: Mapping[int, int], reached: int = 0) -> dict[int, int]:
+        """Return the offsets nearest to `wanted`, by queue id, that a group may be given. The floors then spare them.
+
+        Every request that moves an offset in a work queue passes this, unless it only advances over what it received.
+        """
+        started = self.started.setdefault(topic, {}) if self.is_work_queue(topic) else {}
+        found = {}
+        for queue_id, lowest in self.lowest(group, topic, wanted, reached).items():
+            found[queue_id] = min(max(wanted[queue_id], lowest), self._queues.max_offset(topic, queue_id))
+            started[queue_id] = min(found[queue_id], started.get(queue_id, NOTHING_NEEDED))
+        return found
+
+    def lowest(self, group: str, topic: str, queue_ids: Iterable[int], reached: int = 0) -> dict[int, int]:
+        """Return the lowest offset that a group may start at, or be reset to, in each queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
         Any of them shows where that ends for a new group, and so does the last group that has left its offsets.
         `reached` is the group's own offset, if that is ahead of the committed one.
         """
-        return self.starts(group, topic, [queue_id], reached)[0]
-
-    def starts(self, group: str, topic: str, queue_ids: Iterable[int], reached: int = 0) -> list[int]:
-        """Return `start` for several queues, with one search for the subscribers."""
         offsets, groups = self._tables.offsets, []
-        started: dict[int, int] = {}
         if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or offsets.has_offsets(group, topic)):
-            started = self.started.setdefault(topic, {})
             # Unlike `departed`, this includes a group whose re-creation is not committed yet.
             departed = self._tables.departures.groups.get(topic, ())
             left = sorted(departed, key=lambda each: sum(offsets.of_topic(each, topic).values()))
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
             groups = groups or left[-1:] or list(islice(offsets.groups_of(topic), 1))
             groups += [group] * offsets.has_offsets(group, topic)
-        found = []
+        found = {}
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)
             received = (
-                max(offsets.query(each, topic, queue_id) or 0, reached if each == group else 0)
+                max(self._received(each, topic, queue_id) or 0, reached if each == group else 0)
                 for each in groups
                 if low < high
             )
-            found.append(min(high, max(low, min(received, default=reached))))
-            started[queue_id] = min(found[-1], started.get(queue_id, high))
+            found[queue_id] = min(high, max(low, min(received, default=reached)))
         return found
+
+    def _received(self, group: str, topic: str, queue_id: int) -> int | None:
+        """Return `offset_of`, but 0 for an offset beyond the end of a work queue, which says nothing of its tasks."""
+        offset = self.offset_of(group, topic, queue_id)
+        return 0 if offset and self.is_work_queue(topic) and offset > self.end(topic, queue_id) else offset
+
+    def end(self, topic: str, queue_id: int) -> int:
+        """Return the end of a queue, including the messages that are not readable yet."""
+        queue = self._queues.pending.get(topic.encode(), {}).get(queue_id)
+        return 0 if queue is None else queue.next_offset
 
     def first_needed(self, topic: str, *, can_pin: bool = False) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find the first needed offset in each queue of a topic that has one, and the group that needs it.
@@ -269,7 +288,7 @@ class Holds:
         for group in groups if queue_ids else ():
             is_read = True
             # The offsets are read first, because a pop takes messages from there into flight.
-            offsets = [self.offset_of(group, topic, queue_id) for queue_id in queue_ids]
+            offsets = [self._received(group, topic, queue_id) for queue_id in queue_ids]
             in_flight = {} if can_pin else (yield from self._first_in_flight(group, topic))
             for queue_id, offset in zip(queue_ids, offsets, strict=True):
                 if offset is not None:

@@ -144,7 +144,10 @@ class OffsetReset:
     """The committed offset before the reset. None if the group had no offset in this queue."""
     to_offset: int
     asked_offset: int
-    """The offset that the caller requested. If it lies outside the queue, `to_offset` is the queue's start or end."""
+    """The offset that the caller requested. If it lies outside the queue, `to_offset` is the queue's start or end.
+
+    A work queue starts behind the tasks that all of its groups have received.
+    """
     _resume_offset: int | None = field(default=None, eq=False, repr=False)
     """The offset at which the group would have continued without the reset, limited to the queue's current range."""
     in_flight: int = field(default=0, eq=False, kw_only=True)
@@ -187,7 +190,8 @@ class GroupAdmin(AdminRequests):
         further settings. The keyword arguments override it:
 
         - `max_reconsume_times` is the number of redeliveries before a message becomes a dead letter (default 16).
-        - `retry_queues` is the number of queues in the group's retry topic (default 1).
+        - `retry_queues` is the number of queues in the group's retry topic (default 1). With 0, a message that a
+          consumer reports as failed becomes a dead letter at once.
         - `consume_enable=False` suspends consumption.
         - `orderly=True` makes gRPC consumers receive each queue's messages in order. Remoting consumers, such as this
           client, choose that for themselves when they subscribe.
@@ -454,9 +458,10 @@ class GroupAdmin(AdminRequests):
                 asked = await consumer.search(queue, place)
             stored = await consumer.query(queue)
             reported = progress[queue.broker_name].get(queue, OffsetWrapper())
-            to_offset = min(max(asked, low), high)
-            resume = reported.resume_offset
+            lowest, resume = reported.lowest_offset or 0, reported.resume_offset
+            to_offset = min(max(asked, low, lowest), high)
             in_flight = 0 if resume is None else max(0, (reported.lag or 0) - (reported.broker_offset - resume))
+            resume = resume if resume is None else max(resume, lowest)  # a new group starts there
             place_of_queue = topic, queue.broker_name, queue.queue_id
             return OffsetReset(*place_of_queue, stored, to_offset, asked, resume, in_flight=in_flight)
 

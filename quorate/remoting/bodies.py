@@ -565,6 +565,8 @@ class OffsetWrapper(Body):
     """The committed offset, clamped to the range of retained messages. A Quorate extension, sent only if requested."""
     lag: int | None = None
     """Quorate extension, sent with `resume_offset`: the number of retained messages left to consume, if known."""
+    lowest_offset: int | None = None
+    """Quorate extension, sent with `resume_offset` for a work queue: how far back a reset can move the group."""
     message_state: str | None = None
     """Quorate extension: "waiting", "in_flight" or "consumed", for the message at the request's `messageOffset`."""
     message_client_id: str | None = None

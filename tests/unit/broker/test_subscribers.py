@@ -281,3 +281,21 @@ async def test_get_on_a_held_topic_subscribes_no_group(tmp_path, how, attributes
             with pytest.raises(quorate.AccessDenied) if action == "Get" else nullcontext():
                 await user.admin.call(cluster.address("n0"), code, fields)
         assert ("own" in cluster.nodes["n0"].state.holds.subscribers("jobs")) == (action == "Sub")
+
+
+@pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}], ids=["pull", "pop", "by key"])
+@pytest.mark.parametrize("steps", [[{"queues": 2}], [{"write_queues": 2}, {"read_queues": 2}]], ids=["both", "in turn"])
+async def test_a_stopped_group_reads_an_added_queue_from_its_first_message(tmp_path, monkeypatch, kind, steps):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await fill(mq, 1)
+        assert await finish_all(mq, "g", start="first", **kind) == [b"0"]
+        for step in steps:
+            await mq.admin.create_topic("jobs", **step)
+        for queue_id in (0, 1):
+            await store(node, "jobs", 5, queue_id=queue_id)
+        monkeypatch.setattr(node.group, "is_hot", lambda _position: False)
+        fields = {"consumerGroup": "g", "topic": "jobs", "queueId": 1}  # as a stock client asks
+        response = await mq.admin.call(cluster.address("n0"), RequestCode.QUERY_CONSUMER_OFFSET, fields)
+        assert response.ext["offset"] == "0"
+        assert len(await finish_all(mq, "g", **kind)) == 10
