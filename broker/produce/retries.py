@@ -211,7 +211,7 @@ class SendBackService:
                 self._recent.forget_group(name)
 
     def send_back(self, caller: Caller, request: SendBack, done: Done) -> None:
-        """Schedule a failed message for redelivery, or make it a dead letter if its retries are exhausted."""
+        """Schedule a failed message for redelivery, or make it a dead letter if it has no retries left."""
         self._send_back(caller, caller.principal, request, done, None)
 
     def _send_back(
@@ -226,9 +226,6 @@ class SendBackService:
         group = self._validate(request)
         if isinstance(group, Failure):
             done(group)
-            return
-        if group.retry_queue_nums <= 0:
-            done(None)
             return
 
         async def read_and_retry() -> None:
@@ -282,7 +279,7 @@ class SendBackService:
         self._stats.count_send_back(request.origin_topic, name)
         record = record._replace(reconsume_times=max(record.reconsume_times, request.local_retries))
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times
-        dead = record.reconsume_times >= limit or request.delay_level < 0
+        dead = record.reconsume_times >= limit or request.delay_level < 0 or group.retry_queue_nums <= 0
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)
         preferred = 0 if dead else self._rng.randrange(group.retry_queue_nums)
         level = request.delay_level if request.delay_level > 0 else 3 + record.reconsume_times

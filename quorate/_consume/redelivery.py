@@ -183,8 +183,7 @@ class Redelivery:
     async def may_interrupt(self, message: MessageExt, queue: MessageQueue) -> bool:
         """Return whether the broker would redeliver `message` if the consumer reported it as failed now.
 
-        Returns False if the broker would drop it or make it a dead letter, or if the group's settings cannot be
-        fetched.
+        Returns False if the broker would make it a dead letter, or if the group's settings cannot be fetched.
         """
         if (config := await self._fetch_config(queue)) is None:
             return False

@@ -858,6 +858,7 @@ def test_send_back_refusals(node: Node, tmp_path: Path) -> None:
     node.settle()
     assert send_back(node, offset).code == ResponseCode.SUCCESS
     assert not node.state.queues.exists("SCHEDULE_TOPIC_XXXX", 2)
+    assert node.state.queues.max_offset("%DLQ%CG", 0) == 1
     closed = make_node(tmp_path / "closed", auto_create_group=False)
     assert send_back(closed, 64).code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
     node.group.follow()
