@@ -70,7 +70,7 @@ def test_a_worker_runs_tasks_obeys_commands_and_sends_events(running, tmp_path, 
     assert runs(tmp_path) == {"watched": 1}
 
 
-@pytest.mark.parametrize("release", ["v5", "v6"])
+@pytest.mark.parametrize("release", ["v5", "v6", "v7"])
 def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path, release):
     url, sample = url_of(running.namesrv), celery_sample(release)
     with connect(running.namesrv) as mq, make_app(url, tmp_path) as app:

@@ -29,7 +29,7 @@ from quorate.runtime.real import real_env
 from tests.support.client.jobs import HELD, WORK
 from tests.support.cluster import harness, retrying_consumer
 from tests.support.cluster.harness import BROKERS, cluster, config_with
-from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, Installation
+from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, RELEASE_0_5, Installation
 from tests.support.cluster.leadership import leads
 from tests.support.cluster.workload import Receipts, check_stored, producing, queues_of, read_all, same_logs, word_of
 from tests.support.env import wait_until
@@ -239,7 +239,7 @@ class Tasks:
 
 async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_nothing(tmp_path: Path) -> None:
     env, receipts = real_env(), Receipts()
-    installed, released = (Installation(tmp_path / name, LAST_RELEASE) for name in ("venv", "released"))
+    installed, released = (Installation(tmp_path / name, RELEASE_0_5) for name in ("venv", "released"))
     config = config_with(segment_bytes=5 << 20, retention_bytes=30 << 20)
     with cluster(tmp_path / "data", "--no-console", config=config, python=installed.python) as running:
 
@@ -296,7 +296,7 @@ async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_noth
     print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
 
 
-@pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, LAST_RELEASE])
+@pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, RELEASE_0_5, LAST_RELEASE])
 @pytest.mark.parametrize("old", ["client", "brokers"])
 def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str, release: str) -> None:
     released = Installation(tmp_path / "venv", release).python
@@ -312,7 +312,7 @@ def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path,
             return (lags["g-pull"], lags["g-pop"]) == (0, 0)
 
         harness.wait_for(has_no_lag, 30, "no lag in `group list`", harness.STATUS_EVERY_S)
-        if release == LAST_RELEASE:
+        if release in (RELEASE_0_5, LAST_RELEASE):
             harness.quorate("backup", str(tmp_path / "saved"), "--namesrv", running.namesrv, python=client)
             harness.quorate("backup", "verify", str(tmp_path / "saved"), python=brokers)
 

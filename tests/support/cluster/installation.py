@@ -12,8 +12,9 @@ from tests.support.formats import unpack
 from tests.support.trees import ROOT
 
 RELEASE_0_4 = "90afc59e"
-LAST_RELEASE = "c1f3c71b"
-"""The commit of release 0.5.0."""
+RELEASE_0_5 = "c1f3c71b"
+LAST_RELEASE = "2f2e67d1"
+"""The commit of release 0.6.0."""
 
 
 def check_out(commit: str, folder: Path) -> Path:

@@ -41,7 +41,7 @@ HELD_TOTALS = {
 each_folder = pytest.mark.parametrize("name", ["node-stopped", "node-killed"])
 each_held_folder = pytest.mark.parametrize("name", ["held-stopped", "held-killed"])
 each_form = pytest.mark.parametrize("is_compacted", [False, True], ids=["as recorded", "compacted"])
-each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5", "v6"])
+each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5", "v6", "v7"])
 
 
 async def sent(client: Client, address: str, number: int) -> int:
@@ -67,7 +67,7 @@ async def restart(cluster: Cluster) -> None:
 
 
 @each_folder
-@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6"])
+@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6", "v7"])
 async def test_everything_is_there_and_continues(tmp_path: Path, release: str, name: str) -> None:
     unpack(FORMATS / release / f"{name}.tar.xz", tmp_path)
     recorded = json.loads((FORMATS / release / f"{name}.json").read_text())
@@ -88,7 +88,7 @@ async def test_everything_is_there_and_continues(tmp_path: Path, release: str, n
 
 
 async def consume(
-    mq: quorate.Client, topic: str, group: str, bodies: Sequence[str] | None = None, **options: bool
+    mq: quorate.Client, topic: str, group: str, bodies: Sequence[str] | None = None, **options: bool | str
 ) -> list[quorate.ReceivedMessage]:
     """Receive and acknowledge `bodies`, by default a topic's two recorded messages, and check that no more follow."""
     bodies = [f"{topic} 0", f"{topic} 1"] if bodies is None else bodies
@@ -249,10 +249,32 @@ async def test_work_queues_and_moved_messages_open_and_are_finished(
         await consume(mq, "owned", "owning", pop=True)
 
 
+@pytest.mark.parametrize("is_rebuilt", [False, True], ids=["as recorded", "without indexes"])
+@pytest.mark.parametrize("name", ["compacted-stopped", "compacted-killed"])
+async def test_retained_files_pins_departures_and_windows_open(tmp_path: Path, name: str, is_rebuilt: bool) -> None:
+    unpack(FORMATS / "v7" / f"{name}.tar.xz", tmp_path)
+    recorded = json.loads((FORMATS / "v7" / f"{name}.json").read_text())
+    if is_rebuilt:
+        shutil.rmtree(tmp_path / "n0" / "consumequeue")
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        for _ in range(2):  # the second start reads a checkpoint of this version
+            assert lost(recorded, await holdings(mq.remoting, cluster.address("n0"))) == []
+            assert retained_files(cluster.nodes["n0"]) and out(cluster) == 2
+            await cluster.nodes["n0"].state.checkpoint()
+            await restart(cluster)
+
+        await cluster.nodes["n0"].registration.routed.wait()
+        assert [each.body for each in await mq.admin.query_by_key("audit", "k7")] == [b"7" * 50]
+        await consume(mq, "audit", "absent", [str(number) * 50 for number in range(13)])
+        await consume(mq, "events", "keyed", ["events 0", "events 2"], order_by="key")
+        await consume(mq, "jobs", "working", ["jobs 1", "jobs 4"], pop=True)
+        await consume(mq, "left", "next", ["left 1", "left 4"], pop=True)
+
+
 async def test_http_routes_and_metrics_keep_their_names_types_and_labels(tmp_path: Path) -> None:
     unpack(FORMATS / "v5" / "node-stopped.tar.xz", tmp_path)
     now = await served_over_http(tmp_path)
-    for release in ("v4", "v5", "v6"):
+    for release in ("v4", "v5", "v6", "v7"):
         assert missing(promises_of(release)["http"], now) == []
     families = map(str.split, promises_of("v3")["broker_metrics"])
     assert missing({f"broker {name.removesuffix('_total')}": [kind] for name, kind in families}, now) == []

@@ -36,7 +36,7 @@ from tests.support.env import test_env
 from tests.support.formats import unpack
 from tests.support.trees import TESTS
 
-SAMPLES = TESTS / "formats" / "current"
+SAMPLES = TESTS / "formats" / "v7"
 URL = "s3://backups/shop"
 DAMAGE = {
     "block": partial(flip_byte, offset=500),

@@ -1,4 +1,4 @@
-"""Released formats stay usable: data directories of format 1, and peers of protocols 1 to 6 (tests/formats)."""
+"""Released formats stay usable: data directories of format 1, and peers of protocols 1 to 7 (tests/formats)."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def said_again(received: Received, version: int) -> tuple[str, list[Buffer]]:
     """The kind of a message, and its bytes as this version writes them from what it has read."""
     match received.kind:
         case wire.KIND_PING | wire.KIND_PONG:
-            return "ping", encode(received.kind, received.fields if version >= 6 else ())  # the sender's clock
+            return "ping", encode(received.kind, received.fields if version >= 6 else (), received.raw)
         case wire.KIND_APP:
             return "app", encode(wire.KIND_APP, (), received.raw)
         case wire.KIND_FETCH:
@@ -112,7 +112,7 @@ def said_again(received: Received, version: int) -> tuple[str, list[Buffer]]:
     return type(message).__name__, encode_raft(message, version)
 
 
-@pytest.mark.parametrize("version", [1, 2, 3, 4, 5, 6])
+@pytest.mark.parametrize("version", [1, 2, 3, 4, 5, 6, 7])
 def test_traces_of_earlier_protocols_are_understood_and_spoken_to_the_byte(version: int) -> None:
     secret, connections = trace(version)
     seen: Counter[str] = Counter()
@@ -124,7 +124,7 @@ def test_traces_of_earlier_protocols_are_understood_and_spoken_to_the_byte(versi
         assert (hello.version, hello.version_max, welcome.version_max) == (1, version, version)
         proofs = [prove(secret, role, hello, welcome, version) for role in (b"dial", b"accept")]
         said = {
-            "dialler": [*encode(KIND_HELLO, hello_fields(hello, version)), *encode(KIND_PROOF, proofs[:1])],
+            "dialler": [*encode(KIND_HELLO, hello_fields(hello, version)), *encode(KIND_PROOF, proofs[:1], proof.raw)],
             "acceptor": encode(KIND_WELCOME, (hello_fields(welcome, version), proofs[1])),
         }
         assert proof.kind == KIND_PROOF
