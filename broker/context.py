@@ -27,6 +27,7 @@ from broker.consume.pop_waits import PopWaits
 from broker.consume.pull import COLD_READERS, PullService
 from broker.consume.rates import ConsumeRates
 from broker.consume.sessions import SessionTable
+from broker.consume.task_audit import TaskAudit
 from broker.consume.windows import WindowService
 from broker.counters import PathCounts, SendCounters
 from broker.grpc_loader import GrpcLoader
@@ -220,6 +221,7 @@ class BrokerContext:
         yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention))
         yield _stopping_on_disk_errors(self.topic_retention.measure)
         yield _stopping_on_disk_errors(self.expired.count_delayed)
+        yield _stopping_on_disk_errors(TaskAudit(self.state).run)
         yield from (self.check_backs.run, self.leases.run, self.owners.run, self.rates.run, self.subscribers.run)
         yield from (self.forwarder.run, self.replies.relay.run, self.lost_pulls.run)
         yield from [self.pulls.run_cold_reader] * COLD_READERS

@@ -44,6 +44,10 @@ COMPACTION_SINCE: Final = 7  # the table of pins, and retained files
 OWNER_USERS_SINCE: Final = 7  # the user in a lease's owner
 WINDOWS_SINCE: Final = 7  # the table of windows, and queue locks with an owner
 
+# Release 0.7.0
+RAFT_GROUPS_SINCE: Final = 8  # the table of the cluster's other Raft groups
+TASK_READERS_SINCE: Final = 8  # the table of which tasks each group of a work queue receives
+
 
 def upgrade_problem(raft: RaftGroup, version: int, action: str) -> str | None:
     """Return an error message if a member is too old to do `action`, which needs the protocol `version`."""

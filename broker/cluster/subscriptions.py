@@ -1,7 +1,7 @@
 """Makes a subscription count in every Raft group: each leader polls the others for their subscriptions.
 
 Until all of them have responded once for a held topic, that topic keeps all of its messages
-(`Holds.are_subscribers_known`).
+(`Holds.are_subscribers_known`). A work queue then keeps the finished tasks since the last poll (`Holds.polled_to`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.peer_versions import WORK_QUEUES_SINCE
+from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
@@ -50,6 +50,7 @@ class SubscribedList(Body):
     version: str = ""
     """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
     groups: Sequence[Subscribed] = ()
+    is_draining: bool = False
 
 
 class SubscriptionExchange:
@@ -134,6 +135,8 @@ class SubscriptionExchange:
         unknown = {
             name: state.topics.get(name) for name in sorted(state.holds.topics.keys() - state.tables.known.topics)
         }
+        queues, held = state.queues, filter(state.holds.is_work_queue, state.holds.topics)
+        ends = {topic: {each: queues.max_offset(topic, each) for each in queues.queues_of(topic)} for topic in held}
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -147,6 +150,8 @@ class SubscriptionExchange:
                 except RemotingError as error:
                     state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                     is_complete = False
+        if is_complete:
+            state.holds.polled = ends
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
             same = [
@@ -173,11 +178,18 @@ class SubscriptionExchange:
                 raise ResponseError(response.code, response.remark, address)
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
+            await self._remember(name, is_staying=not listing.is_draining)
             for each in listing.groups:
                 is_complete &= await self._learn(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version
         return is_complete
+
+    async def _remember(self, name: str, *, is_staying: bool) -> None:
+        """Record another Raft group, or forget one that is being removed."""
+        state, names = self._state, self._state.tables.raft_groups.names
+        if (name in names) != is_staying and not state.raft.older_members(RAFT_GROUPS_SINCE):
+            await is_committed(partial(state.proposer.propose_op, ("raft_groups", sorted(names ^ {name}))))
 
     async def _learn(self, subscribed: Subscribed) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""

@@ -206,6 +206,10 @@ class PullService:
             done(failure)
             return None
         self._offsets.pulled[request.group, request.topic, request.queue_id] = request.offset
+        if request.has_subscription:
+            self._groups.subscribers.note_filter(
+                request.group, request.topic, request.expression_type, request.expression
+            )
         if request.commit_offset >= 0 and self._raft.is_ready_leader:
             self._offsets.update(request.group, request.topic, request.queue_id, request.commit_offset)
         if self._leader_checks is None or self._raft.is_ready_leader or not self._ask_leader(self._leader_checks, pull):

@@ -11,11 +11,15 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.consume.offsets import is_new_queue
+from broker.consume.subscriptions import is_tag_type, tag_hashes
+from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import Done, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
+from broker.state.task_readers import NO_FILTER
 from broker.state.topics import is_subscribable
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
+from quorate.remoting.codes import SQL92, TAG
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
@@ -34,6 +38,8 @@ class Subscribers:
         self._waiting: dict[tuple[str, str], None] = {}
         """The (group, topic) of each member's subscription that has yet to be stored, oldest first."""
         self._added = trio.Event()
+        self._noting: set[tuple[str, str]] = set()
+        """The (group, topic) of each filter that is not committed yet."""
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
@@ -62,7 +68,7 @@ class Subscribers:
         elif not is_subscribable(state.config, topic):
             done(Failure(ErrorCode.INVALID_ARGUMENT, f"{topic} is a system or retry topic: subscribe to another one"))
         else:
-            self.subscribe(group, topic, at_end=topic not in state.holds)
+            self.subscribe(group, topic, is_declared=True)
             state.proposer.log_offsets(done)
 
     def joined(self, group: str, client_id: str) -> None:
@@ -70,6 +76,10 @@ class Subscribers:
         state, connected = self._state, self._clients.consumer_group(group)
         if state.is_ready_leader and connected is not None and connected.message_model != "BROADCASTING":
             for topic in connected.reported.get(client_id, ()):
+                # The pulls of a push consumer need not carry its filter.
+                if connected.consume_type == "CONSUME_PASSIVELY" and (used := connected.subscriptions.get(topic)):
+                    expression = used.expression if is_tag_type(used.expression_type) else used.valid_expression
+                    self.note_filter(group, topic, used.expression_type, expression)
                 if topic not in state.holds or state.offsets.has_offsets(group, topic):
                     continue
                 if state.offsets.delta_size < ROWS_PER_ENTRY:
@@ -77,6 +87,22 @@ class Subscribers:
                 elif len(self._waiting) < HEARTBEAT_SUBSCRIPTIONS:  # otherwise a later heartbeat adds it
                     self._waiting[group, topic] = None
                     self._added.set()
+
+    def note_filter(self, group: str, topic: str, kind: str | None, expression: str | None) -> None:
+        """Log the valid filter with which a group reads a work queue, if it has changed. The next request retries."""
+        state, key = self._state, (group, topic)
+        if not state.holds.is_work_queue(topic) or not state.is_ready_leader:
+            return
+        is_tags = is_tag_type(kind)
+        is_all = not expression or (is_tags and tag_hashes(expression) is None)
+        used = NO_FILTER if is_all else (TAG if is_tags else SQL92, expression)
+        if used == state.tables.task_readers.filter_of(*key) or key in self._noting:
+            return
+        exists = state.groups.get_pending(group) is not None and not state.topics.is_being_deleted(topic)
+        if exists and not state.raft.older_members(TASK_READERS_SINCE):
+            self._noting.add(key)
+            state.proposer.log_offsets()  # these were reached with the former filter
+            state.proposer.propose_op(("task_filter", *key, *used), lambda _failure: self._noting.discard(key))
 
     def resize(self, topic: str, old: int, new: int) -> str | None:
         """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.
@@ -105,8 +131,8 @@ class Subscribers:
         state = self._state
         return topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
 
-    def subscribe(self, group: str, topic: str, *, at_end: bool = False) -> None:
-        """Buffer the offsets of a new subscription, at the topic's first messages or `at_end`."""
+    def subscribe(self, group: str, topic: str, *, is_declared: bool = False) -> None:
+        """Buffer the offsets of a new subscription, at the first messages or, if declared and not held, at the end."""
         state, offsets = self._state, self._state.offsets
         config, connected = state.topics.get_pending(topic), self._clients.consumer_group(group)
         if config is None or state.groups.get_pending(group) is None or offsets.has_offsets(group, topic):
@@ -115,6 +141,7 @@ class Subscribers:
             return  # a stored offset would hide that the members must be redirected, which subscribes the group too
         count = max(config.read_queue_nums, config.write_queue_nums)
         new = [queue_id for queue_id in range(count) if not offsets.has_unlogged(group, topic, queue_id)]
+        at_end = is_declared and topic not in state.holds
         wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
-        for queue_id, start in state.holds.bounded(group, topic, wanted).items():
+        for queue_id, start in state.holds.bounded(group, topic, wanted, is_declared=is_declared).items():
             offsets.update(group, topic, queue_id, start)

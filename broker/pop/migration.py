@@ -123,7 +123,7 @@ class RetryMigration:
                 yield from ((queue, 0.0) for queue in queues)
 
     def _left(self) -> Iterator[tuple[QueueKey, float]]:
-        """Yield each retry queue with messages whose group was the last of a work queue, and has been deleted."""
+        """Yield each retry queue with messages that a deleted group has left to a work queue."""
         for topic in self._state.tables.departures.groups:
             for group, name in self._state.holds.departed_retries(topic):
                 yield from ((queue, 0.0) for queue in self._backlogs(group, name))

@@ -194,6 +194,7 @@ class PopService:
             return
         if not request.topic.startswith(RETRY_TOPIC_PREFIX):
             self._popped_at[request.group] = self._clock.monotonic()
+        self._groups.subscribers.note_filter(request.group, request.topic, request.expression_type, request.expression)
         if request.messages_max <= 0:
             done(Popped(self._clock.wall_ms(), self._remaining(request)))
         elif not self._state.offsets.has_offsets(request.group, request.topic):

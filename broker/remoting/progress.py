@@ -256,7 +256,8 @@ class ProgressProcessor:
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
         exchange = self._broker.subscriptions
-        listing = Listing(request, SubscribedList(version=exchange.version), "groups")
+        body = SubscribedList(version=exchange.version, is_draining=self._state.topics.is_draining)
+        listing = Listing(request, body, "groups")
         steps = exchange.add_changed(listing, request.ext.get("since") or "", listing.append)
         return self._long.respond_with(request, conn, listing, steps)
 

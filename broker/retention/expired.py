@@ -1,6 +1,7 @@
 """Counts the messages that retention deleted before a consumer group had finished them. Purges do not count.
 
 That includes delayed messages and held dead letters. What is lost before any group subscribes counts for `NO_GROUP`.
+A task that no filter of its work queue has matched counts for each subscriber.
 
 Every member of a Raft group counts for itself, from the log that it applies, so an election changes nothing. The counts
 are kept in memory. After a restart, a node knows only of the losses that no group's offset has passed yet.
@@ -80,6 +81,7 @@ class ExpiredMessages:
         self._has_delayed = WakeUp()
         state.on_loss.append(lambda position: partial(self._needed_deleted, delayed_before(state, position)))
         state.tables.floors.on_rising.append(self._floor_rising)
+        state.tables.task_readers.on_skipped.append(self._tasks_skipped)
         state.on_reset.append(self._clear)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
@@ -210,6 +212,10 @@ class ExpiredMessages:
                     self._add(group, topic, count)
                 await trio.lowlevel.checkpoint()
             await self._has_delayed.wait()
+
+    def _tasks_skipped(self, topic: str, count: int) -> None:
+        for group in (list(self._state.holds.subscribers(topic)) or [NO_GROUP]) if count else ():
+            self._add(group, topic, count)
 
     def _add(self, group: str, topic: str, count: int) -> None:
         if count > 0 and (group == NO_GROUP or self._state.groups.get(group) is not None):

@@ -52,7 +52,7 @@ def _work_queues_left(state: BrokerState, group: str) -> list[str]:
     topics = (topic for topic in state.offsets.topics_of(group) if not state.topics.is_being_deleted(topic))
     # A deleted group may return for a moment, as a forgotten worker. What it had left still belongs to the queue.
     left = state.tables.departures.groups
-    return [each for each in topics if state.holds.is_last_of_work_queue(group, each) or group in left.get(each, ())]
+    return [each for each in topics if state.holds.leaves_tasks(group, each) or group in left.get(each, ())]
 
 
 def _kept_topics(group: str, work_queues: list[str]) -> set[str]:
@@ -64,9 +64,11 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
     """Yield the operations that hide what a group has finished in the work queues that it is the last to leave.
 
     The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
+    Where filters may have skipped tasks, the offsets do not show what is finished.
     """
     holds, offsets = state.holds, state.offsets
-    last = (topic for topic in work_queues if holds.is_last_of_work_queue(group, topic))
+    unfiltered = (topic for topic in work_queues if not state.tables.task_readers.is_filtered(topic))
+    last = (topic for topic in unfiltered if holds.is_last_of_work_queue(group, topic))
     for topic in filter(holds.are_subscribers_known, last) if state.groups.get_pending(group) else ():
         first: dict[int, int] = {}
         for each in (group, *holds.departed(topic)):

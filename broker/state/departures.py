@@ -1,7 +1,7 @@
-"""The replicated table of deleted consumer groups that were the last subscribers of work queues.
+"""The replicated table of deleted consumer groups whose unfinished tasks return to their work queues.
 
 Unfinished tasks belong to the queue. So the offsets, in-flight messages and retries of such a group stay, and
-`broker.pop.migration` returns its retries to the queue, where the next group finds them.
+`broker.pop.migration` returns its retries to the queue, where the other or the next groups find them.
 """
 
 from __future__ import annotations

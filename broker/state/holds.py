@@ -78,6 +78,8 @@ class Holds:
         """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
         self.started: dict[str, dict[int, int]] = {}
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
+        self.polled: dict[str, dict[int, int]] = {}
+        """The ends of the work queues when the last complete poll of the other Raft groups began."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
         self.needed_since = 0
@@ -167,10 +169,20 @@ class Holds:
             return group in departed
         return not any(each != group and groups.get_pending(each) for each in self._tables.offsets.groups_of(topic))
 
+    def leaves_tasks(self, group: str, topic: str) -> bool:
+        """Return whether a group's unfinished tasks return to a work queue when the group is deleted.
+
+        They do unless another subscriber is known to receive them itself.
+        """
+        groups = self._tables.groups
+        if not self.is_work_queue(topic) or groups.get_pending(group) is None:
+            return self.is_last_of_work_queue(group, topic)
+        return not any(each != group and groups.get_pending(each) for each in self._tables.task_readers.complete(topic))
+
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
         topics = [each for each in self._tables.offsets.topics_of(group) if not each.startswith(RETRY_TOPIC_PREFIX)]
-        return bool(topics) and all(self.is_last_of_work_queue(group, topic) for topic in topics)
+        return bool(topics) and all(self.leaves_tasks(group, topic) for topic in topics)
 
     def owner_of_letters(self, topic: str) -> str | None:
         """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any."""
@@ -193,33 +205,41 @@ class Holds:
         """Return the offset at which a group without one starts in a queue."""
         return self.bounded(group, topic, {queue_id: 0})[queue_id]
 
-    def bounded(self, group: str, topic: str, wanted: Mapping[int, int], reached: int = 0) -> dict[int, int]:
+    def bounded(
+        self, group: str, topic: str, wanted: Mapping[int, int], reached: int = 0, *, is_declared: bool = False
+    ) -> dict[int, int]:
         """Return the offsets nearest to `wanted`, by queue id, that a group may be given. The floors then spare them.
 
         Every request that moves an offset in a work queue passes this, unless it only advances over what it received.
         """
         started = self.started.setdefault(topic, {}) if self.is_work_queue(topic) else {}
         found = {}
-        for queue_id, lowest in self.lowest(group, topic, wanted, reached).items():
+        for queue_id, lowest in self.lowest(group, topic, wanted, reached, is_declared=is_declared).items():
             found[queue_id] = min(max(wanted[queue_id], lowest), self._queues.max_offset(topic, queue_id))
             started[queue_id] = min(found[queue_id], started.get(queue_id, NOTHING_NEEDED))
         return found
 
-    def lowest(self, group: str, topic: str, queue_ids: Iterable[int], reached: int = 0) -> dict[int, int]:
+    def lowest(
+        self, group: str, topic: str, queue_ids: Iterable[int], reached: int = 0, *, is_declared: bool = False
+    ) -> dict[int, int]:
         """Return the lowest offset that a group may start at, or be reset to, in each queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
         Any of them shows where that ends for a new group, and so does the last group that has left its offsets.
         `reached` is the group's own offset, if that is ahead of the committed one.
+
+        A new group also gets what the filters of the others may have skipped. Unless it `is_declared` in all Raft
+        groups at once, it may have subscribed in another one since the last poll, so it gets the tasks since then too.
         """
         offsets, groups = self._tables.offsets, []
-        if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or offsets.has_offsets(group, topic)):
+        is_new, may_be_late = not offsets.has_offsets(group, topic), False
+        if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or not is_new):
             # Unlike `departed`, this includes a group whose re-creation is not committed yet.
-            departed = self._tables.departures.groups.get(topic, ())
-            left = sorted(departed, key=lambda each: sum(offsets.of_topic(each, topic).values()))
+            departed = self._tables.departures.groups.get(topic, [])
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
-            groups = groups or left[-1:] or list(islice(offsets.groups_of(topic), 1))
-            groups += [group] * offsets.has_offsets(group, topic)
+            may_be_late = is_new and bool(groups) and not is_declared
+            groups = groups or departed[-1:] or list(islice(offsets.groups_of(topic), 1))
+            groups += [group] * (not is_new)
         found = {}
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)
@@ -228,8 +248,22 @@ class Holds:
                 for each in groups
                 if low < high
             )
-            found[queue_id] = min(high, max(low, min(received, default=reached)))
+            offset = min(received, default=reached)
+            offset = min(offset, self._checked_to(topic, queue_id)) if is_new else offset
+            offset = min(offset, self.polled_to(topic, queue_id)) if may_be_late else offset
+            found[queue_id] = min(high, max(low, offset))
         return found
+
+    def polled_to(self, topic: str, queue_id: int) -> int:
+        """Return the offset from which a subscriber that only other Raft groups know yet may be owed the tasks."""
+        is_shared = self.is_work_queue(topic) and bool(self._tables.raft_groups.names)
+        return self.polled.get(topic, {}).get(queue_id, 0) if is_shared else NOTHING_NEEDED
+
+    def _checked_to(self, topic: str, queue_id: int) -> int:
+        """Return the offset from which filters may have skipped tasks that have not been counted."""
+        readers = self._tables.task_readers
+        is_filtered = self.is_work_queue(topic) and readers.is_filtered(topic)
+        return readers.checked_to(topic, queue_id) if is_filtered else NOTHING_NEEDED
 
     def _received(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return `offset_of`, but 0 for an offset beyond the end of a work queue, which says nothing of its tasks."""
@@ -241,13 +275,20 @@ class Holds:
         queue = self._queues.pending.get(topic.encode(), {}).get(queue_id)
         return 0 if queue is None else queue.next_offset
 
+    def passed(self, topic: str) -> Steps[dict[int, int]]:
+        """Find the offset in each queue of a held topic that all subscribers have passed, also those just starting."""
+        first = yield from self._unfinished(topic, self._holders(topic), can_pin=True)
+        started = self.started.get(topic, {})
+        return {queue_id: min(offset, started.get(queue_id, offset)) for queue_id, (offset, _group) in first.items()}
+
     def first_needed(self, topic: str, *, can_pin: bool = False) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find the first needed offset in each queue of a topic that has one, and the group that needs it.
 
         This leaves out what is needed only as a retry or as a dead letter, and with `can_pin` what a pin can keep.
         """
         if topic in self.topics:
-            return (yield from self._unfinished(topic, self._holders(topic), can_pin=can_pin))
+            unfinished = yield from self._unfinished(topic, self._holders(topic), can_pin=can_pin)
+            return {at: (min(offset, self._checked_to(topic, at)), group) for at, (offset, group) in unfinished.items()}
         first: dict[int, tuple[int, str | None]] = {}
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():

@@ -1,4 +1,4 @@
-"""The replicated set of held topics whose subscribers in the other Raft groups this Raft group has learned."""
+"""The replicated tables of what this Raft group has learned from the others (`broker.cluster.subscriptions`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from broker.state.table import Operation
 
 
 class KnownSubscribers:
-    """Holds the names of those topics. Only existing topics are listed."""
+    """Holds the names of the existing held topics whose subscribers elsewhere have been learned."""
 
     def __init__(self) -> None:
         self.topics: set[str] = set()
@@ -23,3 +23,20 @@ class KnownSubscribers:
 
     def restore(self, snapshot: list[str] | None) -> None:
         self.topics = set(snapshot or ())
+
+
+class KnownRaftGroups:
+    """Holds the names of the other Raft groups, which name servers forget while they are down."""
+
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+
+    def operations(self) -> dict[str, Operation]:
+        """["raft_groups", names] replaces the names."""
+        return {"raft_groups": Operation(apply=lambda _term, names: self.restore(names))}
+
+    def snapshot(self) -> list[str]:
+        return sorted(self.names)
+
+    def restore(self, snapshot: list[str] | None) -> None:
+        self.names = set(snapshot or ())

@@ -22,7 +22,7 @@ from broker.state.departures import Departures
 from broker.state.fences import TopicFences
 from broker.state.floors import Pins, TopicFloors
 from broker.state.groups import GroupTable
-from broker.state.known_subscribers import KnownSubscribers
+from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
@@ -31,6 +31,7 @@ from broker.state.pop_order import PopOrder
 from broker.state.request_modes import RequestModes
 from broker.state.retry_limits import PopRetryLimits
 from broker.state.table import Operation, ReplicatedTable, materialized, nothing
+from broker.state.task_readers import TaskReaders
 from broker.state.timers import DelayProgress, TimerTable
 from broker.state.topics import TopicTable
 from broker.state.transactions import TransactionTable
@@ -111,6 +112,8 @@ class ReplicatedTables:
         self.known = self.add("known_subscribers", KnownSubscribers())
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
+        self.task_readers = self.add("task_readers", TaskReaders(self.offsets))
+        self.raft_groups = self.add("raft_groups", KnownRaftGroups())
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

@@ -84,7 +84,7 @@ class GroupLag:
     holds_messages: bool = False
     """Whether the group consumes a held topic, whose messages are kept until it has finished them."""
     keeps_progress: bool = False
-    """Whether its offsets and retries would outlast its deletion, because it consumes only work queues, and alone."""
+    """Whether its offsets and retries would outlast its deletion, because they return to its work queues."""
     stranded_topics: tuple[str, ...] = ()
     """The topics in which it has unfinished messages in closed queues. Empty without ages."""
 

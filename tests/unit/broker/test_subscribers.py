@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import quorate
-from broker.cluster.subscriptions import JUST_DELETED_S
+from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
 from broker.retention.expired import SCAN_INTERVAL_S
 from broker.state.holds import READERS_SAMPLED
 from quorate._admin.drain import DrainAdmin
@@ -191,7 +191,7 @@ async def test_a_deleted_groups_message_in_flight_does_not_bring_back_finished_o
             assert len(await finish_all(mq, "other", pop=True)) <= 1
 
 
-async def test_a_learned_new_group_gets_no_finished_message(tmp_path):
+async def test_a_learned_new_group_gets_no_message_that_was_finished_before_the_last_poll(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv):
         await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
         await mq.admin.create_group("workers", topics=["jobs"])
@@ -201,6 +201,7 @@ async def test_a_learned_new_group_gets_no_finished_message(tmp_path):
         for n in range(3):
             await mq.send("jobs", str(n), queue=b)
         await mq.pull_consumer("workers").commit(b, 3)
+        await trio.sleep(2 * POLL_S)
         await mq.admin.call(first.address("n0"), RequestCode.SUBSCRIBE_GROUP, {"consumerGroup": "new", "topic": "jobs"})
         await mq.admin.create_topic("unrelated")
         await trio.sleep(30)
@@ -299,3 +300,33 @@ async def test_a_stopped_group_reads_an_added_queue_from_its_first_message(tmp_p
         response = await mq.admin.call(cluster.address("n0"), RequestCode.QUERY_CONSUMER_OFFSET, fields)
         assert response.ext["offset"] == "0"
         assert len(await finish_all(mq, "g", **kind)) == 10
+
+
+@pytest.mark.parametrize("then", ["returns", "is given up", "was drained"])
+async def test_a_group_is_not_deleted_while_a_raft_group_that_would_bring_it_back_is_missing(tmp_path, then):
+    async def is_alone():
+        return list((await mq.admin.cluster()).broker_addr_table) == ["broker-a"]
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        async with second_raft_group(tmp_path, namesrv):
+            await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+            for group in ("g", "other"):
+                await mq.admin.create_group(group, topics=["jobs"])
+            if then == "was drained":
+                await DrainAdmin(mq.admin._client).set_draining("broker-b", True)
+            await trio.sleep(2 * POLL_S)
+        await first.kill("n0")
+        await first.start("n0")
+        await trio.sleep(3 * JUST_DELETED_S)
+        assert await is_alone()
+        if then != "was drained":
+            with pytest.raises(quorate.QuorateError, match="Raft group broker-b is down"):
+                await mq.admin.delete_group("g")
+            assert await lags(mq) == {"g": 0, "other": 0}
+        if then == "is given up":
+            await mq.admin.delete_group("g", without=["broker-b"])
+        async with second_raft_group(tmp_path, namesrv) if then == "returns" else nullcontext():
+            for group in ("g", "other"):
+                await mq.admin.delete_group(group)
+            await trio.sleep(2 * JUST_DELETED_S)
+            assert await lags(mq) == {}

@@ -95,6 +95,10 @@ async def play(folder: Path) -> Node:
     window = {"end": 3, "unfinished": [0], "retries": [[0, 2, 900]], "delayed": []}
     log("window", "G2", "Kept", 3, "writer", 4, window)
     log("subscribers_known", ["Kept"])
+    log("raft_groups", ["broker-b"])
+    log("task_filter", "G1", "Kept", "TAG", "t")
+    log("tasks_checked", "Kept", [[0, 2]], 1)
+    log("task_readers", "Kept", ["G2"])
     log("topic_purge", "Kept", 5_000)
     log("topic_put", TopicConfig(topic_name="Gone"))
     node.settle()

@@ -4,11 +4,120 @@ import pytest
 import trio
 
 import quorate
-from tests.support.client.jobs import WORK, declare, finish_all, receive
-from tests.support.client.whole_cluster import whole_cluster
+from broker.cluster.subscriptions import POLL_S
+from broker.consume.task_audit import INTERVAL_S
+from broker.retention.expired import SCAN_INTERVAL_S
+from quorate.cluster.checkup import retention_findings
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.trims import SHORT, log, pass_traffic
+from tests.support.client.jobs import WORK, declare, expire, finish_all, receive
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
 KINDS = pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}], ids=["pull", "pop", "by key"])
+
+
+async def send_tagged(mq, *tags):
+    for tag in tags:
+        await mq.send("jobs", tag, tag=tag, properties={"kind": tag})
+
+
+async def expired(mq):
+    await trio.sleep(3 * SCAN_INTERVAL_S)
+    return {each.group: each.expired for each in await mq.admin.groups()}
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+@pytest.mark.parametrize("clean", [False, True], ids=["offsets kept", "offsets deleted"])
+@pytest.mark.parametrize("after_s", [0, 3 * SCAN_INTERVAL_S], ids=["at once", "after the floor has risen"])
+async def test_a_renamed_group_gets_the_tasks_that_the_old_one_has_not_finished(tmp_path, pop, clean, after_s):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 5, WORK, "old")
+        await expire(mq, cluster, "old", 1)
+        await log(cluster.nodes["n0"], "pop", [["old", "jobs", 0, 4, 1, 1, 50_000, 0b1]])  # 2 and 3 are finished
+        assert await finish_all(mq, "new", pop=pop) == [b"4"]
+        await trio.sleep(after_s)
+        await mq.admin.delete_group("old", clean_offsets=clean)
+        assert [each.lag for each in await mq.admin.groups()] == [2]
+        await trio.sleep(60)
+        assert sorted(await finish_all(mq, "new", pop=pop)) == [b"0", b"1"]
+
+
+async def test_a_renamed_group_gets_a_retry_that_was_not_due_yet(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 1, WORK, "old")
+        async with mq.subscribe("jobs", group="old") as inbox:
+            await (await receive(inbox)).nak(delay=30)
+        await mq.admin.create_group("new", topics=["jobs"])
+        await mq.admin.delete_group("old")
+        await trio.sleep(40)
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_deleting_a_later_group_repeats_nothing_for_the_earlier_one(tmp_path, pop):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK)
+        assert await finish_all(mq, "workers", pop=pop) == [b"0"]
+        await trio.sleep(INTERVAL_S)
+        await mq.send("jobs", "1")
+        await expire(mq, cluster, "audit", 1)
+        assert await finish_all(mq, "workers", pop=pop) == [b"1"]
+        await mq.admin.delete_group("audit")
+        assert await finish_all(mq, "workers", pop=pop) == []
+
+
+@KINDS
+@pytest.mark.parametrize("by", ["tags", "sql"])
+async def test_tasks_that_no_filter_matches_reach_a_later_group_or_are_counted(tmp_path, kind, by):
+    def only(tag):
+        return {"filter": tag if by == "tags" else quorate.Sql(f"kind = '{tag}'"), **kind}
+
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK)
+        await send_tagged(mq, *["mail", "video"] * 3)
+        assert await finish_all(mq, "mail", **only("mail")) == [b"mail"] * 3
+        videos = await finish_all(mq, "video", **only("video"))
+        assert len(videos) + (await expired(mq))["mail"] == 3
+
+
+@KINDS
+async def test_only_the_tasks_that_every_group_has_skipped_are_counted_on_all_members(tmp_path, kind):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "mail", "video")
+        await send_tagged(mq, "mail", "video", "audio", "video", "audio", "mail")
+        assert await finish_all(mq, "mail", filter="mail", **kind) == [b"mail"] * 2
+        assert await expired(mq) == {"mail": 0, "video": 0}
+        await cluster.kill(leader := await cluster.leader())
+        await cluster.leader()
+        await cluster.start(leader)
+        assert await finish_all(mq, "video", filter="video", **kind) == [b"video"] * 2
+        assert await expired(mq) == {"mail": 2, "video": 2}
+        for node in cluster.nodes.values():
+            assert (node.state.queues.min_offset("jobs", 0), node.broker.expired.of("mail", "jobs")) == (6, 2)
+        assert await retention_findings(mq)
+
+
+async def test_a_skipped_task_is_counted_although_the_filter_changes_or_its_group_is_deleted(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g", "slow")
+        await send_tagged(mq, "video", "mail")
+        assert await finish_all(mq, "g", filter="mail", pop=True) == [b"mail"]
+        await send_tagged(mq, "video")
+        assert await finish_all(mq, "g", pop=True) == [b"video"]
+        await mq.admin.delete_group("slow")
+        await pass_traffic(cluster.nodes["n0"])
+        assert await expired(mq) == {"g": 1}
+
+
+async def test_the_next_group_gets_what_a_deleted_group_has_just_skipped(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "mail")
+        await send_tagged(mq, "video", "mail")
+        async with mq.subscribe("jobs", group="mail", filter="mail", pop=True) as inbox:
+            await (await receive(inbox)).ack()
+        await mq.admin.delete_group("mail")
+        assert await finish_all(mq, "video", filter="video") == [b"video"]
 
 
 @pytest.mark.parametrize("kind", [{}, {"pop": True}], ids=["pull", "pop"])
@@ -22,6 +131,17 @@ async def test_a_task_that_fails_without_retry_queues_is_retried_or_becomes_a_de
         await trio.sleep(60)
         await mq.admin.resend_dead_letters("g")
         assert await finish_all(mq, "g", **kind) == [b"0"]
+
+
+@KINDS
+async def test_an_offset_that_was_stored_beyond_the_end_skips_no_task(tmp_path, kind):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 2, {}, "g")
+        await log(cluster.nodes["n0"], "offsets", [["g", "jobs", 0, 3]])
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        await mq.send("jobs", "2")
+        assert sorted(await finish_all(mq, "g", **kind)) == [b"0", b"1", b"2"]
 
 
 async def test_a_pull_beyond_the_end_is_redirected_to_the_first_unfinished_task(tmp_path):
@@ -44,3 +164,39 @@ async def test_the_preview_of_a_reset_reports_what_the_reset_does(tmp_path, grou
         assert (preview, preview.repeated, preview.skipped) == (done, done.repeated, done.skipped)
         waiting = 1 if group == "quick" else 3
         assert len(await finish_all(mq, group)) == waiting + preview.repeated - preview.skipped
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_a_subscriber_gets_the_tasks_of_a_raft_group_that_hears_of_it_late(tmp_path, monkeypatch, pop):
+    async def unreachable(*_):
+        raise quorate.remoting.errors.ConnectFailed("partitioned")
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv) as second:
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+        await mq.admin.create_group("workers", topics=["jobs"])
+        await mq.admin.create_group("audit")
+        remote = quorate.MessageQueue("jobs", "broker-b", 0)
+        await mq.send("jobs", "earlier", queue=remote)
+        await trio.sleep(3 * POLL_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(second.nodes["n0"].registration, "invoke", unreachable)
+            fields = {"consumerGroup": "audit", "topic": "jobs"}
+            await mq.admin.call(first.address("n0"), RequestCode.SUBSCRIBE_GROUP, fields)
+            await mq.pull_consumer("workers").commit(remote, 1)
+            await mq.send("jobs", "later", queue=remote)
+            await mq.pull_consumer("workers").commit(remote, 2)
+            await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert await finish_all(mq, "audit", pop=pop) == [b"later"]
+
+
+async def test_nothing_about_filters_or_raft_groups_is_logged_while_a_member_is_older(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        node = cluster.nodes["n0"]
+        monkeypatch.setattr(node.group, "older_members", lambda version: ["n1"] * (version >= 8))
+        before = node.state.tables.snapshot()
+        async with second_raft_group(tmp_path, namesrv):
+            await declare(mq, 1, WORK, "g")
+            assert await finish_all(mq, "g", filter="mail") == []
+            await trio.sleep(3 * INTERVAL_S)
+        after = node.state.tables.snapshot()
+        assert [after[name] for name in ("task_readers", "raft_groups")] == [before["task_readers"], []]

@@ -1,0 +1,116 @@
+"""Makes sure, on the leader, that no task leaves a work queue unnoticed because an offset has passed it.
+
+The floors of a filtered work queue wait until its skipped tasks have been counted (`Holds.first_needed`).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from broker.consume.subscriptions import is_tag_type, tag_hashes
+from broker.peer_versions import TASK_READERS_SINCE
+from broker.sql92.filters import filter_of
+from broker.state.proposer import is_committed
+from broker.storage.queue_repair import is_transient
+from broker.storage.records import UNIT_CODE, properties_start
+from quorate.runtime.clock import next_tick
+
+if TYPE_CHECKING:
+    from broker.state.holds import Steps
+    from broker.state.machine import BrokerState
+
+INTERVAL_S: Final = 10.0
+TASKS_AT_ONCE: Final = 512
+
+
+class TaskAudit:
+    """Corrects offsets beyond a work queue's end, and keeps `broker.state.task_readers` up to date."""
+
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self._table = state.tables.task_readers
+
+    async def run(self) -> None:
+        """Examine each work queue periodically, until cancelled."""
+        state, clock = self._state, self._state.env.clock
+        while True:
+            await clock.sleep_until(next_tick(clock, INTERVAL_S))
+            for topic in list(state.holds.topics):
+                try:
+                    if state.is_ready_leader and state.holds.is_work_queue(topic):
+                        await self._examine(topic)
+                except OSError as error:
+                    if not is_transient(error):
+                        raise
+                await trio.lowlevel.checkpoint()
+
+    async def _examine(self, topic: str) -> None:
+        state, holds = self._state, self._state.holds
+        term, config = state.term, state.topics.get(topic)
+        is_unread = await holds.run_steps(self._correct_offsets(topic))
+        if state.raft.older_members(TASK_READERS_SINCE) or not holds.are_subscribers_known(topic):
+            return
+
+        async def log(*op: Any) -> bool:
+            is_current = state.term == term and state.topics.get_pending(topic) is config
+            return is_current and await is_committed(partial(state.proposer.propose_op, op))
+
+        # The others' unfinished tasks have returned to a sole subscriber, and every later one starts no earlier.
+        groups = [group for group in holds.subscribers(topic) if not state.groups.is_being_deleted(group)]
+        is_news = not self._table.is_filtered(topic) and not set(groups) <= set(self._table.complete(topic))
+        if is_news and (is_unread or len(groups) == 1):
+            await log("task_readers", topic, groups)
+        rows, count = [], 0
+        passed = await holds.run_steps(holds.passed(topic)) if self._table.is_filtered(topic) else None
+        for queue_id, end in (passed or {}).items():
+            start = max(self._table.checked_to(topic, queue_id), state.queues.min_offset(topic, queue_id))
+            for first in range(start, end, TASKS_AT_ONCE):
+                if (skipped := await self._skipped(topic, queue_id, first, min(TASKS_AT_ONCE, end - first))) is None:
+                    return
+                count += skipped
+            rows += [[queue_id, end]] * (start < end)
+        if rows and await log("tasks_checked", topic, rows, count) and count:
+            state.log.warning("a work queue drops tasks that match no group's filter", topic=topic, messages=count)
+
+    def _correct_offsets(self, topic: str) -> Steps[bool]:
+        """Rewind each offset beyond its queue's end, and return whether no group has received a task yet.
+
+        Such an offset was stored by 0.5.0, or before the topic became a work queue. It would skip later tasks.
+        """
+        state, is_unread = self._state, True
+        for group in state.offsets.groups_of(topic):
+            for queue_id, offset in state.offsets.of_topic(group, topic).items():
+                is_unread = is_unread and not offset
+                if offset > state.holds.end(topic, queue_id) and state.is_ready_leader:
+                    state.offsets.update(group, topic, queue_id, state.holds.start(group, topic, queue_id))
+            yield
+        return is_unread
+
+    async def _skipped(self, topic: str, queue_id: int, first: int, count: int) -> int | None:
+        """Count the tasks from `first` on that no group has received. Return None if they cannot be read now."""
+        state = self._state
+        if first < state.queues.min_offset(topic, queue_id):
+            return None
+        left = dict(enumerate(UNIT_CODE.iter_unpack(state.queues.units(topic, queue_id, first, count)), first))
+        for group in state.offsets.groups_of(topic):
+            for span, kind, expression in list(self._table.spans(group, topic, queue_id)):
+                if is_tag_type(kind):
+                    codes = tag_hashes(expression)
+                    left = {
+                        at: code
+                        for at, code in left.items()
+                        if at not in span or (codes is not None and code[0] & 0xFFFFFFFF not in codes)
+                    }
+                    continue
+                for at in [at for at in left if at in span]:
+                    if not (data := await state.reader.read_queued(state.queues, topic, queue_id, at)):
+                        return None
+                    if filter_of(expression).matches(data, properties_start(data, 0), len(data)):
+                        del left[at]
+            await trio.lowlevel.checkpoint()
+            if not left:
+                break
+        return len(left)

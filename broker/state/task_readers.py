@@ -1,0 +1,97 @@
+"""The replicated table of which tasks each group of a work queue receives.
+
+An offset does not show that: a group may have joined late, and its filter skips tasks. `broker.consume.task_audit`
+counts the tasks that no group has received.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.state.table import Operation
+
+if TYPE_CHECKING:
+    from broker.state.offsets import OffsetTable
+
+NO_FILTER: Final = ("TAG", "*")
+FILTERS_KEPT: Final = 8
+"""How many of a group's successive filters are remembered. The oldest then stands for the earlier ones too."""
+
+
+class TaskReaders:
+    """Holds rows only for existing topics, and for groups that exist or have left their offsets."""
+
+    def __init__(self, offsets: OffsetTable) -> None:
+        self._offsets = offsets
+        self.on_skipped: list[Callable[[str, int], None]] = []
+        """Called as (topic, count) for the tasks that no group's filter has matched."""
+        self._filters: dict[str, dict[str, list[list[Any]]]] = {}
+        """By topic and group, each [type, expression, {queue id: first offset}], oldest first."""
+        self._checked: dict[str, dict[int, int]] = {}
+        self._complete: dict[str, list[str]] = {}
+
+    def is_filtered(self, topic: str) -> bool:
+        return bool(self._filters.get(topic))
+
+    def filter_of(self, group: str, topic: str) -> tuple[str, str]:
+        """Return the type and the expression of a group's latest filter."""
+        rows = self._filters.get(topic, {}).get(group)
+        return (rows[-1][0], rows[-1][1]) if rows else NO_FILTER
+
+    def spans(self, group: str, topic: str, queue_id: int) -> Iterator[tuple[range, str, str]]:
+        """Yield each range of offsets that a group has passed, with the type and the expression of its filter there."""
+        end = self._offsets.query(group, topic, queue_id) or 0
+        for kind, expression, starts in reversed(self._filters.get(topic, {}).get(group, [[*NO_FILTER, {}]])):
+            yield range(start := min(end, starts.get(queue_id, 0)), end), kind, expression
+            end = start
+
+    def checked_to(self, topic: str, queue_id: int) -> int:
+        """Return the offset below which the skipped tasks of a filtered topic have been counted."""
+        return self._checked.get(topic, {}).get(queue_id, 0)
+
+    def complete(self, topic: str) -> list[str]:
+        """Return the groups that are known to receive every task that another group of the topic receives."""
+        return [group for group in self._complete.get(topic, ()) if group not in self._filters.get(topic, ())]
+
+    def operations(self) -> dict[str, Operation]:
+        """Return the handlers of this table's log operations.
+
+        - ["task_filter", group, topic, type, expression] sets a group's filter from its present offsets on.
+        - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
+        - ["task_readers", topic, groups] names the groups that have missed nothing by joining late.
+        """
+        return {
+            "task_filter": Operation(apply=self._add_filter),
+            "tasks_checked": Operation(apply=self._advance),
+            "task_readers": Operation(apply=lambda _term, topic, groups: self._complete.update({topic: groups})),
+            "group_del": Operation(apply=self._group_deleted),
+            "topic_del": Operation(apply=self._topic_deleted),
+        }
+
+    def _add_filter(self, _term: int, group: str, topic: str, kind: str, expression: str) -> None:
+        rows = self._filters.setdefault(topic, {}).setdefault(group, [[*NO_FILTER, {}]])
+        rows.append([kind, expression, self._offsets.of_topic(group, topic)])
+        del rows[:-FILTERS_KEPT]
+        rows[0][2] = {}
+
+    def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
+        self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)
+        for listener in self.on_skipped:
+            listener(topic, count)
+
+    def _group_deleted(self, _term: int, group: str, clean: bool, _wall_ms: int) -> None:
+        self._complete = {topic: [each for each in row if each != group] for topic, row in self._complete.items()}
+        for filters in self._filters.values() if clean else ():
+            filters.pop(group, None)
+
+    def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
+        for table in (self._filters, self._checked, self._complete):
+            table.pop(topic, None)
+
+    def snapshot(self) -> list[Any]:
+        return deepcopy([self._filters, self._checked, self._complete])
+
+    def restore(self, snapshot: list[Any] | None) -> None:
+        self._filters, self._checked, self._complete = deepcopy(snapshot) or ({}, {}, {})
