@@ -81,9 +81,9 @@ def _engine(name: str) -> Engine:
 
 def _seeds_with(workload: str, start: int, seeds: int) -> Sequence[int]:
     """Return the first seeds of the full engine, from `start` on, that run a workload. Raises UsageError."""
-    from chaos.sim.full.plan import COMPACTION, DRAWN, HANDLERS, HELD, MIXED, draw_plan
+    from chaos.sim.full.plan import DRAWN, SUBJECTS, draw_plan
 
-    if workload not in (known := (*DRAWN, MIXED, HELD, HANDLERS, COMPACTION)):
+    if workload not in (known := (*DRAWN, *SUBJECTS)):
         raise click.UsageError(f"no seed runs the workload {workload!r}; choose from {', '.join(known)}")
     return list(islice((seed for seed in count(start) if workload in draw_plan(seed).workloads), seeds))
 

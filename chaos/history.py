@@ -217,6 +217,10 @@ class Purged(Event, tag="purged", frozen=True):
     since: float
 
 
+class Discarded(Event, tag="discarded", frozen=True):
+    """Event: an operator has purged a work queue or reset a group to its end, which gives up the tasks sent so far."""
+
+
 class Hidden(Event, tag="hidden", frozen=True):
     """Event: a broker has hidden a message, because of a purge or of its topic's retention time."""
 
@@ -225,7 +229,7 @@ class Hidden(Event, tag="hidden", frozen=True):
 
 
 class Expired(Event, tag="expired", frozen=True):
-    """Event: at the end of a run, a broker has counted this many messages that retention deleted unread by a group."""
+    """Event: a broker has counted this many messages that retention deleted unread by a group."""
 
     group: str
     count: int

@@ -93,8 +93,8 @@ def _value(hint: Any, value: Any, where: str) -> Any:
             raise BadScenario(f"{where} must be a list")
         return tuple(_value(get_args(hint)[0], one, where) for one in value)
     if get_origin(hint) is Literal:
-        if value not in get_args(hint):
-            raise BadScenario(f"{where} must be one of {', '.join(get_args(hint))}")
+        if not any(value == each and type(value) is type(each) for each in get_args(hint)):
+            raise BadScenario(f"{where} must be one of {', '.join(map(_text, get_args(hint)))}")
         return value
     assert not isinstance(hint, types.UnionType)
     if hint is float and isinstance(value, int) and not isinstance(value, bool):

@@ -15,6 +15,7 @@ from chaos.checkers.messages import PLAIN
 from chaos.checkers.offsets import OffsetsKept
 from chaos.checkers.pop_order import PopOrder
 from chaos.checkers.pop_visibility import PopVisibility
+from chaos.checkers.tasks import TasksAccounted
 from chaos.checkers.transactions import TransactionsSettled
 from chaos.checkers.verdict import Checker
 from chaos.workloads import compaction, held, mixed, mixed_members, offsets, ordered
@@ -22,6 +23,8 @@ from chaos.workloads.due_times import DueTimes
 from chaos.workloads.handlers import Handlers
 from chaos.workloads.orders import Orders
 from chaos.workloads.pop import GROUP, ORDERED_GROUP, TOPIC, Pop
+from chaos.workloads.retention import Retention
+from chaos.workloads.task_groups import TASKS
 from chaos.workloads.transactions import Transactions
 from chaos.workloads.workload import Workload
 
@@ -60,5 +63,6 @@ SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
         (*(partial(Delivery, *each) for each in compaction.GROUPS.items()), partial(Kept, compaction.SHORTEN_S)),
     ),
     Handlers.kind: (Handlers, (Handled,)),
+    Retention.kind: (Retention, (partial(TasksAccounted, TASKS),)),
 }
-"""The workloads of the simulator, which include three that cannot run on real processes."""
+"""The workloads of the simulator, which include four that cannot run on real processes."""

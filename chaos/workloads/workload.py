@@ -44,9 +44,12 @@ class Policies(NamedTuple):
     rate: int = 0
     purges: bool = False
     features: tuple[str, ...] = ()
-    """What happens in the `held`, `handlers` or `compaction` workload. See their modules."""
+    """What happens in the `held`, `handlers`, `compaction` or `retention` workload. See their modules."""
     outage_s: float = 0.0
     """How long the `handlers` workload cuts off a member."""
+    segment_bytes: int = 0
+    disk_bytes: int = 0
+    """These two scale the messages and the traffic of the `retention` workload."""
 
 
 class Host(Protocol):

@@ -22,17 +22,19 @@ from broker.config import BrokerConfig
 from broker.node import BrokerNode
 from broker.storage.records import UNIT, decode_record
 from chaos.sim.full.cluster_checks import check_connections, check_keys, wrong_route
+from chaos.sim.full.deletion_check import DeletionChecker
 from chaos.sim.full.operators import Operators
 from chaos.sim.full.oracle import Names, Oracle, Place, Sent, number_in
-from chaos.sim.full.plan import COMPACTION, HANDLERS, HELD, INITIAL_MEMBERS, MIXED, FullPlan
+from chaos.sim.full.plan import COMPACTION, HANDLERS, HELD, INITIAL_MEMBERS, MIXED, RETENTION, FullPlan
 from chaos.sim.full.programs import PROGRAMS, QUEUES_MAX, Readers, Senders, Sending
+from chaos.sim.full.read_check import ReadChecker
 from chaos.sim.full.servers import BROKER_PORT, NAMESRV_PORT, PEER_PORT, ServerSystem
 from chaos.sim.full.visible_check import VisibleChecker
 from chaos.sim.full.workloads import DELAY_LEVELS, Workloads
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.machine import ProcessDead
 from chaos.sim.machines.process import Process
-from chaos.workloads.held import CLICKS, SECOND
+from chaos.workloads.held import SECOND
 from chaos.workloads.mixed import GROUPS
 from chaos.workloads.mixed_members import TOPIC as MIXED_TOPIC
 from chaos.workloads.workload import RaftGroups
@@ -81,12 +83,15 @@ class ClusterSystem(ServerSystem):
         self.names = names = names_of(world.plan)
         self._workloads = workloads = Workloads(world, self.namesrv, self._wrong_until, self._kept_from)
         self.oracle = oracle = Oracle(world, names, self._has_missed, workloads.topics)
-        oracle.has_short_window = COMPACTION in world.plan.workloads
+        oracle.has_short_window = bool({COMPACTION, RETENTION} & {*world.plan.workloads})
         self._sending = sending = Sending(world, oracle, names, self._leader_address)
         self._senders = Senders(world, oracle, names, sending)
         self._readers = Readers(world, oracle, names, sending, self._senders)
         self._operators = Operators(world, names)
         self._visible = VisibleChecker(world, self)
+        self._deletions = DeletionChecker(world, self)
+        self._checks_deletions = bool({HELD, COMPACTION, RETENTION} & {*world.plan.workloads})
+        self.reads = ReadChecker(world, self, self._deletions)
         self._sample_at = 0.0 if {HELD, COMPACTION} & {*world.plan.workloads} else math.inf
         self._behind_at: dict[str, float] = {}
         """The last time at which each node was seen to be down or lagging."""
@@ -134,6 +139,8 @@ class ClusterSystem(ServerSystem):
                 nursery.start_soon(self._senders.run, process, self.namesrv)
                 groups = RaftGroups(self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed)
                 nursery.start_soon(self._workloads.run, groups, self._serving)
+                if RETENTION in self._plan.workloads:
+                    nursery.start_soon(self.reads.run, process)
         elif process.machine.name == SECOND_NODE:
             await self._run_second(process)
         else:
@@ -170,7 +177,6 @@ class ClusterSystem(ServerSystem):
         return max(self._visible.excess_bytes(), max(sizes, default=0) - limit if limit else 0)
 
     def broker_config(self, name: str, **settings: Any) -> BrokerConfig:
-        is_compacting = COMPACTION in self._plan.workloads
         return super().broker_config(
             name,
             default_topic_queues=QUEUES_MAX,
@@ -188,7 +194,7 @@ class ClusterSystem(ServerSystem):
             # Longer than clients trust a lock, but short enough to free a dead client's queues before the run ends.
             lock_lease_ms=60_000 if HANDLERS in self._plan.workloads else 45_000,
             # Compaction spares the window's messages while there is space, and one transaction stays open for long.
-            **({"dedup_window_ms": 2_000, "transaction_check_max": 1_000} if is_compacting else {}),
+            **({"dedup_window_ms": 2_000, "transaction_check_max": 1_000} if self.oracle.has_short_window else {}),
             **settings,
         )
 
@@ -217,20 +223,23 @@ class ClusterSystem(ServerSystem):
 
         def floors_raised() -> None:
             if not process.is_dead:
-                self._note_limits(name, node)
+                self._note_limits(node)
                 purged_to = node.state.tables.purges.committed.get(MIXED_TOPIC, 0)
                 self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to)
 
+        if self._checks_deletions:
+            self._deletions.watch(node)
         node.state.on_role.append(leads)
         node.state.tables.floors.on_raised.append(floors_raised)
         self._floor_readers[name] = floors_raised
         node.state.on_dispatch.append(dispatched)
         node.state.on_topics_changed.append(topics_changed)
 
-    def _note_limits(self, name: str, node: BrokerNode) -> None:
+    def _note_limits(self, node: BrokerNode) -> None:
         """Update `_limited_to` from a node's floors. Limits spare the newest segments, so no floor there counts."""
         plan, segment_bytes = self._plan, self._plan.segment_bytes
         is_limited = plan.retention_bytes or plan.retention_seconds < 3600 or "full disk" in plan.kinds
+        is_limited = is_limited or RETENTION in plan.workloads
         old = (self.oracle.newest_position // segment_bytes - KEPT_CLOSED + 1) * segment_bytes if is_limited else 0
         for topic, floors in node.state.queues.floors.items():
             for queue_id, floor in floors.items():
@@ -239,8 +248,6 @@ class ClusterSystem(ServerSystem):
                     continue
                 if position < old:
                     self._limited_to = max(self._limited_to, position + 1)
-                elif topic == CLICKS:
-                    self._world.fail(f"{name} hides messages of {CLICKS} before their retention time is over")
 
     # The run
 
@@ -284,6 +291,8 @@ class ClusterSystem(ServerSystem):
         if self._world.time.now >= self._sample_at:
             self._sample_at = self._world.time.now + SAMPLE_SECONDS
             self._visible.sample()
+        if self._checks_deletions:
+            self._deletions.sample(self._serving())
         for read_floors in self._floor_readers.values():  # a purge of empty queues raises no floor
             read_floors()
         if self.name_server is not None:
@@ -353,7 +362,7 @@ class ClusterSystem(ServerSystem):
         missing = self._missing(leader)
         if missing:
             return f"{len(missing)} acknowledged messages are not delivered, first {missing[0]}"
-        return self._workloads.awaited()
+        return self._workloads.awaited() or self.reads.awaited
 
     def _missing(self, leader: str) -> list[int]:
         """Return the ids of the test messages that the consumer group should have received but has not.
@@ -388,7 +397,7 @@ class ClusterSystem(ServerSystem):
         are due, unless a disk fills up.
         """
         if sent.kind == "delayed":
-            return first > 0 and bool(self._world.faults_applied["full disk"])
+            return first > 0 and self._world.may_delete_needed
         return sent.position < first
 
     # Final check
@@ -510,7 +519,7 @@ class ClusterSystem(ServerSystem):
         """
         places = self.oracle.places.get(number)
         if not places:
-            return bool(self._world.faults_applied["full disk"])
+            return self._world.may_delete_needed
         return all(is_given_up(place) for place in places.values())
 
     def _check_tables(self) -> None:

@@ -333,7 +333,7 @@ class GroupSystem(RaftSystem):
         rng = process.env.rng("proposer")
         while True:
             await clock.sleep(rng.expovariate(plan.rate))
-            if not self._is_busy or not group.is_ready_leader:
+            if not self.is_busy or not group.is_ready_leader:
                 continue
             for _ in range(rng.choice((1, 1, 1, 8))):
                 operation = Operation(

@@ -7,8 +7,20 @@ from random import Random
 
 import trio
 
+from chaos.sim.full.cluster import ClusterSystem
 from chaos.sim.full.interruptions import Interruptions
-from chaos.sim.full.plan import CLOCK_AHEAD, FAR_BEHIND, FREEZE, INTERRUPTIONS, ISOLATE, MISTAKES, MIXED, TOPIC_FAULTS
+from chaos.sim.full.plan import (
+    CLOCK_AHEAD,
+    DAMAGED_READS,
+    FAR_BEHIND,
+    FREEZE,
+    INTERRUPTIONS,
+    ISOLATE,
+    LONG_OUTAGE,
+    MISTAKES,
+    MIXED,
+    TOPIC_FAULTS,
+)
 from chaos.sim.full.system import RaftSystem
 from chaos.sim.full.world import SystemUnderTest, World
 from chaos.sim.machines.disk import Disk
@@ -56,6 +68,8 @@ class Nemesis:
             "members": self._members,
             "retention": self._retention,
             FAR_BEHIND: self._far_behind,
+            LONG_OUTAGE: self._long_outage,
+            DAMAGED_READS: self._damaged_reads,
             **dict.fromkeys(TOPIC_FAULTS, self._topics),
             **dict.fromkeys(MISTAKES, self._mistake),
             **dict.fromkeys(INTERRUPTIONS, self._interrupt),
@@ -163,6 +177,9 @@ class Nemesis:
 
     def _far_behind(self, fault: Fault, name: str, rng: Random) -> None:
         self._background.start_soon(self._system.fall_behind, rng)
+
+    def _long_outage(self, fault: Fault, name: str, rng: Random) -> None:
+        self._world.kill_process(self._system.victim, power=False, down_seconds=fault.seconds)
 
     def _wall_clock(self, fault: Fault, name: str, rng: Random) -> None:
         """Make one machine's wall clock jump: usually that of node `name`, and sometimes that of a random machine."""
@@ -291,6 +308,10 @@ class Nemesis:
         if self._system.may_lose_power(name):
             count = 2 if self._world.plan.seed % 4 == 2 else 1  # the second is that of the failure's marker
             self._inject(name, "fails the next sync").failing_syncs += count
+
+    def _damaged_reads(self, fault: Fault, name: str, rng: Random) -> None:
+        assert isinstance(self._system, ClusterSystem)
+        self._system.reads.ask(rng)
 
     def _bit_flip(self, fault: Fault, name: str, rng: Random) -> None:
         """Kill a node and flip one bit of its Raft log.

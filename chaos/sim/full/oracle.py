@@ -18,6 +18,7 @@ from broker.delay_levels import DELAYS_MS
 from broker.storage.records import UNIT
 from chaos.sim.full.world import World
 from chaos.workloads.compaction import SCRATCH
+from chaos.workloads.retention import EVENTS
 from dledger.core.types import Role
 
 DRIFT_SHARE: Final = 0.1
@@ -214,8 +215,8 @@ class Oracle:
         if queue_id >= queues:
             self._world.fail(f"{node} puts a message into queue {queue_id} of {topic:.20}, which has {queues}")
         # The offsets of a recreated topic begin at 0 again. Deleting a consumer group deletes its retry topics.
-        is_remade = topic in (self._names.remade, SCRATCH) or (
-            topic.startswith("%RETRY%") and "delete" in self._world.plan.features
+        is_remade = topic in (self._names.remade, SCRATCH, EVENTS) or (
+            topic.startswith("%RETRY%") and not {"delete", "rename", "replace"}.isdisjoint(self._world.plan.features)
         )
         first = max_offset - len(units) // UNIT.size
         for number in range(len(units) // UNIT.size):
@@ -271,7 +272,7 @@ class Oracle:
             return True
         if sent.kind != "delayed" or not kept_from:
             return False
-        return 0 <= sent.position < kept_from or bool(self._world.faults_applied["full disk"])
+        return 0 <= sent.position < kept_from or self._world.may_delete_needed
 
     def _came(self, unit: Unread, number: int, begun_at: float, level: int) -> None:
         """Check that a delayed message was not added to its queue too early.

@@ -10,11 +10,12 @@ from attrs import evolve, frozen
 from chaos.checkers.handlers import MODES
 from chaos.sim.randomness import stream
 from chaos.sim.scenario import RunPlan
-from chaos.workloads import handlers
+from chaos.workloads import handlers, retention
 from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
+from chaos.workloads.task_groups import FILTERS
 from chaos.workloads.workload import OUTAGES
 from dledger.core.config import RaftConfig
 
@@ -47,6 +48,11 @@ HANDLERS_EVERY: Final = 10
 COMPACTION: Final = Compaction.kind
 COMPACTION_EVERY: Final = 10
 """One seed in this many runs the "compaction" workload."""
+RETENTION: Final = retention.Retention.kind
+RETENTION_EVERY: Final = 10
+"""One seed in this many runs the "retention" workload."""
+SUBJECTS: Final = (MIXED, HELD, HANDLERS, COMPACTION, RETENTION)
+"""The workloads that have seeds of their own."""
 DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
 """The names of the optional workloads that a cluster simulation picks from at random.
 
@@ -97,8 +103,13 @@ CLOCK_AHEAD: Final = "clock ahead"
 """The fault that restarts a node with its wall clock an hour ahead, and lets it lead. Only for the "held" workload."""
 INTERRUPT: Final = "interrupt"
 RETAINED_DAMAGE: Final = "retained damage"
-INTERRUPTIONS: Final[Mapping[str, int]] = {INTERRUPT: 12, RETAINED_DAMAGE: 5, "wipe": 2}
-"""The faults of `interruptions.py`, each with its relative probability. Only for the "compaction" workload."""
+WIPE: Final = "wipe"
+INTERRUPTIONS: Final[Mapping[str, int]] = {INTERRUPT: 12, RETAINED_DAMAGE: 5, WIPE: 2}
+"""The faults of `interruptions.py`, each with its relative probability. They need a workload that compacts."""
+LONG_OUTAGE: Final = "long outage"
+"""The fault that keeps one node, always the same, down while the others compact what it lacks."""
+DAMAGED_READS: Final = "damaged reads"
+"""The fault that flips a bit in a retained file of a running node, and then reads there in every way."""
 COMPACTING: Final[Mapping[str, Any]] = {
     "kind": "cluster",
     "spares": 0,
@@ -193,6 +204,7 @@ LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
     **dict.fromkeys(INTERRUPTIONS, (0.05, 0.5)),
     "pause": (0.2, 1.5, 4.0),
     FREEZE: (5.0, 9.0),
+    LONG_OUTAGE: (5.0, 9.0),
     "stall": (0.3, 3.0, 12.0),
     "slow disk": (0.5, 4.0),
     "full disk": (0.5, 3.0, 6.0),
@@ -238,7 +250,7 @@ class FullPlan(RunPlan):
     purges: bool = False
     """These four are the `Policies` of the "mixed" workload."""
     features: tuple[str, ...] = ()
-    """What happens in the "held", "handlers" or "compaction" workload. See their modules."""
+    """What happens in the "held", "handlers", "compaction" or "retention" workload. See their modules."""
     outage_s: float = 0.0
     """How long the "handlers" workload cuts off a member."""
     sickness: str = ""
@@ -248,8 +260,10 @@ class FullPlan(RunPlan):
     """One of COMPLICATIONS, or "" for none."""
     trims_alone: bool = False
     """Whether a follower trims its log alone while the other one is far behind."""
-    delete_when_full: bool = True
+    delete_when_full: Literal[True, False, "unneeded"] = True
     disk_bytes: int = 1 << 30
+    larger_disks: tuple[str, ...] = ()
+    """The nodes whose disks have twice that size."""
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
     fetch_bytes_per_second: int = 50_000_000
@@ -267,6 +281,7 @@ class FullPlan(RunPlan):
     @property
     def weights(self) -> Mapping[str, int]:
         known = {**KINDS, **MISTAKES, **INTERRUPTIONS, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2, CLOCK_AHEAD: 4}
+        known |= {LONG_OUTAGE: 4, DAMAGED_READS: 6} if RETENTION in self.workloads else {}
         return {kind: weight for kind, weight in known.items() if self.kind == "cluster" or kind not in TOPIC_FAULTS}
 
     @property
@@ -294,7 +309,8 @@ class FullPlan(RunPlan):
         if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
         features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
-        if unknown := sorted({*self.features} - {*FEATURES, ROLLING, STRAY_COMMITS, *handlers.CHOICES}):
+        features = retention.CHOICES if RETENTION in self.workloads else features
+        if unknown := sorted({*self.features} - {*features, *FEATURES, ROLLING, STRAY_COMMITS, *handlers.CHOICES}):
             return f"unknown feature {unknown[0]!r}; known are {', '.join(features)}"
         return None
 
@@ -306,6 +322,8 @@ class FullPlan(RunPlan):
         names += f", {self.sickness} on {self.sick}" if self.sickness else ""
         names += f" and {self.complication}" if self.complication else ""
         names += f", an outage of {self.outage_s:g} s" if self.outage_s else ""
+        if RETENTION in self.workloads:
+            names += f", disks of {self.disk_bytes} bytes, delete_when_full={self.delete_when_full}"
         return (
             f"{self.kind}, {self.spares} spares, flush={self.flush}, latency {self.latency * 1000:.1f} ms, "
             f"late {self.jitter:.1%}, drift {self.drift:.1%}, sync {self.sync_seconds * 1000:.1f} ms, segments of "
@@ -336,6 +354,8 @@ def draw_plan(seed: int) -> FullPlan:
         return with_handlers(plan)
     if seed % COMPACTION_EVERY == 1:
         return with_compaction(plan)
+    if seed % RETENTION_EVERY == 9:
+        return with_retention(plan)
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
 
@@ -428,6 +448,45 @@ def with_compaction(plan: FullPlan) -> FullPlan:
     if rng.random() < 0.5:
         plan = evolve(plan, features=(ROLLING,), retention_seconds=5.0, kinds=(*plan.kinds, "retention"))
     return evolve(plan, features=(*plan.features, STRAY_COMMITS)) if rng.random() < 0.5 else plan
+
+
+def with_retention(plan: FullPlan) -> FullPlan:
+    """Derive the settings for the "retention" workload: sizes, limits, the operator's actions and a few faults."""
+    rng = stream(plan.seed, "retention plan")
+    features = [name for name, share in retention.FEATURES.items() if rng.random() < share]
+    features += [retention.EVENTS] * (retention.FLOOD in features and retention.EVENTS not in features)
+    # The cost of a run grows with its bytes, and a flood needs a larger disk than the smallest.
+    segment_bytes = rng.choices((65_536, 131_072, 2 << 20), (0 if retention.FLOOD in features else 20, 4, 1 / 2))[0]
+    disk_bytes = rng.choice((24, 28, 36)) * segment_bytes
+    mode: Any = rng.choice((True, True, "unneeded", "unneeded", False))
+    shares = {LONG_OUTAGE: 0.6, WIPE: 0.2, RETAINED_DAMAGE: 0.1, "full disk": 0.1, "transfer": 0.3, "partition": 0.1}
+    # Counts of expired messages are in memory, so two nodes stay up wherever tasks may expire.
+    shares["kill"] = 0.0 if mode is True or FILTERS in features else 0.3
+    kinds = tuple(kind for kind, share in shares.items() if rng.random() < share) or ("reset",)
+    plan = evolve(
+        plan,
+        **{
+            **COMPACTING,
+            "segment_bytes": segment_bytes,
+            "disk_bytes": disk_bytes,
+            "larger_disks": tuple(name for name in INITIAL_MEMBERS if rng.random() < 0.15),
+            "retention_bytes": disk_bytes // 2 if rng.random() < 0.15 else 0,
+            "retention_seconds": 12.0 if rng.random() < 0.1 else LONG_RETENTION_SECONDS,
+            "delete_when_full": mode,
+            "fetch_bytes_per_second": max(100_000, disk_bytes // rng.choice((1, 6, 12))),
+            "rate": 0.2,
+            "fault_interval": 5.0,
+            "fault_seconds": retention.TRAFFIC_S + 2.0,
+            "kinds": kinds,
+            "workloads": (RETENTION,),
+            "features": (*features, *[retention.PURGES_AT_END] * (mode is False)),
+        },
+    )
+    if retention.ARCHIVE in features and rng.random() < 0.6:
+        # These disks are larger, because a deletion would hide a gap.
+        kinds = (DAMAGED_READS, *rng.sample(("transfer", "reset"), rng.randint(0, 1)))
+        return evolve(plan, kinds=kinds, fault_interval=3.0, larger_disks=INITIAL_MEMBERS, retention_bytes=0)
+    return plan
 
 
 def with_handlers(plan: FullPlan) -> FullPlan:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from chaos.sim.engine import Engine
 from chaos.sim.full import interruptions
 from chaos.sim.full.cluster import ClusterSystem
+from chaos.sim.full.deletion_check import DELETED
 from chaos.sim.full.groups import GroupSystem
 from chaos.sim.full.phases import run_phases
 from chaos.sim.full.plan import NAME_LENGTH_MIN, FullPlan, draw_plan
@@ -51,6 +52,8 @@ TOTALS = (
     "compactions",
     "retained_repairs",
     *interruptions.COUNTS,
+    *DELETED.values(),
+    "read_errors",
     "faults",
     *SIMULATED,
 )

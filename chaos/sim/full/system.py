@@ -8,6 +8,7 @@ joins with an empty directory, as `quorate raft add-node` requires.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, Final
@@ -28,6 +29,8 @@ from dledger.config import Address, GroupConfig
 from dledger.core.membership import AddLearner, Change, Members, Promote, Remove
 from dledger.errors import LedgerError
 from dledger.group import GroupStatistics, RaftGroup
+from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER
+from dledger.store.incoming import INCOMING_FOLDER
 
 POLL_SECONDS: Final = 0.1
 READ_INDEX_SECONDS: Final = 2.0
@@ -56,7 +59,7 @@ class RaftSystem(ABC):
         """The nodes that join the existing group with an empty directory."""
         self._is_changing = False
         self._has_fallen_behind = False
-        self._is_busy = False
+        self.is_busy = False
         self._members: tuple[str, ...] = INITIAL_MEMBERS
         acknowledgements = AcknowledgementChecker(world, self.log_folder)
         votes = VoteChecker(world.machines, self.folder, world.fail, acknowledgements.sent)
@@ -74,6 +77,13 @@ class RaftSystem(ABC):
 
     def log_folder(self, name: str) -> str:
         return f"{self.folder(name)}/log/"
+
+    def log_bytes(self, name: str) -> Counter[str]:
+        """Return the size of a node's segments, retained files and install, by the name of their directory."""
+        disk, folder = self._world.machines[name].disk, self.folder(name)
+        return Counter(
+            {each: disk.bytes_below(f"{folder}/{each}") for each in (LOG_FOLDER, RETAINED_FOLDER, INCOMING_FOLDER)}
+        )
 
     def _address(self, name: str) -> Address:
         return self._world.machines[name].host, self.port
@@ -117,11 +127,11 @@ class RaftSystem(ABC):
 
     async def run_workload(self) -> None:
         """Keep the clients generating load, until cancelled."""
-        self._is_busy = True
+        self.is_busy = True
         try:
             await trio.sleep_forever()
         finally:
-            self._is_busy = False
+            self.is_busy = False
 
     # Inspection
 

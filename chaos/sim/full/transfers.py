@@ -111,7 +111,7 @@ class TransferSystem(ServerSystem):
                     await trio.sleep(POLL_SECONDS)
         while not self._has_finished:
             # The end of the fault phase would resume a paused node, so the transfers come after it.
-            await until(lambda: not self._is_busy and self._is_calm())
+            await until(lambda: not self.is_busy and self._is_calm())
             async with connections(process.env, self._world.logger(CLIENT)) as dial:
                 if self._done < self._wanted:
                     await self._check_transfer(process, dial, next(self._reasons))

@@ -13,8 +13,6 @@ from chaos.sim.full.recovery_check import REOPENS
 from chaos.sim.full.servers import ServerSystem
 from chaos.sim.full.world import Broken, World
 from dledger.limits import AHEAD, KEPT_CLOSED
-from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER
-from dledger.store.incoming import INCOMING_FOLDER
 
 SPARE_SEGMENTS: Final = KEPT_CLOSED + AHEAD + 2
 """What a disk may hold besides twice the visible bytes. Two are the active segment and one that awaits compaction."""
@@ -133,13 +131,10 @@ class VisibleChecker:
         """
         excess = 0
         for name in self._system.members():
-            node, disk = self._system.nodes.get(name), self._world.machines[name].disk
+            node = self._system.nodes.get(name)
             visible = {}
             if node is not None and self._system.is_usable(name) and node.group.is_serving:
                 visible = visible_on(node, node.state.holds.is_work_queue)
-            folders = (f"{self._system.folder(name)}/{each}" for each in (LOG_FOLDER, RETAINED_FOLDER, INCOMING_FOLDER))
-            files = (disk.find(path) for folder in folders for path in disk.paths_below(folder))
-            stored = sum(len(file.cached) for file in files if file is not None)
             bound = 2 * sum(each[3] for each in visible.values()) + SPARE_SEGMENTS * self._world.plan.segment_bytes
-            excess = max(excess, stored - bound)
+            excess = max(excess, self._system.log_bytes(name).total() - bound)
         return excess

@@ -10,24 +10,28 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import trio
 
+from broker.state.retry_topics import owner_of
 from chaos.checkers.verdict import Checker
-from chaos.history import Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
+from chaos.history import DeadLettered, Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
 from chaos.sim.full.hosts import MemberHost
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX, Unread
-from chaos.sim.full.plan import COMPACTION, HELD, MIXED
+from chaos.sim.full.plan import COMPACTION, HELD, MIXED, RETENTION
 from chaos.sim.full.programs import PROGRAMS, connect
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.process import Process
 from chaos.workloads.catalogue import SIMULATED
+from chaos.workloads.task_groups import GROUPS, TASKS
 from chaos.workloads.workload import AccessPoint, Policies, RaftGroups, Workload, WorkloadContext, number_in
 from quorate import Credentials
 from quorate.client import Client
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.runtime.delay_levels import parse_levels
 
+EXPIRED: Final = "retention deleted unread messages"
 DELAY_LEVELS: Final = "1s 5s 2s 3s"
 """The delay of each delay level on the simulated brokers.
 
@@ -77,6 +81,8 @@ class Workloads:
         self._checkers: list[Checker] = [make() for name in names for make in SIMULATED[name][1]]
         for checker in self._checkers:
             checker.clocks_differ = DRIFT_SHARE
+        if RETENTION in names:
+            world.log_listeners[EXPIRED] = self._reported_expired
         self._ahead = -1.0
         self.ahead(0.0)
 
@@ -102,7 +108,14 @@ class Workloads:
                     delay_levels=parse_levels(DELAY_LEVELS),
                     are_wall_clocks_right=not plan.drift and not {"wall clock", "all clocks"} & {*plan.kinds},
                     policies=Policies(
-                        plan.holds_unread, plan.reserve_s, plan.consume_rate, plan.purges, plan.features, plan.outage_s
+                        plan.holds_unread,
+                        plan.reserve_s,
+                        plan.consume_rate,
+                        plan.purges,
+                        plan.features,
+                        plan.outage_s,
+                        plan.segment_bytes,
+                        plan.disk_bytes,
                     ),
                     raft_groups=raft_groups,
                     start_host=partial(MemberHost, self._world, self._history, self._namesrv, serving),
@@ -160,7 +173,10 @@ class Workloads:
 
     def stored(self, unit: Unread, body: bytes) -> None:
         """Remember where a message is stored, so that its deletion by retention can be detected later."""
-        if self.topics[unit.topic] in (HELD, COMPACTION):  # no deletion excuses a loss there
+        if unit.topic.startswith(DLQ_TOPIC_PREFIX):
+            group = unit.topic.removeprefix(DLQ_TOPIC_PREFIX)
+            self._history.add(DeadLettered(self._history.now(), "all", number_in(body), group))
+        if self.topics[unit.topic] in (HELD, COMPACTION, RETENTION):  # no deletion excuses a loss there
             return
         number = number_in(body)
         self._stored.append((unit.position, number))
@@ -201,6 +217,11 @@ class Workloads:
     def counted_expired(self, group: str, count: int) -> None:
         """Tell the checkers how many messages a broker has counted as deleted before `group` had read them."""
         self._history.add(Expired(self._history.now(), "all", group, count))
+
+    def _reported_expired(self, node: str, fields: Mapping[str, Any]) -> None:
+        group, topic = fields["consumer_group"], fields["topic"]
+        if topic == TASKS or owner_of(topic) in GROUPS:
+            self._history.add(Expired(self._history.now(), node, group, fields["messages"]))
 
     def check(self) -> None:
         """Collect the verdicts of all checkers. Raises Broken on a violation."""

@@ -206,7 +206,8 @@ class World:
             rate=1.0 + plan.drift * rng.uniform(-1, 1),
             wall_offset_ms=int(rng.uniform(-1, 1) * plan.drift * 1000),
         )
-        disk = Disk(name, stream(plan.seed, f"disk/{name}"), quota=plan.disk_bytes, sync_seconds=plan.sync_seconds)
+        quota = plan.disk_bytes * (2 if name in plan.larger_disks else 1)
+        disk = Disk(name, stream(plan.seed, f"disk/{name}"), quota=quota, sync_seconds=plan.sync_seconds)
         disk.cold = plan.cold
         disk.prepare_folder(f"/{name}")
         machine = Machine(
@@ -216,6 +217,11 @@ class World:
         self.machines[name] = machine
         self.network.hosts[machine.host] = machine
         return machine
+
+    @property
+    def may_delete_needed(self) -> bool:
+        """Whether a full disk may have deleted needed messages: after a fault, or as the true sizes justified."""
+        return bool(self.faults_applied["full disk"] or self.counts["deleted_needed"])
 
     def logger(self, name: str) -> Logger:
         return SimLogger(self, name, {})

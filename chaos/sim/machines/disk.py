@@ -194,6 +194,10 @@ class Disk:
         """Return the paths of all files and directories below `folder`, each directory before its contents."""
         return sorted(path for path in self._names if path.startswith(folder + "/"))
 
+    def bytes_below(self, folder: str) -> int:
+        prefix = folder + "/"
+        return sum(len(inode.cached) for path, inode in self._names.items() if path.startswith(prefix))
+
     def change(self, *steps: tuple[str, Inode | None]) -> None:
         """Change directory entries. Each step is a (path, inode) pair, and an inode of None removes the path.
 

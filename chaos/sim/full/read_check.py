@@ -1,0 +1,180 @@
+"""Flips a bit of a retained message on a running node, often the leader, and then reads its queue there in every way.
+
+A read may fail until the node has repaired the file. It must never pass a visible message, or leave the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Final
+
+import trio
+
+from broker.storage.records import decode_record, find_property
+from chaos.sim.full.deletion_check import DeletionChecker
+from chaos.sim.full.programs import connect
+from chaos.sim.full.servers import BROKER_PORT, GROUP, ServerSystem
+from chaos.sim.full.stored import StoredQueue
+from chaos.sim.full.world import World, until
+from chaos.sim.machines.process import Process
+from chaos.workloads.retention import ARCHIVE
+from chaos.workloads.task_groups import TAGS
+from dledger.store.format import RETAINED_FOLDER
+from dledger.store.retained import UNFINISHED
+from quorate import MessageQueue
+from quorate._consume.pop import acknowledge, pop
+from quorate.errors import QuorateError
+from quorate.pull import pull_from, subscription_of
+
+PAUSE_SECONDS: Final = 0.3
+TRANSFER_SECONDS: Final = 2.0
+INVISIBLE_MS: Final = 2_000
+LEADER_SHARE: Final = 0.7
+ROUNDS_MAX: Final = 2
+
+
+def gap_in(way: str, queue: StoredQueue, wanted: Sequence[int], passed: range, got: Sequence[int]) -> str | None:
+    """Describe what is wrong if a read has returned the offsets `got`, and moved its reader over those in `passed`."""
+    if not passed.start <= passed.stop <= len(queue.positions):
+        return (
+            f"{way} at offset {passed.start} continues at {passed.stop}, and the queue ends at {len(queue.positions)}"
+        )
+    if skipped := [each for each in wanted if each in passed and each not in got and queue.is_visible(each)]:
+        return f"{way} returns {list(got)}, and skips the visible offsets {skipped}"
+    return None
+
+
+class ReadChecker:
+    def __init__(self, world: World, system: ServerSystem, deletions: DeletionChecker) -> None:
+        self._world = world
+        self._system = system
+        self._deletions = deletions
+        self._asked: Random | None = None
+        self._unread: dict[str, list[int]] = {}
+        """The offsets that each way of reading has yet to return."""
+
+    def ask(self, rng: Random) -> None:
+        """Have a message damaged and read, once the previous one has been read."""
+        self._asked = rng
+
+    @property
+    def awaited(self) -> str | None:
+        return next((f"{way} never returns the visible offsets {left}" for way, left in self._unread.items()), None)
+
+    async def run(self, process: Process) -> None:
+        """Serve the requests of `ask`."""
+        rounds = count()
+        async with connect(self._world, process, self._system.namesrv, "reads") as self._client:
+            while self._world.counts["retained_flips"] < ROUNDS_MAX:
+                await until(lambda: self._asked is not None, PAUSE_SECONDS)
+                rng, self._asked = self._asked, None
+                assert rng is not None
+                if messages := await self._damage(rng):
+                    await self._read(messages, f"probe-{next(rounds)}", rng)
+
+    @property
+    def _queue(self) -> StoredQueue:
+        return self._deletions.stored.get((ARCHIVE, 0), StoredQueue())
+
+    async def _damage(self, rng: Random) -> dict[int, bytes]:
+        """Flip a bit if the group can survive that, and then return the queue's visible records by offset."""
+        world, system, name = self._world, self._system, self._system.victim
+        if system.leader() != name and rng.random() < LEADER_SHARE:
+            system.transfer(name)
+            with trio.move_on_at(world.time.now + TRANSFER_SECONDS):
+                await until(lambda: system.leader() == name)
+        if not system.is_busy or not system.is_healthy():
+            return {}
+        # Reading the victim would fill its cache of blocks.
+        other, queue = next(system.groups[each] for each in system.members() if each != name), self._queue
+        found = {at: other.read(queue.positions[at], queue.size(at)) for at in range(queue.low, len(queue.positions))}
+        records = {offset: bytes(record) for offset, record in found.items() if record is not None}
+        disk = world.machines[name].disk
+        places = [
+            (path, at + rng.randrange(len(record)))
+            for path in disk.paths_below(f"{system.folder(name)}/{RETAINED_FOLDER}")
+            if not path.endswith(UNFINISHED) and (file := disk.find(path)) is not None
+            for record in records.values()
+            if (at := file.cached.find(record)) >= 0
+        ]
+        if not places:
+            return {}
+        path, at = rng.choice(places)
+        world.note("!!", f"a bit of byte {at} of {path} is flipped")
+        world.counts["retained_flips"] += 1
+        system.has_retained_damage = True
+        disk.flip_bit(path, at, rng.randrange(8))
+        return records
+
+    async def _read(self, records: dict[int, bytes], group: str, rng: Random) -> None:
+        decoded = {offset: decode_record(record) for offset, record in records.items()}
+        tagged = [at for at, each in decoded.items() if find_property(each.properties, b"TAGS\x01") == TAGS[0].encode()]
+        # A redelivered message has the offset of its copy.
+        offsets = {each.body: offset for offset, each in decoded.items()}
+        ways = {
+            "a pull": (records, partial(self._pull, f"{group}-pull", "*")),
+            "a filtered pull": (tagged, partial(self._pull, f"{group}-filter", TAGS[0])),
+            "a pop": (records, partial(self._pop, f"{group}-pop", offsets, is_ordered=False)),
+            "an ordered pop": (records, partial(self._pop, f"{group}-ordered", offsets, is_ordered=True)),
+        }
+        async with trio.open_nursery() as nursery:
+            for way, (wanted, read) in ways.items():
+                self._unread[way] = list(wanted)
+                nursery.start_soon(self._read_all, way, partial(read, rng.choice((4, 32))))
+
+    async def _read_all(self, way: str, read: Callable[[int], Awaitable[tuple[list[int], int]]]) -> None:
+        """Read until all has arrived. `read` takes the reader's offset, and returns what it got and the next offset."""
+        offset = 0
+        while left := [each for each in self._unread[way] if self._queue.is_visible(each)]:
+            try:
+                got, end = await read(offset)
+            except QuorateError as error:
+                self._world.note("p0", f"{way} fails: {error}")
+                self._world.counts["read_errors"] += 1
+                got, end = [], offset
+            if (problem := gap_in(way, self._queue, left, range(offset, end), got)) is not None:
+                self._world.fail(problem)
+            if not got and end == offset:
+                await trio.sleep(PAUSE_SECONDS)
+            offset, self._unread[way] = end, [each for each in left if each not in got]
+        del self._unread[way]
+
+    @property
+    def _address(self) -> str:
+        return f"{self._world.machines[self._system.victim].host}:{BROKER_PORT}"
+
+    async def _pull(self, group: str, tag: str, most: int, offset: int) -> tuple[list[int], int]:
+        queue, subscription = MessageQueue(ARCHIVE, GROUP, 0), subscription_of(ARCHIVE, tag, 1)
+        result = await pull_from(
+            self._client, self._address, group, queue, offset, subscription, max_messages=most, suspend_s=0.0
+        )
+        return [message.queue_offset for message in result.messages], result.next_offset
+
+    async def _pop(
+        self, group: str, offsets: dict[bytes, int], most: int, offset: int, *, is_ordered: bool
+    ) -> tuple[list[int], int]:
+        """Pop and acknowledge. A pop without order passes nothing, because what it leaves out may come later."""
+        client = self._client
+        await client.routes.get(ARCHIVE)
+        popped = await pop(
+            client,
+            self._address,
+            group,
+            ARCHIVE,
+            GROUP,
+            subscription_of(ARCHIVE, "*", 1),
+            max_messages=most,
+            invisible_ms=INVISIBLE_MS,
+            suspend_s=0.0,
+            attempt_id="" if is_ordered else None,
+        )
+        if popped:
+            with suppress(QuorateError):
+                await acknowledge(client, group, ARCHIVE, popped)
+        got = [offsets[body] for each in popped if (body := bytes(each.message.body)) in offsets]
+        ends = (each.message.queue_offset + 1 for each in popped if is_ordered)
+        return got, max([offset, *ends])

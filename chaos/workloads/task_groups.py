@@ -1,0 +1,131 @@
+"""The consumer groups of the work queue in the `retention` workload, and what an operator does to them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import count
+from typing import Final, Literal
+
+import trio
+
+from chaos.history import Discarded
+from chaos.workloads.mixed import until_done
+from chaos.workloads.mixed_members import Group, Kind, Member
+from chaos.workloads.workload import WorkloadContext
+from quorate.admin import Admin
+
+TASKS: Final = "chores"
+TAGS: Final = ("mail", "video")
+RENAMED: Final = "-new"
+GROUPS: Final = tuple(name + suffix for name in TAGS for suffix in ("", RENAMED))
+ATTRIBUTES: Final = {"work.queue": "true"}
+FILTERS: Final = "filters"
+FEATURES: Final = {
+    FILTERS: 0.2,  # each tag has its own group, and the second starts late
+    "failures": 0.4,
+    "no retry queues": 0.2,
+    "rename": 0.3,  # a new group starts, and then the old one is deleted
+    "replace": 0.15,  # the same in the opposite order
+    "more queues": 0.25,  # while the group has no member
+    "rewind": 0.2,
+    "skip": 0.08,  # a reset to the end
+    "purge tasks": 0.08,
+}
+"""The things that may happen in a run, each with its probability."""
+STEP_S: Final = 4.0
+"""The longest pause between two of the operator's steps."""
+
+
+class TaskGroups:
+    """Consumes the tasks with one tag, or all tasks, through one consumer group after another."""
+
+    def __init__(self, context: WorkloadContext, admin: Admin, tag: str, is_busy: Callable[[], bool]) -> None:
+        self._context = context
+        self._admin = admin
+        self._tag = tag
+        self._is_busy = is_busy
+        self._features = context.policies.features
+        self._rng = context.rng(f"tasks/{tag}")
+        self._numbers = count()
+
+    async def run(self, task_status: trio.TaskStatus[None]) -> None:
+        """Consume until cancelled. The task counts as started once the operator has finished."""
+        if self._tag == TAGS[1]:
+            await self._pause(3 * STEP_S)
+        async with trio.open_nursery() as self._nursery:
+            self._group = await self._create(self._tag or TAGS[0])
+            self._leave = self._join()
+            steps = {
+                "rename" if "rename" in self._features else "replace": self._rename,
+                "more queues": self._add_queues,
+                "rewind": lambda: self._reset("earliest"),
+                "skip": partial(self._discard, lambda: self._reset("latest")),
+                "purge tasks": partial(self._discard, self._purge),
+            }
+            chosen = [step for name, step in steps.items() if name in self._features]
+            for step in self._rng.sample(chosen, len(chosen)):
+                await self._pause(2 * STEP_S)
+                await step()
+            task_status.started()
+
+    async def _pause(self, seconds: float = STEP_S) -> None:
+        await self._context.clock.sleep(self._rng.uniform(0, seconds))
+
+    async def _create(self, name: str) -> Group:
+        rng, features = self._rng, self._features
+        group = Group(
+            name=name,
+            topic=TASKS,
+            tag=self._tag,
+            is_busy=self._is_busy,
+            failure_share=0.2 if "failures" in features else 0.0,
+            work_s=rng.choice((0.0, 0.0, 0.1)),
+            retries=rng.randint(1, 2),
+            is_ordered=False,
+        )
+        settings = {"max_reconsume_times": group.retries, "retry_queues": int("no retry queues" not in features)}
+        topics = [TASKS] if rng.random() < 0.5 else None
+        await until_done(self._context, partial(self._admin.create_group, name, topics=topics, **settings))
+        return group
+
+    def _join(self) -> trio.Event:
+        """Start a member of the current group, and return the event that makes it leave."""
+        member = Member(self._context, self._group, f"{self._group.name}-{next(self._numbers)}")
+        kinds: tuple[Kind, ...] = ("pull", "pop")
+        self._nursery.start_soon(partial(member.run, self._rng.choice(kinds), leave := trio.Event(), crashes=False))
+        return leave
+
+    async def _rename(self) -> None:
+        old, leave = self._group.name, self._leave
+
+        async def start() -> None:
+            self._group = await self._create(old + RENAMED)
+            self._leave = self._join()
+
+        async def delete() -> None:
+            leave.set()
+            await self._pause()
+            await until_done(self._context, partial(self._admin.delete_group, old))
+
+        first, second = (start, delete) if "rename" in self._features else (delete, start)
+        await first()
+        await self._pause()
+        await second()
+
+    async def _add_queues(self) -> None:
+        self._leave.set()
+        await self._pause()
+        await until_done(self._context, partial(self._admin.create_topic, TASKS, queues=4))
+        await self._pause()
+        self._leave = self._join()
+
+    async def _reset(self, to: Literal["earliest", "latest"]) -> None:
+        await until_done(self._context, partial(self._admin.reset_offsets, self._group.name, TASKS, to))
+
+    async def _purge(self) -> None:
+        await until_done(self._context, partial(self._admin.purge_topic, TASKS))
+
+    async def _discard(self, request: Callable[[], Awaitable[None]]) -> None:
+        await request()
+        self._context.history.add(Discarded(self._context.history.now(), "operator"))
