@@ -3,8 +3,8 @@
 Dead letters are stored in the topic `%DLQ%<group>`, and resending does not remove them. Resending writes a copy to the
 group's retry topic, so no other group receives the message.
 
-The copy carries the dead letter's id in a property. A dead letter counts as resent if such a copy exists. No separate
-record is needed, so a resend is a single atomic write.
+The copy carries the dead letter's id in a property. A dead letter counts as resent if such a copy exists, in the retry
+topic or as a later dead letter. No separate record is needed, so a resend is a single atomic write.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
-from itertools import chain
+from itertools import chain, compress
+from operator import not_
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, unquote
 
@@ -173,11 +174,16 @@ class DeadLetterAdmin(AdminRequests):
         producer = Producer(cast("ClientInstance", self._client))  # a Client has the attributes that Producer needs
         unsendable: list[QuorateError] = []
         resend = partial(self._resend, config, await self._retry_queues(group), producer, unsendable)
+
+        async def resend_unsent(raws: list[MessageExt]) -> int:
+            marks = await self._are_resent(group, raws)
+            return sum(await map_concurrently(resend, list(compress(raws, map(not_, marks)))))
+
         sent = 0
         if letters is None:
             async with aclosing(self._read(group, None, topic, key, since, until)) as pages:
                 async for page in pages:
-                    sent += sum(await map_concurrently(resend, page))
+                    sent += await resend_unsent(page)
                     del unsendable[1:]
         elif (topic, key, since, until) != (None, None, None, None):
             raise InvalidArgument("pass either letters, or topic, key, since and until")
@@ -185,7 +191,7 @@ class DeadLetterAdmin(AdminRequests):
             given = [letters] if isinstance(letters, DeadLetter | str) else list(letters)
             raws = await map_concurrently(partial(self._letters_for, group), given)
             once = {raw.offset_message_id: raw for several in raws for raw in several}
-            sent = sum(await map_concurrently(resend, list(once.values())))
+            sent = await resend_unsent(list(once.values()))
         if unsendable:
             raise unsendable[0]
         return sent
@@ -302,18 +308,40 @@ class DeadLetterAdmin(AdminRequests):
 
     # -------------------------------------------------------------------------------------------------------- resending
 
-    async def _is_resent(self, group: str, raw: MessageExt) -> bool:
-        """Return whether the dead letter `raw` was resent, by looking for its copy in the group's retry topic."""
-        fields = {
-            "topic": RETRY_TOPIC_PREFIX + group,
-            "key": raw.message_id,
-            "maxNum": COPIES_LOOKED_AT,
-            "beginTimestamp": raw.store_timestamp - CLOCKS_DIFFER_MS,
-            "endTimestamp": FOREVER_MS,
-            "_UNIQUE_KEY_QUERY": True,
-        }
-        copies = await MessageLookup(self._client)._query(raw.broker_name, fields)
-        return any({raw.offset_message_id, _first_id(raw)}.intersection(_letters_named(copy)) for copy in copies)
+    async def _are_resent(self, group: str, letters: Sequence[MessageExt]) -> list[bool]:
+        """Return whether each of the dead letters has been resent."""
+        by_id: dict[tuple[str, str], list[MessageExt]] = {}
+        for raw in letters:
+            by_id.setdefault((raw.broker_name, raw.message_id), []).append(raw)
+        unsent = await map_concurrently(partial(self._unsent, group), list(by_id.values()))
+        ids = {raw.offset_message_id for raw in chain(*unsent)}
+        return [raw.offset_message_id not in ids for raw in letters]
+
+    async def _unsent(self, group: str, letters: list[MessageExt]) -> list[MessageExt]:
+        """Return those of some dead letters with one message id and Raft group that no later message names.
+
+        A query returns only the newest matches, so this pages backwards. A copy that has died again is evidence too,
+        and outlasts the one in the retry topic.
+        """
+        for topic in (RETRY_TOPIC_PREFIX + group, DLQ_TOPIC_PREFIX + group):
+            end_ms = FOREVER_MS
+            while letters:
+                first = min(letters, key=_first_position)
+                fields = {
+                    "topic": topic,
+                    "key": first.message_id,
+                    "maxNum": COPIES_LOOKED_AT,
+                    "beginTimestamp": first.store_timestamp - CLOCKS_DIFFER_MS,
+                    "endTimestamp": end_ms,
+                    "_UNIQUE_KEY_QUERY": True,
+                }
+                found = await MessageLookup(self._client)._query(first.broker_name, fields)
+                named = set(chain(*map(_letters_named, found)))
+                letters = [raw for raw in letters if named.isdisjoint((raw.offset_message_id, _first_id(raw)))]
+                if not found or min(map(_first_position, found)) <= _first_position(first):
+                    break
+                end_ms = min(end_ms - 1000, *(copy.store_timestamp for copy in found))  # the index counts seconds
+        return letters
 
     async def _retry_queues(self, group: str) -> tuple[MessageQueue, ...]:
         try:
@@ -329,13 +357,11 @@ class DeadLetterAdmin(AdminRequests):
         unsendable: list[QuorateError],
         raw: MessageExt,
     ) -> bool:
-        """Copy the dead letter `raw` to the group's retry topic. Return False if it was already resent.
+        """Copy the dead letter `raw` to the group's retry topic. Return whether it was sent.
 
         `config` holds the consumer group's settings, and `queues` are the queues of its retry topic. If the message
         itself is at fault, the error is added to `unsendable` instead of being raised.
         """
-        if await self._is_resent(config.group_name, raw):
-            return False
         body = head_of(raw, limits.FRAME_BYTES)
         if body.is_compressed or not body.is_whole:
             fault = "cannot be decompressed" if body.is_compressed else f"has {body.size_text} bytes"
@@ -353,7 +379,7 @@ class DeadLetterAdmin(AdminRequests):
             PROPERTY_MAX_OFFSET: str(raw.queue_offset + 1),
         }
         topic = RETRY_TOPIC_PREFIX + config.group_name
-        # Use the dead letter's own Raft group, because `_is_resent` looks for copies there.
+        # Use the dead letter's own Raft group, because `_unsent` looks for copies there.
         there = [queue for queue in queues if queue.broker_name == raw.broker_name]
         queue = there[raw.queue_offset % len(there)] if there else MessageQueue(topic, raw.broker_name, 0)
         try:
@@ -393,8 +419,7 @@ async def stored_letters(
             marks: Sequence[bool | None] = [None] * len(page)
             try:
                 if may_ask:  # the first is asked alone, so that the audit log gets at most one rejection
-                    first = await admin._is_resent(group, page[0])
-                    marks = [first, *await map_concurrently(partial(admin._is_resent, group), page[1:])]
+                    marks = await admin._are_resent(group, page[:1]) + await admin._are_resent(group, page[1:])
             except AccessDenied:
                 if unsent:
                     raise
@@ -412,7 +437,7 @@ async def stored_letter(admin: DeadLetterAdmin, group: str, message_id: str) -> 
     raw = (await admin._letters_with_id(text_of("a group", group), message_id))[-1]
     is_resent = None
     with suppress(AccessDenied):
-        is_resent = await admin._is_resent(group, raw)
+        (is_resent,) = await admin._are_resent(group, [raw])
     return _letter_of(group, raw, is_resent=is_resent), raw
 
 
@@ -472,9 +497,13 @@ def _letter_of(group: str, raw: MessageExt, *, is_resent: bool | None) -> DeadLe
     )
 
 
+def _first_position(raw: MessageExt) -> int:
+    return raw.prepared_transaction_offset or raw.physical_offset
+
+
 def _first_id(raw: MessageExt) -> str:
     """Return the broker's id of a dead letter from before any move. The id ends with the log position."""
-    return f"{raw.offset_message_id[:-16]}{raw.prepared_transaction_offset or raw.physical_offset:016X}"
+    return f"{raw.offset_message_id[:-16]}{_first_position(raw):016X}"
 
 
 def _letters_named(raw: MessageExt) -> list[str]:

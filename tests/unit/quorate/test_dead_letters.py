@@ -72,6 +72,23 @@ async def test_a_letter_that_dies_again_can_be_sent_again(tmp_path: Path) -> Non
         assert len(await receive(mq, "g", 1)) == 1
 
 
+@pytest.mark.parametrize(("topics", "keeps_copies"), [(1, True), (1, False), (8, True)])
+async def test_each_run_of_a_job_resends_a_failing_letter_once(tmp_path: Path, topics: int, keeps_copies: bool) -> None:
+    """The letters share their id, and each copy is retried 16 times, so a query by id returns only some copies."""
+    names = [f"t{number}" for number in range(topics)]
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        for name in names:
+            await mq.send(name, "x", message_id="event")
+        async with mq.subscribe(names, group="g", start="first") as inbox:
+            for _ in range(14):
+                while (message := await inbox.receive(timeout=2)) is not None:
+                    message.nak(0)
+                if not keeps_copies:
+                    await mq.admin.purge_topic("%RETRY%g")
+                assert await mq.admin.resend_dead_letters("g") == topics
+                assert await mq.admin.dead_letters("g", unsent=True) == []
+
+
 async def test_an_interrupted_call_is_completed_by_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first letters are stored, but the caller never hears of it."""
     async with whole_cluster(tmp_path) as (mq, _, _):
@@ -101,15 +118,15 @@ async def test_an_interrupted_call_is_completed_by_the_next(tmp_path: Path, monk
 async def test_two_calls_at_the_same_moment_send_a_letter_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither sees the other's copy. The broker takes the second for a repeated send."""
 
-    async def not_yet(*_: object) -> bool:
-        return False
+    async def not_yet(_admin: object, _group: str, letters: list[object]) -> list[object]:
+        return letters
 
     async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as other:
         for number in range(10):
             await mq.send("t", f"{number}")
         await receive(mq, "g", 10, reject=True)
         with monkeypatch.context() as patched:
-            patched.setattr(quorate.Admin, "_is_resent", not_yet)
+            patched.setattr(quorate.Admin, "_unsent", not_yet)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(mq.admin.resend_dead_letters, "g")
                 nursery.start_soon(quorate.Admin(other).resend_dead_letters, "g")
