@@ -204,10 +204,11 @@ class BrokerContext:
     def _build_popping(self) -> None:
         state, loop, waits, jobs, access = self.state, self.loop, self.pop_waits, self.jobs, self.access
         host, groups, rates, batcher = self.config.advertised[0], self.consumers, self.rates, self.pop_batcher
+        settings, offsets, stats = self.settings, self.offsets, self.stats
+        acks = self.acks = AckService(state, batcher, waits)
         self.pops = PopService(
-            state, loop, self.settings, groups, self.offsets, batcher, waits, rates, self.stats, jobs, access, host
+            state, loop, settings, groups, offsets, batcher, acks, waits, rates, stats, jobs, access, host
         )
-        self.acks = AckService(state, batcher, waits)
         self.leases = LeaseService(state, self.pops, self.acks, batcher, jobs, access, self.sessions.is_alive)
         self.owner_presence = OwnerPresence(state, loop, self.health)
         self.owners = OwnerService(state, self.owner_presence, self.acks, access)

@@ -1,4 +1,4 @@
-"""Errors that stop a broker node, and the errno values of transient disk errors.
+"""Errors that stop a broker node or a request, and the errno values of transient disk errors.
 
 `StartupError` and `NodeStopped` derive from OSError, so that callers report them as operational problems, not as bugs.
 """
@@ -25,6 +25,10 @@ class StartupError(OSError):
 
 class NodeStopped(OSError, FailStop):
     """The node had to stop because it might have served or stored wrong data. The message says what was found."""
+
+
+class LogUnreadable(Exception):
+    """A request needs a message that is damaged. `broker.jobs` tells the client to retry after the repair."""
 
 
 class InvariantBroken(FailStop):

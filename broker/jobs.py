@@ -7,8 +7,9 @@ from typing import Final
 
 import trio
 
+from broker.errors import LogUnreadable
 from broker.loop import NodeLoop
-from broker.service import ErrorCode, Failure
+from broker.service import LOG_UNAVAILABLE, ErrorCode, Failure
 
 JOBS_MAX: Final = 256
 JOB_BYTES: Final = 256 * 1024
@@ -54,7 +55,10 @@ class Jobs:
     ) -> None:
         try:
             with self._loop.failures.request(code, peer, lambda text: on_error(Failure(ErrorCode.INTERNAL, text))):
-                await job()
+                try:
+                    await job()
+                except LogUnreadable:
+                    on_error(LOG_UNAVAILABLE)
         finally:
             self.running -= weight
         self._loop.flush_responses()

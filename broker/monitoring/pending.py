@@ -95,7 +95,7 @@ class PendingMessages:
 
     async def _read(self, position: int) -> Record | None:
         await trio.lowlevel.checkpoint()
-        data = await self._state.reader.read_anywhere(position)
+        data = await self._state.reader.read_for_request(position)
         return None if data is None else decode_record(data)
 
     def _row(self, record: Record, order: int) -> PendingMessage:

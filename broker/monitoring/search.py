@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from broker.access.service import WAITING_TOPICS, destination_topic
+from broker.errors import LogUnreadable
 from broker.produce.reappend import is_findable
 from broker.storage.key_index import index_key
 from broker.storage.records import (
@@ -101,7 +102,7 @@ class Search:
                     self.cursor = min(position + 1, examined)
                     return
             elif position < examined:  # a message can have the same key twice
-                data = await state.reader.read_anywhere(position)
+                data = await state.reader.read_for_request(position)
                 if data is not None and self._matches(decode_record(data)) and is_findable(state, data):
                     if not self._add(data):
                         return
@@ -158,13 +159,13 @@ class Search:
             positions = sorted(positions, reverse=not query.is_forward)[:wanted]
             await trio.lowlevel.checkpoint()
         for position in positions:
-            data = await self._state.reader.read_anywhere(position)
+            data = await self._state.reader.read_for_request(position)
             if data is None:
                 continue
             if not self._is_in_period(decode_record(data)) or (is_findable(self._state, data) and not self._add(data)):
                 return
         if len(positions) == wanted:
-            self.cursor = positions[-1]  # some of the messages were unreadable or purged
+            self.cursor = positions[-1]  # some of the messages were deleted or purged
 
     def _offset_at(self, queue_id: int, position: int) -> int:
         """Return the offset of a queue's first unpinned message at or after `position`, or the queue's end."""
@@ -192,6 +193,8 @@ class Search:
                 position = pinned[middle - first] if middle < first else self._position_of(queue_id, middle)
                 if older < position < newer:
                     head = log.read(position, STORE_TIMESTAMP_END) or await log.read_cold(position, STORE_TIMESTAMP_END)
+                    if head is None and self._state.reader.is_damaged(position):
+                        raise LogUnreadable
                     if head is not None and store_timestamp_of(head) >= time_ms:
                         newer = position
                     else:

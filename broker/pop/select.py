@@ -18,7 +18,7 @@ from broker.consume.filters import UNITS_SCANNED_MAX, PropertyScan, units_scanne
 from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.offsets import PendingResets, is_new_queue
 from broker.consume.pop_waits import PopWaits
-from broker.errors import TRANSIENT_ERRNOS
+from broker.errors import TRANSIENT_ERRNOS, LogUnreadable
 from broker.pop.batcher import Opened, PopBatcher
 from broker.produce.policy import has_priorities
 from broker.sql92.filters import Filter
@@ -274,7 +274,7 @@ class Selector:
     async def search_cold(self, needed: DiskNeeded) -> Selection | None:
         """Finish a selection that raised DiskNeeded, by reading the messages from disk.
 
-        Return the selected messages, or None if the pop must start over.
+        Return the selected messages, or None if the pop must start over. Raises LogUnreadable.
 
         The caller must first add the queue to `PopBatcher.busy_queues`, which makes other pops skip it. This
         method removes it after the read.
@@ -284,6 +284,8 @@ class Selector:
             while not scan.found and (part := scan.next_range()) is not None:
                 data = await self._state.raft.read_cold(*part)
                 if data is None:
+                    if self._state.reader.is_damaged(part[0]):
+                        raise LogUnreadable
                     return None
                 scan.feed(data)
         finally:

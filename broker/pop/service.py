@@ -24,10 +24,20 @@ from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filte
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
 from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, RETRY_LIMITS_SINCE
-from broker.pop.ack import validate_invisible_time
+from broker.pop.ack import AckService, validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
-from broker.service import GROUP_DELETED, TOPIC_DELETED, Callback, Caller, Done, ErrorCode, Failure, ignore_result
+from broker.service import (
+    GROUP_DELETED,
+    LOG_UNAVAILABLE,
+    TOPIC_DELETED,
+    Callback,
+    Caller,
+    Done,
+    ErrorCode,
+    Failure,
+    ignore_result,
+)
 from broker.settings import BrokerSettings
 from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
@@ -61,10 +71,7 @@ UNLEASED_MS: Final = 60_000
 OWNED_MS: Final = 100 * 365 * 86_400_000
 """The invisible time of a pop that has an owner. In practice, only `broker.pop.owners` ends it."""
 MESSAGES_REMOVED: Final = Failure(ErrorCode.MESSAGE_NOT_FOUND, "MESSAGE_WAS_REMOVING")
-"""The failure for a pop whose messages were selected but cannot be read.
-
-If the messages still exist, they are redelivered later.
-"""
+"""The failure for a pop whose messages were selected, and then deleted before they were read."""
 TOO_MANY_POLLS: Final = Failure(ErrorCode.TOO_MANY_POLLS, "too many pops of this group wait already")
 _DISK_BUSY: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many requests wait for the disk")
 _POP_RETRIES: Final = MessageFilter(sql92=filter_of("RETRY_TOPIC IS NULL"))
@@ -153,6 +160,7 @@ class PopService:
         groups: GroupService,
         offsets: OffsetService,
         batcher: PopBatcher,
+        acks: AckService,
         waits: PopWaits,
         rates: ConsumeRates,
         stats: BrokerStats,
@@ -166,6 +174,7 @@ class PopService:
         self._settings = settings
         self._groups = groups
         self._batcher = batcher
+        self._acks = acks
         self._waits = waits
         self._rates = rates
         self._stats = stats
@@ -368,10 +377,12 @@ class PopService:
         )
 
     async def _search_cold(self, pop: _Pop, needed: DiskNeeded) -> None:
-        selection = await self._selector.search_cold(needed)
+        try:
+            selection = await self._selector.search_cold(needed)
+        finally:
+            self._waits.wake(*needed.queue)  # other pops have skipped this queue meanwhile
         if selection is not None and pop.request.is_ordered:
             selection = self._ordered.reconcile(selection, pop.request.attempt_id)
-        self._waits.wake(*needed.queue)  # other pops have skipped this queue meanwhile
         if (failure := self._withdrawn(pop)) is not None:
             pop.done(failure)
         elif selection is not None and selection.messages:
@@ -463,17 +474,31 @@ class PopService:
         return selection.split(joined)
 
     async def _read_cold(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
+        """Read and deliver the selections. One with a damaged message is given back whole, so that it has no gap."""
         raft = self._state.raft
         data: list[list[bytes | None]] = []
+        failure = MESSAGES_REMOVED
         for selection in selections:
             joined = await raft.read_cold_parts(selection.ranges)
-            if joined is None:  # retention may have deleted only some of the messages
-                data.append([await raft.read_cold(position, size) for position, size in selection.ranges])
-            else:
-                data.append(selection.split(joined))
-        self._deliver(pop, selections, data, pop_ms)
+            records = [] if joined is None else selection.split(joined)
+            for position, size in selection.ranges if joined is None else ():  # retention may have deleted only some
+                records.append(await raft.read_cold(position, size))
+                if records[-1] is None and self._state.reader.is_damaged(position):
+                    key, batch, _next = selection.opened(pop_ms, 0)
+                    self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
+                    records, failure = [None] * len(selection.messages), LOG_UNAVAILABLE
+                    break
+            data.append(records)
+        self._deliver(pop, selections, data, pop_ms, failure)
 
-    def _deliver(self, pop: _Pop, selections: list[Selection], data: list[list[bytes | None]], pop_ms: int) -> None:
+    def _deliver(
+        self,
+        pop: _Pop,
+        selections: list[Selection],
+        data: list[list[bytes | None]],
+        pop_ms: int,
+        if_empty: Failure = MESSAGES_REMOVED,
+    ) -> None:
         request = pop.request
         batches: list[PoppedBatch] = []
         count = nbytes = 0
@@ -486,7 +511,7 @@ class PopService:
                 count += len(messages)
                 nbytes += sum(map(len, messages.values()))
         if not batches:
-            pop.done(MESSAGES_REMOVED)
+            pop.done(if_empty)
             return
         self._stats.count_get(request.topic, request.group, count, nbytes)
         remaining = self._remaining(request) - (count if request.is_ordered else 0)

@@ -236,7 +236,7 @@ class SendBackService:
         if data is not None:
             self._redeliver(principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):
-            may_exist = position >= state.raft.first_position and state.raft.is_unreadable(position)
+            may_exist = state.reader.is_damaged(position)
             done(LOG_UNAVAILABLE if may_exist else Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
         elif not self._jobs.start(read_and_retry, done, caller.peer_text):
             done(TOO_MANY_READS)

@@ -84,7 +84,7 @@ class ClientCallProcessor:
     async def _consume_cold(
         self, request: Command, conn: Client, principal: Principal | None, offset: int
     ) -> bytes | None:
-        record = await self._broker.state.reader.read_message_cold(offset)
+        record = await self._broker.state.reader.read_for_request(offset)
         return self._consume(request, conn, principal, offset, record)
 
     def _consume(

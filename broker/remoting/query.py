@@ -88,7 +88,7 @@ class QueryProcessor:
         return self._view_response(request, conn.principal, offset, None if record is None else bytes(record))
 
     async def _view_cold(self, request: Command, conn: Client, what: tuple[Principal | None, int]) -> bytes:
-        return self._view_response(request, *what, await self._state.reader.read_message_cold(what[1]))
+        return self._view_response(request, *what, await self._state.reader.read_for_request(what[1]))
 
     def _view_response(self, request: Command, principal: Principal | None, offset: int, record: bytes | None) -> bytes:
         if record is None or not is_findable(self._state, record):
@@ -127,7 +127,7 @@ class QueryProcessor:
     async def _query_cold(self, request: Command, conn: Client, positions: list[int]) -> bytes:
         records: list[bytes] = []
         for position in positions:
-            records.append(await self._state.reader.read_message_cold(position) or b"")
+            records.append(await self._state.reader.read_for_request(position) or b"")
             if sum(map(len, records)) > QUERY_BODY_BYTES_MAX:
                 break  # further messages would only be omitted from the response
         return self._query_response(request, _as_many_as_fit(filter(None, records)))

@@ -227,8 +227,7 @@ class TopicReportProcessor:
     async def _tail(self, request: Command, _conn: Client, topic: str, count: int) -> bytes:
         reader, body = self._state.reader, bytearray()
         for position in await self._newest_positions(topic, count):
-            is_cold = reader.is_cold(position)
-            body += (await reader.read_message_cold(position) if is_cold else reader.read_message(position)) or b""
+            body += await reader.read_for_request(position) or b""
             if len(body) >= TAIL_BYTES:
                 break
         return encode_response(request, ResponseCode.SUCCESS, body=bytes(body))

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from broker.errors import LogUnreadable
 from broker.storage.records import (
     HEAD_BYTES,
     MAGIC_V1,
@@ -59,14 +60,19 @@ class MessageReader:
     def is_cold(self, physical_offset: int) -> bool:
         """Return whether the message at this position must be read from disk, with `read_message_cold`.
 
-        That is the case if it is not in memory, or so large that only a thread may verify it after a restart.
+        That is the case if it is not in memory, is damaged, or is so large that only a thread may verify it.
         """
         raft = self._raft
         if not raft.first_position <= physical_offset <= raft.committed_position - 8:
             return False
         if not raft.is_hot(physical_offset) or (head := raft.read(physical_offset, 8)) is None:
             return True
-        return _record_size(head) > CHUNK_BYTES
+        size = _record_size(head)
+        return size > CHUNK_BYTES or (size > 0 and raft.read(physical_offset, size) is None)
+
+    def is_damaged(self, physical_offset: int) -> bool:
+        """Return whether a read that has just failed at this position may succeed after a repair."""
+        return physical_offset >= self._raft.first_position and self._raft.is_unreadable(physical_offset)
 
     async def read_message_cold(self, physical_offset: int) -> bytes | None:
         """Read a message from the disk. Return None if no message begins at this position."""
@@ -78,6 +84,13 @@ class MessageReader:
         """Read a message from memory if it is there, and otherwise from disk. Return None if it cannot be read."""
         cached = None if self.is_cold(physical_offset) else self.read_message(physical_offset)
         return await self.read_message_cold(physical_offset) if cached is None else bytes(cached)
+
+    async def read_for_request(self, physical_offset: int) -> bytes | None:
+        """Like `read_anywhere`, in a request's job. None means that there is no such message. Raises LogUnreadable."""
+        data = await self.read_anywhere(physical_offset)
+        if data is None and self.is_damaged(physical_offset):
+            raise LogUnreadable
+        return data
 
     async def read_queued(self, queues: QueueTable, topic: str, queue_id: int, offset: int) -> bytes | None:
         """Return the message at a queue offset, b"" if retention has removed it, or None if it cannot be read now."""

@@ -121,7 +121,7 @@ class TransactionService:
             done(failure or self._contradiction(transaction, decision))
 
         async def read_and_retry(physical: int) -> None:
-            data = await state.reader.read_message_cold(physical)
+            data = await state.reader.read_for_request(physical)
             self._end(caller, principal, group, topic, transaction, position, decision, done, data or b"")
             state.raft.schedule_iteration()
 
@@ -168,7 +168,7 @@ class TransactionService:
 
     async def _resume(self, principal: Principal | None, position: int, done: Done) -> None:
         state, table = self._state, self._state.transactions
-        data = await state.reader.read_message_cold(position)
+        data = await state.reader.read_for_request(position)
         half = decode_record(data) if data is not None else None
         if half is None or half.topic not in (HALF, _GIVEN_UP):
             done(Failure(ErrorCode.FAILED, f"there is no half message at {position}"))

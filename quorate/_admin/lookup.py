@@ -44,7 +44,9 @@ class MessageLookup(AdminRequests):
             try:
                 response = await self.call(address, RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset, "topic": topic})
                 return inflate_if_whole(decode_stored(response.body), self._client.log)
-            except RequestRefused:
+            except RequestRefused as error:
+                if error.code == ResponseCode.SERVICE_NOT_AVAILABLE:
+                    raise  # the message may exist, but this node cannot read it
                 if topic is None:
                     return None
             except Unavailable:

@@ -1,0 +1,225 @@
+"""Every way to read a damaged message fails or waits for its repair. None skips the message."""
+
+from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+import quorate
+from broker.state.topics import HALF_TOPIC
+from quorate._admin.search import MessageQuery, MessageSearch
+from quorate._consume.pop import pop
+from quorate.grpc import messages as pb
+from quorate.pull import subscription_of
+from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.command import Command
+from tests.support.broker.compaction import NO_WINDOW, compact, flip_byte, read_all, retained_files
+from tests.support.broker.trims import SMALL
+from tests.support.client.jobs import finish_all, out
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.grpc.rig import grpc_rig, messages_in, receive_request, status_in
+
+BODIES = [b"body %02d " % number * 20 for number in range(15)]
+DAMAGED = 7
+QUEUE = quorate.MessageQueue("audit", "broker-a", 0)
+SQL = quorate.Sql("number >= 0")
+
+pytestmark = pytest.mark.usefixtures("quick_scans")
+
+
+@pytest.fixture(autouse=True)
+def _one_message_per_block(monkeypatch):
+    monkeypatch.setattr("dledger.store.retained.BLOCK_BYTES", 1)
+
+
+async def send_all(mq, **options):
+    await mq.admin.create_topic("audit", queues=1)
+    receipts = []
+    for number, body in enumerate(BODIES):
+        receipts.append(await mq.send("audit", body, keys=["all"], properties={"number": str(number)}, **options))
+        await trio.sleep(0.01)
+    return receipts
+
+
+async def damage(mq, node):
+    """Compact the log, and corrupt one message. Return a function that repairs it, as the node has no peer."""
+    await compact(mq, node)
+    ((path, offset),) = [
+        (path, at) for path in retained_files(node) if (at := path.read_bytes().find(BODIES[DAMAGED])) > 0
+    ]
+    flip_byte(path, offset)
+    return lambda: flip_byte(path, offset)
+
+
+@asynccontextmanager
+async def single_node(folder):
+    async with whole_cluster(folder, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+
+        async def ask(code, **fields):
+            ext = {name: str(value) for name, value in fields.items()}
+            return await mq.remoting.invoke(cluster.address("n0"), Command(code=code, opaque=0, ext=ext), 5)
+
+        yield SimpleNamespace(mq=mq, cluster=cluster, node=cluster.nodes["n0"], ask=ask)
+
+
+async def pop_once(mq, expression="*", attempt_id=None, invisible_ms=60_000):
+    client = mq._instance
+    await client.routes.get("audit")
+    return await pop(
+        client, client.routes.leader_addresses()[0], "g", "audit", "broker-a", subscription_of("audit", expression, 0),
+        max_messages=32, invisible_ms=invisible_ms, suspend_s=1, attempt_id=attempt_id,
+    )  # fmt: skip
+
+
+READS = {
+    "pull": lambda mq, _receipt: read_all(mq, "audit"),
+    "filtered pull": lambda mq, _receipt: read_all(mq, "audit", filter=SQL),
+    "by id": lambda mq, receipt: mq.admin.view(receipt.offset_message_id),
+    "by the producer's id": lambda mq, receipt: mq.admin.view(receipt.message_id, topic="audit"),
+    "by key": lambda mq, _receipt: mq.admin.query_by_key("audit", "all"),
+    "offset by time": lambda mq, _receipt: mq.pull_consumer("g").search(QUEUE, 1),
+    "reset by time": lambda mq, _receipt: mq.admin.reset_offsets("g", "audit", 1),
+}
+
+
+@pytest.mark.parametrize("read", READS)
+async def test_a_read_fails(tmp_path, read):
+    async with single_node(tmp_path) as rig:
+        receipts = await send_all(rig.mq)
+        await rig.mq.admin.create_group("g", topics=["audit"])
+        await damage(rig.mq, rig.node)
+        with pytest.raises(quorate.QuorateError, match="cannot be read now"):
+            await READS[read](rig.mq, receipts[DAMAGED])
+
+
+@pytest.mark.parametrize(
+    "query", [{"topic": "audit"}, {"key": "all"}, {"topic": "audit", "begin_ms": 1 << 42}], ids=str
+)
+async def test_a_search_fails(tmp_path, query):
+    async with single_node(tmp_path) as rig:
+        await send_all(rig.mq)
+        await damage(rig.mq, rig.node)
+        with pytest.raises(quorate.QuorateError, match="cannot be read now"):
+            await MessageSearch(rig.mq.admin, None).page(MessageQuery(**query), 100)
+
+
+@pytest.mark.parametrize("code", ["TOPIC_TAIL", "CONSUME_MESSAGE_DIRECTLY", "CONSUMER_SEND_MSG_BACK"])
+async def test_a_request_for_the_message_is_told_to_retry(tmp_path, code):
+    async with single_node(tmp_path) as rig:
+        message_id = (await send_all(rig.mq))[DAMAGED].offset_message_id
+        await rig.mq.admin.create_group("g")
+        await damage(rig.mq, rig.node)
+        fields = {"topic": "audit", "maxNum": 32, "consumerGroup": "g", "msgId": message_id, "group": "g"}
+        response = await rig.ask(RequestCode[code], **fields, offset=int(message_id[-16:], 16), delayLevel=0)
+        assert "cannot be read now" in (response.remark or "")
+
+
+@pytest.mark.parametrize("expression", ["*", SQL], ids=["tags", "sql"])
+@pytest.mark.parametrize("attempt_id", [None, "first"], ids=["unordered", "ordered"])
+async def test_a_pop_fails_or_ends_before_the_message(tmp_path, expression, attempt_id):
+    async with single_node(tmp_path) as rig:
+        await send_all(rig.mq)
+        await rig.mq.admin.create_group("g")
+        await rig.mq.pull_consumer("g").commit(QUEUE, 0)
+        await damage(rig.mq, rig.node)
+        try:
+            bodies = [each.message.body for each in await pop_once(rig.mq, expression, attempt_id)]
+        except quorate.QuorateError as error:
+            assert "cannot be read now" in str(error)
+        else:
+            assert bodies == BODIES[:DAMAGED]
+
+
+async def test_a_filtered_pop_that_begins_at_the_message_fails(tmp_path):
+    async with single_node(tmp_path) as rig:
+        await send_all(rig.mq)
+        await rig.mq.admin.create_group("g")
+        await rig.mq.pull_consumer("g").commit(QUEUE, DAMAGED)
+        await damage(rig.mq, rig.node)
+        with pytest.raises(quorate.QuorateError, match="cannot be read now"):
+            await pop_once(rig.mq, SQL)
+
+
+@pytest.mark.parametrize("options", [{}, {"pop": True}, {"pop": True, "orderly": True}, {"order_by": "key"}], ids=str)
+async def test_a_consumer_gets_every_message_after_the_repair_and_loses_no_attempt(tmp_path, options):
+    async with single_node(tmp_path) as rig:
+        await send_all(rig.mq)
+        repair, received = await damage(rig.mq, rig.node), []
+        async with rig.mq.subscribe("audit", group="g", start="first", **options) as inbox:
+            for step in (repair, lambda: None):
+                while (message := await inbox.receive(timeout=15)) is not None:
+                    received.append((message.body, message.reconsume_times))
+                    await message.ack()
+                step()
+        assert (sorted if options == {"pop": True} else list)(received) == [(body, 0) for body in BODIES]
+
+
+async def test_a_grpc_receive_fails(tmp_path):
+    async with grpc_rig(tmp_path, group=SMALL, **NO_WINDOW) as rig:
+        (node,) = rig.cluster.nodes.values()
+        async with quorate.connect(rig.cluster.namesrv[0], env=rig.env) as mq:
+            await send_all(mq)
+            await mq.admin.create_group("g")
+            await mq.pull_consumer("g").commit(QUEUE, 0)
+            await damage(mq, node)
+            responses = await rig.call("ReceiveMessage", receive_request("audit", "g"))
+            assert messages_in(responses) == [] and "cannot be read now" in status_in(responses).message
+            assert status_in(responses).code != pb.Code.MESSAGE_NOT_FOUND
+
+
+async def test_a_redelivery_waits_for_the_repair(tmp_path):
+    async with single_node(tmp_path) as rig:
+        await send_all(rig.mq)
+        await rig.mq.admin.create_group("g")
+        await rig.mq.pull_consumer("g").commit(QUEUE, 0)
+        assert len(await pop_once(rig.mq, invisible_ms=20_000)) == len(BODIES)
+        repair = await damage(rig.mq, rig.node)
+        await trio.sleep(25)
+        assert out(rig.cluster) == 1
+        repair()
+        assert sorted(await finish_all(rig.mq, "g", "audit", pop=True)) == BODIES
+
+
+@pytest.mark.parametrize("delay", [{"delay": 30}, {"delay_level": 4}], ids=str)
+async def test_a_delayed_delivery_waits_for_the_repair(tmp_path, delay):
+    async with single_node(tmp_path) as rig:
+        await send_all(rig.mq, **delay)
+        repair = await damage(rig.mq, rig.node)
+        await trio.sleep(35)
+        assert await read_all(rig.mq, "audit") == BODIES[:DAMAGED]
+        repair()
+        await trio.sleep(2)
+        assert await read_all(rig.mq, "audit") == BODIES
+
+
+async def test_a_transaction_stays_open_until_the_repair(tmp_path):
+    async with single_node(tmp_path) as rig:
+        await rig.mq.admin.create_topic("audit", queues=1)
+        with suppress(quorate.QuorateError):
+            async with rig.mq.transaction_producer("shop", lambda _half: True).transaction("audit", BODIES[DAMAGED]):
+                position = rig.node.state.queues.first_position(HALF_TOPIC, 0, 0)
+                repair = await damage(rig.mq, rig.node)
+                end = {"producerGroup": "shop", "tranStateTableOffset": 0, "commitLogOffset": position}
+                responses = [
+                    await rig.ask(RequestCode.END_TRANSACTION, **end, commitOrRollback=8),
+                    await rig.ask(RequestCode.RESUME_CHECK_HALF_MESSAGE, msgId=f"7F00000100002A9F{position:016X}"),
+                ]
+        assert ["cannot be read now" in each.remark for each in responses] == [True, True]
+        assert ResponseCode.SUCCESS not in [each.code for each in responses]
+        with pytest.raises(quorate.QuorateError, match="cannot be read now"):
+            await MessageSearch(rig.mq.admin, None).pending(transactions=True, limit=10)
+        repair()
+        await trio.sleep(65)
+        assert await read_all(rig.mq, "audit") == [BODIES[DAMAGED]]
+
+
+async def test_a_peer_repairs_the_leaders_message_and_an_ordered_pop_gets_all_in_order(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        await send_all(mq)
+        await damage(mq, cluster.nodes[await cluster.leader()])
+        async with mq.subscribe("audit", group="g", start="first", pop=True, orderly=True) as inbox:
+            for body in BODIES:
+                message = await inbox.receive(timeout=30)
+                assert (message.body, message.reconsume_times) == (body, 0)
+                await message.ack()
