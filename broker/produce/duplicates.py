@@ -8,6 +8,7 @@ A send with a repeated UNIQ_KEY counts as a new message in these cases:
 - The client has certainly received the first response (see `AcknowledgedSends`), so it had no reason to retry.
 - A consumer is resending a message that it received. Such a message has properties that are added on delivery.
 - The send is one-way. Clients never retry one-way sends.
+- The application chose the id, and the first message has been discarded, for example by a purge.
 
 For a send that a follower forwarded, the first case applies only within 2 s of the first send. After 2.5 s the follower
 may have reported a timeout to the client, which then retries. It never applies to gRPC clients, which create a new id
@@ -23,8 +24,9 @@ from broker.produce.due_times import recall_handle_of
 from broker.produce.request import IncomingSend, RestartSend, SendResult
 from broker.service import Failure
 from broker.state.topics import HALF_TOPIC
+from broker.storage.dedup import WAITING, destination_of
 from broker.storage.records import Record, find_property, int_or_zero, properties_dict
-from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
+from quorate.remoting.codes import TIMER_TOPIC
 from quorate.remoting.message import host_to_bytes
 
 if TYPE_CHECKING:
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
 
 _TIMER: Final = TIMER_TOPIC.encode()
 _HALF: Final = HALF_TOPIC.encode()
-_WAITING: Final = frozenset({SCHEDULE_TOPIC.encode(), _HALF, _TIMER})
-"""The system topics that hold delayed and half messages until delivery."""
 _BY_BROKER: Final = b"CLUSTER\x01"
 """The start of the CLUSTER property, which is the first property that the broker appends to a message."""
 _MARKS: Final = (_BY_BROKER, b"MIN_OFFSET\x01", b"MAX_OFFSET\x01")
@@ -148,7 +148,7 @@ class Duplicates:
                 and self._has_same_topic(send, records[0])
             ):
                 # Only the newest matching message matters.
-                if send.request.has_chosen_id and self._may_be_rolled_back(records[0]):
+                if send.request.has_chosen_id and self._is_discarded(records[0]):
                     return False
                 if position < send.committed and self._was_acknowledged(send, records[0]):
                     return False
@@ -187,8 +187,21 @@ class Duplicates:
     @staticmethod
     def _has_same_topic(send: IncomingSend, original: Record) -> bool:
         """Return False if `original` waits in a system topic for another topic than that of `send`."""
-        real_topic = find_property(original.properties, b"REAL_TOPIC\x01")
-        return original.topic not in _WAITING or real_topic == send.request.topic.encode()
+        return destination_of(original.topic, original.properties) in (b"", send.request.topic.encode())
+
+    def _is_discarded(self, original: Record) -> bool:
+        """Return whether a rollback, a purge, a limit or a deletion may have kept `original` from consumers."""
+        state, position = self._state, original.physical_offset
+        topic = destination_of(original.topic, original.properties) or original.topic
+        if state.tables.fences.is_fenced(topic, b"", position) or self._may_be_rolled_back(original):
+            return True
+        if original.topic == _HALF and state.transactions.is_open(original.queue_offset):
+            return False  # a purge spares it
+        # A work queue also hides the tasks that are finished, and a system topic the messages that are delivered.
+        is_removed = (
+            state.is_hidden(original) and topic == original.topic and not state.holds.is_work_queue(topic.decode())
+        )
+        return is_removed or state.tables.purges.is_fenced(topic, b"", position)
 
     def _may_be_rolled_back(self, original: Record) -> bool:
         """Return whether `original` began a transaction that has ended without a commit that is still remembered."""
@@ -212,7 +225,7 @@ class Duplicates:
         first = records[0]
         self._acknowledged.note_repeated(first, host_to_bytes(*send.caller.peer), request.born_timestamp)
         queue_id = first.queue_id
-        if first.topic in _WAITING:
+        if first.topic in WAITING:
             queue_id = int_or_zero(find_property(first.properties, b"REAL_QID\x01"))
         positions = [record.physical_offset for record in records]
         unique = keys[0][0].decode() if not request.is_batch else ""

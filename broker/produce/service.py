@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.counters import SendCounters
@@ -32,7 +33,7 @@ from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
 from broker.state.topics import one_queue_topic
-from broker.storage.dedup import dedup_key
+from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
 from broker.storage.records import SYS_TRANSACTION_MASK
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -173,13 +174,14 @@ class SendService:
         request = send.request
         unique = target.unique
         body_crc = zlib.crc32(request.body) & 0x7FFFFFFF
-        may_repeat = unique and not request.reconsume_times and not request.is_oneway
-        if may_repeat and self._dedup.enabled:
-            key = dedup_key(topic_seed(target.topic), unique, body_crc)
-            earlier = self._dedup.find(key)
-            keys = [(unique, body_crc)]
-            if earlier is not None and self.duplicates.complete_retry(send, target.topic, keys, key, earlier):
-                return
+        may_repeat = unique and self._dedup.enabled and not request.reconsume_times and not request.is_oneway
+        if may_repeat:
+            key_for = partial(dedup_key, topic_seed(target.topic), unique, body_crc)
+            key, keys = key_for(destination_of(target.topic, target.properties)), [(unique, body_crc)]
+            for known in dict.fromkeys((key, key_for())):  # the files of 0.6.0 have keys without the destination
+                earlier = self._dedup.find(known)
+                if earlier is not None and self.duplicates.complete_retry(send, target.topic, keys, known, earlier):
+                    return
         sys_flag = request.sys_flag & ~SYS_TRANSACTION_MASK | policy.sys_flag
         properties = target.properties + self._suffix
         limit = self._config.max_properties_bytes
@@ -205,7 +207,7 @@ class SendService:
             send.done(failure_of(error))
             return
         if may_repeat:
-            state.staging.stage_dedup(staged, target.topic, unique, body_crc, physical)
+            state.staging.stage_dedup(staged, key, physical)
         result = SendResult(
             state.store_host, (physical,), target.real_queue_id, queue_offset, unique.decode(), target.recall_handle
         )

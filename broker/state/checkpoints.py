@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from io import BytesIO
 from itertools import chain, islice, repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import cbor2
@@ -25,7 +26,7 @@ from broker.state.staging import Staged
 from broker.state.table import LazyRows
 from broker.storage.dedup import SavedGeneration
 from broker.storage.queue_files import QueueFilesShort
-from broker.storage.records import decode_record
+from broker.storage.records import Record, decode_record
 from dledger.errors import LogDamaged
 
 if TYPE_CHECKING:
@@ -414,19 +415,29 @@ class Checkpoints:
                 self._rebuild_bounds, chain(self._rebuild_starts, repeat(0)), strict=False
             )
         }
-        queues, staging = self._indexes.queues, self._staging
-        for position, data in ranges:
-            record = decode_record(bytes(data))
-            minimum, start = self._visible_from.get((record.topic, record.queue_id), (0, position + 1))
-            staged = Staged(position)
-            if position < start:
-                continue
-            if record.queue_offset >= minimum:
-                staging.stage_retained(staged, record)
-            elif not queues.is_hidden(record.topic.decode(), record.queue_id, record.queue_offset):
-                staging.stage_keys(staged, record.topic, record.properties, position)
-            staged.store_ms = max(record.store_timestamp, self._indexes.keys.last_store_timestamp)
-            self._add_rebuilt(staged)
+        keys, staged = self._indexes.keys, Staged(0)
+        data, at = b"".join(map(itemgetter(1), ranges)), 0
+        while at < len(data):
+            # A queue exists only from its first visible message on, and all of its later messages are visible too.
+            end = self._staging.stage_retained_run(staged, data, at)
+            at = end if end > at else at + self._stage_if_visible(staged, decode_record(data, at))
+            if staged.hashes:  # the key index has one time for each call
+                keys.extend(staged.hashes, staged.positions, max(staged.store_ms, keys.last_store_timestamp))
+                del staged.hashes[:], staged.positions[:]
+        self._add_rebuilt(staged)
+        self._indexes.queues.flush_due_now()
+
+    def _stage_if_visible(self, staged: Staged, record: Record) -> int:
+        """Add the index entries of a retained message to `staged`, unless it is hidden or deleted. Return its size."""
+        position, staged.store_ms = record.physical_offset, record.store_timestamp
+        minimum, start = self._visible_from.get((record.topic, record.queue_id), (0, position + 1))
+        if position < start:
+            return record.size
+        if record.queue_offset >= minimum:
+            self._staging.stage_retained(staged, record)
+        elif not self._indexes.queues.is_hidden(record.topic.decode(), record.queue_id, record.queue_offset):
+            self._staging.stage_keys(staged, record.topic, record.properties, position)
+        return record.size
 
     def _add_rebuilt(self, staged: Staged) -> None:
         for queue, parts in staged.by_queue.items():

@@ -280,6 +280,8 @@ class BrokerState:
 
     def iteration_done(self) -> None:
         self._loop.end_iteration()
+        if not self.raft.is_serving:
+            self.queues.flush_due_now()
 
     def _warn_of_unread(self, topics: list[str]) -> None:
         """Log a warning for each topic that has messages in queues that consumers do not read.

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from broker.errors import InvariantBroken
 from broker.service import OUTCOME_UNKNOWN, Done
 from broker.state.table import PENDING_CHANGE
-from broker.storage.dedup import DedupWindow, dedup_key
+from broker.storage.dedup import WAITING, DedupWindow, dedup_key, destination_of
 from broker.storage.key_index import topic_seed
 from broker.storage.records import (
     MAGIC_V1,
@@ -318,14 +318,19 @@ class Staging:
             )
         queue.next_offset += 1
         code = self._facts.tags_code_of(topic, queue_id, record.properties, record.store_timestamp)
-        staged.by_queue[queue] = [_pack_unit(position, record.size, code)]
+        staged.by_queue.setdefault(queue, []).append(_pack_unit(position, record.size, code))
         self.stage_keys(staged, topic, record.properties, position)
 
-    def stage_dedup(self, staged: Staged, topic: bytes, unique: bytes, body_crc: int, physical_offset: int) -> None:
+    def stage_retained_run(self, staged: Staged, data: bytes, at: int) -> int:
+        """Like `stage_retained`, for the records from `data[at]` on that continue their queues, within one second.
+
+        Returns the byte offset at which they end. Only the C extension does this.
+        """
+        return at if hot is None else self._stage_native(staged, len(data), data, at, None, array("Q"))[1]
+
+    def stage_dedup(self, staged: Staged, key: int, physical_offset: int) -> None:
         """Remember a message that a client sent, so that a retry of the same send is recognized as a duplicate."""
-        if self._dedup.enabled:
-            key = dedup_key(topic_seed(topic), unique, body_crc)
-            staged.dedup_rows += self._dedup.enter(array("Q", [key, physical_offset]))
+        staged.dedup_rows += self._dedup.enter(array("Q", [key, physical_offset]))
 
     # -------------------------------------------------------------------------------------------- entries from bytes
 
@@ -404,7 +409,7 @@ class Staging:
         count: int,
         data: bytes | memoryview,
         at: int,
-        base: int,
+        base: int | None,
         dedup_rows: array[int],
     ) -> tuple[int, int]:
         """Use the C extension to compute index entries for up to `count` message records, starting at `data[at]`.
@@ -480,7 +485,10 @@ class Staging:
                 key_hash = _crc32(unique, queue.index_seed)
                 add_hash(key_hash)
                 add_position(physical)
-                if not reconsumed:
+                if not reconsumed and topic in WAITING:
+                    key = dedup_key(queue.index_seed, unique, body_crc, destination_of(topic, data[start:end]))
+                    add_dedup_row((key, physical))
+                elif not reconsumed:
                     add_dedup_row((key_hash << 31 | body_crc, physical))  # dedup_key, inlined
             for word in words:
                 add_hash(_crc32(word, queue.index_seed))

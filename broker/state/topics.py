@@ -24,12 +24,12 @@ from quorate.remoting.codes import (
     TOPIC_UNIT_SUBSCRIPTION,
     TRACE_TOPIC,
 )
+from quorate.remoting.codes import HALF_TOPIC as HALF_TOPIC
 from quorate.remoting.topic_versions import version_text
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
 
-HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_HALF_TOPIC: Final = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
 
 _SYSTEM_TOPICS: Final = frozenset(

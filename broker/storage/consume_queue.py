@@ -337,8 +337,16 @@ class QueueTable:
     async def flush_due(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Wait until some tails have reached `flush_bytes`, and write those in a thread. Raises OSError."""
         await self._has_due.wait()
+        await self._write_in_thread(self._take_due(), run_in_thread)
+
+    def flush_due_now(self) -> None:
+        """Like `flush_due`, but block. A replay calls this: it outruns the thread, and each append copies the tail."""
+        if self._due:
+            self._write_now(self._take_due())
+
+    def _take_due(self) -> list[QueueState]:
         due, self._due, self._overdue_bytes = self._due, {}, 0
-        await self._write_in_thread([queue for queue in due if len(queue.tail) >= self._flush_bytes], run_in_thread)
+        return [queue for queue in due if len(queue.tail) >= self._flush_bytes]
 
     def _to_flush(self) -> list[QueueState]:
         return list(islice(self._long, LONG_AT_ONCE) if len(self._dirty) > FLUSHED_AT_ONCE else self._dirty)

@@ -27,7 +27,9 @@ import trio
 from attrs import frozen
 
 from broker.errors import InvariantBroken
+from broker.storage.records import find_property
 from quorate._native import hot
+from quorate.remoting.codes import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.runtime.env import Files
 from quorate.runtime.fd_cache import UNREADABLE
 from quorate.runtime.files import sync_dirs
@@ -44,6 +46,8 @@ PROBES: Final = 4
 Even with 1,000,000 keys stored, a second attempt is rarely needed.
 """
 _KEY_MASK: Final = (1 << 63) - 1
+WAITING: Final = frozenset(topic.encode() for topic in (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC))
+"""The system topics that hold delayed and half messages until delivery."""
 
 
 def next_key(key: int) -> int:
@@ -107,13 +111,21 @@ def free_key(keys: KeyTable | KeyDict, key: int) -> int:
     return key
 
 
-def dedup_key(topic_seed: int, unique_key: bytes, body_crc: int) -> int:
+def dedup_key(topic_seed: int, unique_key: bytes, body_crc: int, destination: bytes = b"") -> int:
     """Return the 63-bit deduplication key of a message. The result is the same in every process.
 
     The upper 32 bits are a hash of the topic and `unique_key`. The index for looking up messages by key uses that hash
-    too, so hot paths compute it only once.
+    too, so hot paths compute it only once. For `destination`, see `destination_of`.
     """
-    return crc32(unique_key, topic_seed) << _BODY_BITS | body_crc
+    return crc32(unique_key, topic_seed) << _BODY_BITS | (body_crc ^ crc32(destination)) & 0x7FFFFFFF
+
+
+def destination_of(topic: bytes, properties: bytes) -> bytes:
+    """Return the topic for which a delayed or half message waits in the system topic `topic`, or else b"".
+
+    It is part of the key, because one event may wait for more topics than there are probes.
+    """
+    return (find_property(properties, b"REAL_TOPIC\x01") or b"") if topic in WAITING else b""
 
 
 @frozen

@@ -13,13 +13,15 @@ def stage(
     data: bytes | memoryview,
     at: int,
     count: int,
-    base: int,
+    base: int | None,
     pending: dict[bytes, dict[int, Any]],
 ) -> tuple[int, int, int, list[tuple[Any, bytes]], tuple[bytes, bytes, bytes]]:
     """Stage (index, ahead of the commit) up to `count` records from `at`, stopping at one that needs the slow path.
 
     Returns the number staged, the position of the next record, the last store time, the new consume queue entries by
     queue, and three packed arrays: hashes and positions for the key index, and rows for the dedup window.
+
+    Without `base`, the log position of `data`, the records may have any positions, and a new second stops the call.
     """
 
 def stage_entries(

@@ -7,6 +7,7 @@
 #include "deferred.h"
 #include "entries.h"
 
+#define HALF_TOPIC "RMQ_SYS_TRANS_HALF_TOPIC"
 #define RECORDS_AHEAD 4
 #define END_BYTES 128
 #define CACHE_LINE_BYTES 64
@@ -74,6 +75,7 @@ typedef struct {
     Queue *queues;
     int queue_count;
     uint64_t store_ms;
+    int is_retained; /* the records have gaps between their positions, and are staged one second at a time */
 } Stager;
 
 /* Stage up to `count` records from `*next`, and advance it past them. Returns their number. */
@@ -108,27 +110,31 @@ static size_t stage_records(Stager *stager, const uint8_t *data, size_t length, 
             if (!queue)
                 break;
         }
-        uint64_t position = read_u64(record + 28);
+        uint64_t position = read_u64(record + 28), store_ms = read_u64(record + 56 + born_extra);
+        if (stager->is_retained ? done && store_ms / 1000 != stager->store_ms / 1000 : position != base + at)
+            break;
         Properties properties = {0};
         int64_t tags_code = 0;
         read_properties(record + properties_at, record + size, &properties);
-        if ((int64_t)read_u64(record + 20) != queue->next_offset || position != base + at
-            || !hash_tag(properties.tags, &tags_code))
+        if ((int64_t)read_u64(record + 20) != queue->next_offset || !hash_tag(properties.tags, &tags_code))
             break;
 
         if (queue->delay_ms >= 0)
-            tags_code = due_ms_of(queue, &properties, read_u64(record + 56 + born_extra));
+            tags_code = due_ms_of(queue, &properties, store_ms);
+        else if (properties.destination.length && !is_text((Text){topic, topic_length}, HALF_TOPIC, sizeof HALF_TOPIC - 1))
+            properties.destination.length = 0; /* it has been delivered */
         int failed = 0;
         if (properties.unique.length) {
             uint32_t hash = crc32_of(properties.unique.start, properties.unique.length, queue->seed);
             failed = append_row(&stager->rows, hash, position);
+            KeyRow row = {dedup_key(hash, read_u32(record + 8), properties.destination), position};
             if (!failed && !read_u32(record + 72 + extra)) /* a producer's message rather than a redelivery */
-                failed = append_key_row(&stager->dedup_rows, (KeyRow){(uint64_t)hash << 31 | read_u32(record + 8), position});
+                failed = append_key_row(&stager->dedup_rows, row);
         }
         if (failed || append_words(&stager->rows, properties.keys, queue->seed, position)
             || append_unit(queue, position, (uint32_t)size, tags_code))
             break;
-        stager->store_ms = read_u64(record + 56 + born_extra);
+        stager->store_ms = store_ms;
         at += size;
         done++;
     }
@@ -157,12 +163,12 @@ static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssiz
     }
     size_t at = PyLong_AsSize_t(args[1]);
     size_t count = PyErr_Occurred() ? 0 : PyLong_AsSize_t(args[2]);
-    uint64_t base = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(args[3]);
+    uint64_t base = PyErr_Occurred() || args[3] == Py_None ? 0 : PyLong_AsUnsignedLongLong(args[3]);
     Py_buffer buffer;
     if (PyErr_Occurred() || PyObject_GetBuffer(args[0], &buffer, PyBUF_SIMPLE))
         return NULL;
     Queue queues[QUEUES_MAX];
-    Stager stager = {.pending = args[4], .queues = queues};
+    Stager stager = {.pending = args[4], .queues = queues, .is_retained = args[3] == Py_None};
     size_t done = stage_records(&stager, buffer.buf, buffer.len, &at, count, base);
     PyObject *result = take_staged(&stager, PyLong_FromSize_t(done), at);
     PyBuffer_Release(&buffer);

@@ -20,6 +20,8 @@ void read_properties(const uint8_t *at, const uint8_t *end, Properties *found)
             wanted = &found->tags, name_length = 4;
         else if (is_named(at, length, "TIMER_OUT_MS", 12))
             wanted = &found->due, name_length = 12;
+        else if (is_named(at, length, "REAL_TOPIC", 10))
+            wanted = &found->destination, name_length = 10;
         if (wanted) {
             wanted->start = at + name_length + 1;
             wanted->length = length - name_length - 1;

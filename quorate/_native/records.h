@@ -91,7 +91,7 @@ static inline int is_text(Text text, const void *wanted, size_t length)
 /* The properties that the indexes need. If a name repeats, the last value wins, as in `find_property` in
    broker/storage/records.py. */
 typedef struct {
-    Text unique, keys, tags, due;
+    Text unique, keys, tags, due, destination;
 } Properties;
 
 void read_properties(const uint8_t *at, const uint8_t *end, Properties *found);
@@ -110,6 +110,13 @@ int64_t read_digits(Text text, size_t most);
 typedef struct {
     uint64_t key, position;
 } KeyRow;
+
+/* Like `dedup_key` in broker/storage/dedup.py. `destination` is empty unless the message is delayed or a half message. */
+static inline uint64_t dedup_key(uint32_t hash, uint32_t body_crc, Text destination)
+{
+    uint32_t salt = destination.length ? crc32_of(destination.start, destination.length, 0) : 0;
+    return (uint64_t)hash << 31 | ((body_crc ^ salt) & 0x7FFFFFFF);
+}
 
 /* A growable buffer backed by a Python bytes object. */
 typedef struct {

@@ -113,7 +113,12 @@ typedef struct {
 
 static uint64_t key_of(const Message *message)
 {
-    return (uint64_t)message->hash << 31 | message->body_crc;
+    return dedup_key(message->hash, message->body_crc, message->found.destination);
+}
+
+static int is_recent(const Run *run, uint64_t key)
+{
+    return has_key(run->current, key) || has_key(run->previous, key);
 }
 
 /* ------------------------------------------------------------------------------------------------------ encoding */
@@ -336,6 +341,8 @@ static Outcome validate(Run *run, Send *send, Text body, Text properties, uint32
     message->flag = flag;
     message->found = (Properties){0};
     read_properties(properties.start, properties.start + properties.length, &message->found);
+    if (!send->deferred)
+        message->found.destination.length = 0;
     Text unique = message->found.unique;
     message->lacks_separator = properties.length && properties.start[properties.length - 1] != 2;
     message->lacks_key = !unique.start;
@@ -612,8 +619,11 @@ static Outcome encode_send(Run *run, const Request *request)
         return SPECIAL;
     send.messages = (Message *)PyBytes_AS_STRING(run->validated.bytes);
     send.end = send.messages + run->validated.used / sizeof(Message);
-    if (!request->is_oneway && !send.messages->lacks_key
-        && (has_key(run->current, key_of(send.messages)) || has_key(run->previous, key_of(send.messages))))
+    const Message *first = send.messages;
+    /* The files of 0.6.0 have the keys of deferred messages without their destination. */
+    if (!request->is_oneway && !first->lacks_key
+        && (is_recent(run, key_of(first))
+            || (send.deferred && is_recent(run, dedup_key(first->hash, first->body_crc, (Text){0})))))
         return DUPLICATE;
     Amount amount = {send.end - send.messages, request->body.length}, by_client = run->sent, to_topic = send.topic->sent;
     add_amount(&by_client, amount);

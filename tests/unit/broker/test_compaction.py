@@ -9,9 +9,11 @@ import trio
 
 import quorate
 from broker.state.proposer import is_committed
+from broker.storage.consume_queue import QueueTable
 from broker.storage.queue_repair import read_records
 from broker.storage.records import UNIT
 from dledger.store.retained import RetainedWriter
+from quorate.remoting.codes import TIMER_TOPIC
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import (
     KEPT,
@@ -417,6 +419,68 @@ async def test_a_rebuild_from_a_damaged_retained_file_installs_a_peers(tmp_path)
         shutil.rmtree(tmp_path / name / "consumequeue")
         node = await cluster.start(name)
         await after_scans(lambda: node.group.is_serving and stored_bodies(node) == bodies)
+
+
+async def rebuild(cluster):
+    await cluster.kill("n0")
+    shutil.rmtree(cluster.folder / "n0" / "consumequeue")
+    node = await cluster.start("n0")
+    await cluster.leader()
+    return node
+
+
+@pytest.mark.usefixtures("quick_scans")
+async def test_a_rebuild_copies_each_queue_entry_only_a_few_times(tmp_path, monkeypatch):
+    count, copied, append = 10_000, [], QueueTable.append
+
+    def counting_append(table, queue, units):
+        copied.append(len(queue.tail) + len(units))
+        append(table, queue, units)
+
+    async with small_cluster(tmp_path, group={"segment_bytes": 1 << 20}, queue_flush_bytes=4_096) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("audit", "garbage"):
+            await mq.admin.create_topic(topic, queues=1)
+        for _ in range(10):
+            await store(node, "audit", count // 10)
+            await store(node, "garbage", 1, nbytes=400_000)
+        end = node.group.end_position
+        for _ in range(4):
+            await store(node, "garbage", 1, nbytes=800_000)
+        await mq.admin.purge_topic("garbage")
+        await after_scans(lambda: node.group.log_position >= end)
+        units = node.state.queues.units("audit", 0, 0, count)
+        monkeypatch.setattr(QueueTable, "append", counting_append)
+        node = await rebuild(cluster)
+        assert node.state.queues.units("audit", 0, 0, count) == units
+        assert len(units) <= sum(copied) <= 2 * len(units)
+
+
+@pytest.mark.parametrize("is_native", [True, False])
+@pytest.mark.usefixtures("quick_scans")
+async def test_a_rebuild_gives_the_same_queues_and_finds_each_key_in_its_second(tmp_path, monkeypatch, is_native):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        node, sent = cluster.nodes["n0"], {}
+        await mq.admin.create_topic("audit", queues=3)
+        for number in range(30):
+            await mq.send("audit", "x", keys=f"k{number}", tag=f"t{number}")
+            sent[f"k{number}"] = node.state.staging.last_store_ms
+            await mq.send("audit", "later", delay=3_600)
+            await trio.sleep(0.3)
+        await compact(mq, node)
+        await mq.admin.purge_topic("audit", before=sent["k4"])
+
+        def indexed(state):
+            queues = [state.queues.get(*each) for each in [("audit", 0), ("audit", 1), ("audit", 2), (TIMER_TOPIC, 0)]]
+            found = [state.index.lookup("audit", key, 9, ms, ms) for key, ms in list(sent.items())[4:]]
+            assert all(found)
+            return found, [state.queues.units(each.topic, each.queue_id, each.min_offset, 99) for each in queues]
+
+        before = indexed(node.state)
+        await node.state.checkpoint()
+        if not is_native:
+            monkeypatch.setattr("broker.state.staging.hot", None)
+        assert indexed((await rebuild(cluster)).state) == before
 
 
 async def test_without_a_peer_a_damaged_message_is_an_error_until_it_is_purged(tmp_path):

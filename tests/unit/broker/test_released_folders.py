@@ -11,8 +11,9 @@ import pytest
 
 import quorate
 from quorate._admin.search import MessageSearch
-from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.codes import TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
+from quorate.remoting.message_codec import decode_stored
 from quorate.remoting.pool import Client
 from tests.support.broker.compaction import NO_WINDOW, compact, retained_files
 from tests.support.broker.node_rig import Cluster, cluster_of
@@ -269,6 +270,16 @@ async def test_retained_files_pins_departures_and_windows_open(tmp_path: Path, n
         await consume(mq, "events", "keyed", ["events 0", "events 2"], order_by="key")
         await consume(mq, "jobs", "working", ["jobs 1", "jobs 4"], pop=True)
         await consume(mq, "left", "next", ["left 1", "left 4"], pop=True)
+
+
+async def test_a_repeat_of_a_delayed_message_of_release_0_6_is_recognised(tmp_path: Path) -> None:
+    """Its deduplication key does not depend on the message's real topic."""
+    unpack(FORMATS / "v7" / "node-stopped.tar.xz", tmp_path)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        state = cluster.nodes["n0"].state
+        first = decode_stored(await state.reader.read_queued(state.queues, TIMER_TOPIC, 0, 0))
+        await mq.send("reminders", first.body, message_id=first.unique_key, delay=40)
+        assert state.queues.max_offset(TIMER_TOPIC, 0) == 2
 
 
 async def test_http_routes_and_metrics_keep_their_names_types_and_labels(tmp_path: Path) -> None:

@@ -5,8 +5,9 @@ import trio
 
 import quorate
 from quorate._admin.message_trace import MessageTracer
-from tests.support.client.jobs import finish_all
+from tests.support.client.jobs import WORK, declare, finish_all
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
 
 
 async def stored(mq, topic="jobs"):
@@ -144,3 +145,62 @@ async def test_a_block_stays_open_when_another_one_with_its_id_ends(tmp_path):
                 pass
             await trio.sleep(100)
         assert await stored(mq) == [b"outer"]
+
+
+async def send_event(mq, topic, kind):
+    if kind == "transaction":
+        async with mq.transaction_producer("shop", lambda _half: None).transaction(topic, "event", message_id="e"):
+            pass
+    else:
+        await mq.send(topic, "event", message_id="e", **({} if kind == "plain" else {kind: 1}))
+
+
+@pytest.mark.parametrize("kind", ["delay", "delay_level", "transaction"])
+async def test_an_event_for_many_topics_is_stored_once_in_each_also_under_a_new_leader(tmp_path, kind):
+    topics = [f"topic{number}" for number in range(8)]
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        for topic in topics:
+            await mq.admin.create_topic(topic, queues=1)
+        for topic in topics * 2:
+            await send_event(mq, topic, kind)
+        await cluster.kill(await cluster.leader())
+        leader = cluster.nodes[await cluster.leader()]
+        await leader.registration.routed.wait()
+        for topic in topics:
+            await send_event(mq, topic, kind)
+        await trio.sleep(3)
+        assert [leader.state.queues.max_offset(topic, 0) for topic in topics] == [1] * len(topics)
+
+
+@pytest.mark.parametrize("kind", ["plain", "delay", "delay_level", "transaction"])
+@pytest.mark.parametrize("attributes", [{}, WORK], ids=["ordinary", "work queue"])
+@pytest.mark.parametrize("removal", ["purge_topic", "delete_topic"])
+async def test_a_repeat_after_a_purge_or_a_deletion_is_stored_once(tmp_path, kind, attributes, removal):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+        await send_event(mq, "jobs", kind)
+        await getattr(mq.admin, removal)("jobs")
+        await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+        for _ in range(2):
+            await send_event(mq, "jobs", kind)
+        assert await stored(mq) == [b"event"]
+
+
+async def test_a_repeat_after_a_purge_by_time_is_stored(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await send_event(mq, "jobs", "plain")
+        await trio.sleep(1)
+        assert await mq.admin.purge_topic("jobs", before=mq.clock.wall_ms()) == 1
+        await send_event(mq, "jobs", "plain")
+        assert await stored(mq) == [b"event"]
+
+
+async def test_a_repeat_of_a_finished_task_is_not_stored(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        queues = cluster.nodes["n0"].state.queues
+        await declare(mq, 0, WORK, "g")
+        await send_event(mq, "jobs", "plain")
+        assert await finish_all(mq, "g", pop=True) == [b"event"]
+        await wait_until(lambda: queues.min_offset("jobs", 0), limit=30)
+        await send_event(mq, "jobs", "plain")
+        assert queues.offsets_of("jobs", 0) == (1, 1)
