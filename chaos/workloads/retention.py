@@ -27,9 +27,11 @@ EVENTS: Final = "events"
 ARCHIVE: Final = "archive"
 LATECOMERS: Final = "accountants"
 TRAFFIC_S: Final = 18.0
+RETURN_S: Final = 14.0
+"""How long the backlog outlasts the faults, so that a member that returns has to copy it."""
 VOLUMES: Final = {
     TASKS: (0.4, 0.6, 1.0, 1.5),
-    BACKLOG: (0.25, 0.3, 0.35, 0.4, 0.9),
+    BACKLOG: (0.2, 0.25, 0.3, 0.35, 0.9),
     EVENTS: (0.3, 0.6, 0.8, 1.0),
     ARCHIVE: (0.05, 0.05, 0.3),
 }
@@ -138,6 +140,7 @@ class Retention(Workload):
             await self._create(EVENTS)
 
     async def _free_space(self) -> None:
+        await self._clock.sleep(RETURN_S if BACKLOG in self._features else 0.0)
         self._nursery.start_soon(self.consume, LATECOMERS, BACKLOG)
         while await until_done(self.context, partial(read_lag, self._admin, LATECOMERS)):
             await self._clock.sleep(POLL_S)

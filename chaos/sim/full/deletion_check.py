@@ -198,7 +198,8 @@ class DeletionChecker:
     def _is_beyond_limits(self, state: BrokerState, topic: str, position: int, topic_bytes: int) -> bool:
         """Return whether the oldest message of a topic is too old, or the topic too large."""
         attributes = state.topics.attributes_of(topic)
-        seconds = (RESERVE_TIME.of(attributes) or state.config.group.retention_hours) * 3600
+        hours = RESERVE_TIME.of(attributes)
+        seconds = (hours if hours > 0 else state.config.group.retention_hours) * 3600
         stored_after = self._ends[bisect_right(self._ends, position, key=lambda each: each[0]) - 1][1]
         is_old = self._world.time.now - stored_after >= seconds * (1 - DRIFT_SHARE)
         return is_old or 0 < RESERVE_BYTES.of(attributes) < topic_bytes

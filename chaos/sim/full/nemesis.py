@@ -22,7 +22,7 @@ from chaos.sim.full.plan import (
     TOPIC_FAULTS,
 )
 from chaos.sim.full.system import RaftSystem
-from chaos.sim.full.world import SystemUnderTest, World
+from chaos.sim.full.world import SystemUnderTest, World, until
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.machine import Machine
 from chaos.sim.randomness import stream
@@ -33,6 +33,7 @@ SLOW_WRITE_SECONDS = 0.06
 HEAL_PAUSE_SECONDS = 0.1
 NEARLY_FULL_SHARE = 0.92
 """Brokers reject new messages at this disk usage, and still serve consumers."""
+OUTAGE_USED_SHARES = (0.4, 0.7)
 WALL_STEPS_MS = (-3_600_000, -2_000, 2_000, 3_600_000)
 
 
@@ -179,7 +180,15 @@ class Nemesis:
         self._background.start_soon(self._system.fall_behind, rng)
 
     def _long_outage(self, fault: Fault, name: str, rng: Random) -> None:
-        self._world.kill_process(self._system.victim, power=False, down_seconds=fault.seconds)
+        """Take the victim down once it has caught up, and has a log that an install cannot ignore."""
+        name, used_share = self._system.victim, rng.uniform(*OUTAGE_USED_SHARES)
+        disk = self._machine(name).disk
+
+        async def strike() -> None:
+            await until(lambda: disk.used >= used_share * disk.quota and self._system.is_healthy())
+            self._world.kill_process(name, power=False, down_seconds=fault.seconds)
+
+        self._background.start_soon(strike)
 
     def _wall_clock(self, fault: Fault, name: str, rng: Random) -> None:
         """Make one machine's wall clock jump: usually that of node `name`, and sometimes that of a random machine."""

@@ -204,7 +204,7 @@ LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
     **dict.fromkeys(INTERRUPTIONS, (0.05, 0.5)),
     "pause": (0.2, 1.5, 4.0),
     FREEZE: (5.0, 9.0),
-    LONG_OUTAGE: (5.0, 9.0),
+    LONG_OUTAGE: (8.0, 12.0),
     "stall": (0.3, 3.0, 12.0),
     "slow disk": (0.5, 4.0),
     "full disk": (0.5, 3.0, 6.0),
@@ -286,7 +286,7 @@ class FullPlan(RunPlan):
 
     @property
     def seconds_to_settle(self) -> float:
-        return MIXED_SECONDS_TO_SETTLE if {MIXED, HELD, HANDLERS, COMPACTION} & {*self.workloads} else SECONDS_TO_SETTLE
+        return MIXED_SECONDS_TO_SETTLE if {*SUBJECTS} & {*self.workloads} else SECONDS_TO_SETTLE
 
     def lengths(self, kind: str) -> tuple[float, ...]:
         return LENGTHS.get(kind, ANY_LENGTH)
@@ -456,7 +456,7 @@ def with_retention(plan: FullPlan) -> FullPlan:
     features = [name for name, share in retention.FEATURES.items() if rng.random() < share]
     features += [retention.EVENTS] * (retention.FLOOD in features and retention.EVENTS not in features)
     # The cost of a run grows with its bytes, and a flood needs a larger disk than the smallest.
-    segment_bytes = rng.choices((65_536, 131_072, 2 << 20), (0 if retention.FLOOD in features else 20, 4, 1 / 2))[0]
+    segment_bytes = rng.choices((65_536, 131_072, 2 << 20), (0, 1, 0) if retention.FLOOD in features else (20, 2, 1))[0]
     disk_bytes = rng.choice((24, 28, 36)) * segment_bytes
     mode: Any = rng.choice((True, True, "unneeded", "unneeded", False))
     shares = {LONG_OUTAGE: 0.6, WIPE: 0.2, RETAINED_DAMAGE: 0.1, "full disk": 0.1, "transfer": 0.3, "partition": 0.1}
@@ -473,7 +473,7 @@ def with_retention(plan: FullPlan) -> FullPlan:
             "retention_bytes": disk_bytes // 2 if rng.random() < 0.15 else 0,
             "retention_seconds": 12.0 if rng.random() < 0.1 else LONG_RETENTION_SECONDS,
             "delete_when_full": mode,
-            "fetch_bytes_per_second": max(100_000, disk_bytes // rng.choice((1, 6, 12))),
+            "fetch_bytes_per_second": disk_bytes // rng.choice((1, 20, 30)),
             "rate": 0.2,
             "fault_interval": 5.0,
             "fault_seconds": retention.TRAFFIC_S + 2.0,
