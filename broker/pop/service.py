@@ -361,7 +361,13 @@ class PopService:
         request = pop.request
         where = request.group, topic, queue_id
         is_shared = topic != request.topic and holds_pull_retries(self._state.tables, topic)
-        limits = _POP_RETRIES if is_shared else pop.wanted, messages_max, bytes_max
+        # A task that the group has once received must not be skipped by a filter that has changed since.
+        is_task_retry = topic != request.topic and self._state.holds.is_work_queue(request.topic)
+        limits = (
+            _POP_RETRIES if is_shared else MessageFilter() if is_task_retry else pop.wanted,
+            messages_max,
+            bytes_max,
+        )
         if not request.is_ordered:
             return self._selector.select(*where, *limits)
         if self._is_overtaken(request):

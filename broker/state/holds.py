@@ -256,7 +256,7 @@ class Holds:
 
     def polled_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which a subscriber that only other Raft groups know yet may be owed the tasks."""
-        is_shared = self.is_work_queue(topic) and bool(self._tables.raft_groups.names)
+        is_shared = self.is_work_queue(topic) and bool(self._tables.raft_groups.names and self._tables.config.namesrv)
         return self.polled.get(topic, {}).get(queue_id, 0) if is_shared else NOTHING_NEEDED
 
     def _checked_to(self, topic: str, queue_id: int) -> int:

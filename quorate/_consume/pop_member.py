@@ -401,7 +401,8 @@ class PopMember(Member):
             self.demand.ready += len(leases)
             self._batches[batch] = None
             for lease in leases:
-                if not matches(lease.popped.message, poller.subscription):
+                # A retry has matched the group's filter before, which may have changed since.
+                if batch.queue.topic == poller.topic and not matches(lease.popped.message, poller.subscription):
                     batch.forget(lease)
                     self._ack_soon(batch, lease)
             if self.is_stopped:

@@ -200,3 +200,12 @@ async def test_nothing_about_filters_or_raft_groups_is_logged_while_a_member_is_
             await trio.sleep(3 * INTERVAL_S)
         after = node.state.tables.snapshot()
         assert [after[name] for name in ("task_readers", "raft_groups")] == [before["task_readers"], []]
+
+
+@pytest.mark.parametrize("later", ["video", quorate.Sql("kind = 'video'")], ids=["tags", "sql"])
+async def test_a_retry_is_delivered_although_the_filter_has_changed(tmp_path, later):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "mail")
+        await expire(mq, cluster, "g", 1)
+        assert await finish_all(mq, "g", filter=later, pop=True) == [b"mail"]
