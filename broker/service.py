@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from attrs import frozen
 
-from dledger.errors import DiskFull, LedgerError, Overloaded, TooLarge
+from dledger.errors import DiskFull, DiskNearlyFull, LedgerError, Overloaded, TooLarge
 from quorate.access.control import Principal
 
 
@@ -143,6 +143,8 @@ LOG_FAILURES: Final = frozenset(
 
 def failure_of(error: LedgerError) -> Failure:
     """Return the `Failure` to report to the client when the Raft group rejects a proposal with `error`."""
+    if isinstance(error, DiskNearlyFull):  # the message names no topic, because the sender may not know of it
+        return Failure(ErrorCode.DISK_FULL, f"{DISK_FULL.message}: {error}; `quorate doctor` names the largest topics")
     if isinstance(error, DiskFull):
         return DISK_FULL
     if isinstance(error, Overloaded):

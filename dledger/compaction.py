@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 import trio
@@ -25,6 +26,7 @@ from attrs import define
 from dledger.config import GroupConfig
 from dledger.disk_health import DiskMonitor
 from dledger.errors import LogDamaged
+from dledger.limits import KEPT_CLOSED
 from dledger.machine import LiveData, StateMachine
 from dledger.store.log_store import LogStore
 from dledger.store.retained import BLOCK_BYTES, Block, Range, RetainedWriter
@@ -35,11 +37,15 @@ from quorate.runtime.logs import Logger
 LIVE_SHARE = 0.5
 """What is at most this live is compacted, so a rewrite frees at least as much as it writes."""
 LIVE_SHARE_TIGHT = 0.9
-"""The same while space is short and needed messages prevent a trim."""
+"""The same while space is short, because garbage must go before anything that is visible."""
 FILES_PER_SEGMENT = 4
 """Neighbours are merged up to this fraction of a segment."""
 SEGMENTS_PER_ROUND = 32
 """A round ends once it has chosen this much live data from the log."""
+PIECES_PER_ROUND = 256
+"""A round chooses at most this many segments, and as many retained files."""
+LOG_PARTS = 32
+"""Garbage behind needed messages is searched for in this many parts of the log."""
 LISTINGS_PER_ROUND = 3
 """How often a round may list its remaining pieces, which bounds its cost while messages keep being hidden."""
 KEPT_FREE_SEGMENTS = 1.25
@@ -57,7 +63,7 @@ PAUSE_PER_SURVEY = 50
 
 
 class Piece(NamedTuple):
-    """The positions that one new file will cover, and its size, which is an estimate until the piece is listed."""
+    """The positions that one new file will cover, and its live bytes."""
 
     start: int
     end: int
@@ -70,15 +76,15 @@ class Piece(NamedTuple):
 class _Plan:
     """The pieces that a round has yet to rewrite."""
 
-    _listed: Callable[[Piece], Awaitable[Piece | None]]
+    _listed: Callable[[Piece], Awaitable[Piece]]
     pieces: list[Piece]
     _listings_left: int = LISTINGS_PER_ROUND
 
     async def list_again(self) -> None:
-        """Update the sizes, and drop the pieces whose rewrite gains nothing."""
+        """Update the sizes."""
         if self._listings_left:
             self._listings_left -= 1
-            self.pieces = [each for piece in self.pieces if (each := await self._listed(piece)) is not None]
+            self.pieces = [await self._listed(piece) for piece in self.pieces]
 
 
 class PeerNeeds(NamedTuple):
@@ -174,8 +180,13 @@ class Compactor:
         self._survey_at = self._alarm_at = 0.0
         self._has_peers = len(config.peers) > 1 or config.joined
         self._unlisted_since: float | None = None
-        self._is_stuck = False
-        """Whether the last round could not free anything, although it may have seen garbage."""
+        self.is_stuck = False
+        """Whether the last round could not free anything, although it has seen garbage."""
+        self.replacing = trio.Lock()
+        """Held while files are replaced and deleted."""
+        self._declined_in_files = self._declined_in_log = 0
+        """The garbage that is too thinly spread to be freed, even while space is short."""
+        self._writer: RetainedWriter | None = None
         self._counters = counters
         counters.update(compactions=0, compacted_bytes=0, retained_repairs=0)
 
@@ -206,45 +217,46 @@ class Compactor:
         store = self._store
         return HEADROOM_PARTS * self._headroom() <= store.retained.nbytes + store.position_end - store.first_position
 
-    def _share(self) -> float:
-        is_tight = self._is_short and self._machine.trim_floor() < self._limit()
-        return LIVE_SHARE_TIGHT if is_tight else LIVE_SHARE
-
     def _end(self) -> int:
         """Return the position before which the state machine has applied every segment that is old enough."""
         applied, limit = self.live.applied_index, self._limit()
         spans = (each for each in self._store.closed_segments() if each.base < limit and each.last_index <= applied)
         return max((each.base + self._segment_bytes for each in spans), default=self._store.first_position)
 
-    def _files(self) -> list[Piece]:
-        return [Piece(start, end, file.data_bytes) for start, end, file in self._store.retained.spans()]
+    def holds(self) -> int:
+        """Return `Shortage.holds`. A file that is being written counts too, since it replaces at least as much."""
+        store, start = self._store, self._trimmed()
+        files = sum(file.data_bytes for _start, _end, file in store.retained.spans(start))
+        segments = store.closed_segments()[:-KEPT_CLOSED]
+        stored = files + self._segment_bytes * sum(each.base >= start for each in segments)
+        declined = min(self._declined_in_files + self._declined_in_log, int((1 - LIVE_SHARE_TIGHT) * stored))
+        return stored - declined + (0 if self._writer is None else self._writer.data_bytes)
 
-    async def reclaimable(self) -> int:
-        """Estimate how many bytes compaction will free without a further message being hidden."""
-        if not self.live.may_compact or self._is_stuck:
-            return 0
-        start, middle = self._trimmed(), max(self._trimmed(), self._store.first_position)
-        end, share = max(middle, self._end()), self._share()
-        stored = sum(file.nbytes for file in self._files() if file.end > start), end - middle
-        live = await self.live.live_bytes([start, middle, end])
-        return sum(max(0, int(each - kept / share)) for each, kept in zip(stored, live, strict=True))
+    async def _measured(self, bounds: Sequence[int]) -> list[Piece]:
+        sizes = await self.live.live_bytes(bounds)
+        return [Piece(start, end, nbytes) for (start, end), nbytes in zip(pairwise(bounds), sizes, strict=True)]
 
     async def _sparse_files(self, share: float) -> list[Piece]:
         """Return the retained files to rewrite, with their live bytes."""
-        spans, began = list(self._store.retained.spans()), self._clock.monotonic()
-        state = self.live.changes, share
+        retained, began = self._store.retained, self._clock.monotonic()
+        state = self.live.changes, share, retained.start
         is_due = state != self._files_checked and (began >= self._survey_at or self._is_short)
-        if not spans or not (is_due or self._store.retained.damaged):
+        if not (is_due or retained.damaged):
             return []
-        sizes = await self.live.live_bytes([spans[0][0], *(end for _start, end, _file in spans)])
-        found = [
-            Piece(start, end, nbytes)
-            for (start, end, file), nbytes in zip(spans, sizes, strict=True)
-            if file.is_damaged or (nbytes <= share * file.data_bytes and file.data_bytes and file.checked != state)
-        ]
+        spans, found, declined = list(retained.spans()), [], 0
+        pieces = await self._measured([retained.start, *(end for _start, end, _file in spans)]) if spans else []
+        for piece, (_start, _end, file) in zip(pieces, spans, strict=True):
+            if file.is_lost and piece.nbytes > self._segment_bytes:  # adjacent missing files form one gap
+                parts = await self._measured(range(piece.start, piece.end + 1, self._segment_bytes))
+                found += merged(parts, [], self._segment_bytes // FILES_PER_SEGMENT)
+            elif file.is_damaged or (file.data_bytes and piece.nbytes <= share * file.data_bytes):
+                found.append(piece)
+            else:
+                declined += max(0, file.data_bytes - piece.nbytes)
+        self._declined_in_files = declined if share == LIVE_SHARE_TIGHT else 0
         self._survey_at = began + PAUSE_PER_SURVEY * (self._clock.monotonic() - began) * (not found)
         self._files_checked = None if found else state
-        return found
+        return list(islice(filter(self._is_free, found), PIECES_PER_ROUND))
 
     async def _sparse_segments(self, share: float) -> list[Piece]:
         """Return the log's first segments to compact. A dense one is taken only to reach sparse ones behind it."""
@@ -253,21 +265,31 @@ class Compactor:
         useful = min(self.live.recent_position, self._peers.wanted_from())
         useful = max(useful, store.position_end - max(0, self._headroom()) // HEADROOM_PARTS)
         start, end = store.first_position, min(self._end(), useful - useful % nbytes)
-        state = start, end, self.live.changes, share
-        if start >= end or state == self._log_checked:
+        # Behind needed messages, no trim can free what retention hides, however little that is.
+        is_blocked = share == LIVE_SHARE_TIGHT and self._machine.trim_floor() < end
+        state = start, end, self.live.changes, share, is_blocked
+        if state == self._log_checked:
             return []
+        step = nbytes * -((start - end) // (nbytes * LOG_PARTS)) if is_blocked else end - start
+        parts = await self._measured(sorted({start + nbytes, *range(start, end, step), end})) if start < end else []
+        sparse_to = max((each.end for each in parts if each.nbytes <= share * (each.end - each.start)), default=0)
         found: list[Piece] = []
-        size, rest = await self.live.live_bytes([start, start + nbytes, end])
-        budget = SEGMENTS_PER_ROUND * nbytes
-        while budget > 0 and (size <= share * nbytes or size + rest <= share * (end - start)):
-            found.append(Piece(start, start + nbytes, size))
-            start, budget = start + nbytes, budget - size
-            if start >= end:
+        rest, budget = sum(each.nbytes for each in parts), SEGMENTS_PER_ROUND * nbytes
+        bounds = range(start, min(end, start + PIECES_PER_ROUND * nbytes) + 1, nbytes)
+        for piece in await self._measured(bounds) if sparse_to else ():
+            is_sparse = piece.nbytes <= share * nbytes or rest <= share * (end - piece.start)
+            if budget <= 0 or not (is_sparse or (is_blocked and piece.start < sparse_to)):
                 break
-            (size,) = await self.live.live_bytes([start, start + nbytes])
-            rest -= size
+            found.append(piece)
+            rest, budget = rest - piece.nbytes, budget - piece.nbytes
+        self._declined_in_log = max(0, end - start - rest) if share == LIVE_SHARE_TIGHT and not found else 0
         self._log_checked = None if found else state
-        return found
+        return list(filter(self._is_free, found))
+
+    def _files_before(self, pieces: Sequence[Piece]) -> list[Piece]:
+        """Return the intact retained files that `pieces` may be merged with."""
+        spans = self._store.retained.spans(self._trimmed(), pieces[-1].start if pieces else 0)
+        return [Piece(start, end, file.data_bytes) for start, end, file in spans if not file.is_damaged]
 
     def _is_repair(self, piece: Piece) -> bool:
         """Return whether the piece consists of damaged retained files."""
@@ -284,14 +306,13 @@ class Compactor:
 
     async def _round(self) -> bool:
         """Rewrite some files, and return whether any were replaced."""
-        share, done = self._share(), 0
-        chosen = [*await self._sparse_files(share), *await self._sparse_segments(share)]
-        files = [file for file in self._files() if self._is_free(file) and self._is_intact(file)]
-        chosen = list(filter(self._is_free, chosen))
-        pieces = merged(list(filter(self._is_intact, chosen)), files, self._segment_bytes // FILES_PER_SEGMENT)
-        repairs = [piece for piece in chosen if not self._is_intact(piece)]  # not merged: they may never succeed
-        plan = _Plan(partial(self._listed, share=share), [*repairs, *pieces])
+        share, done, pieces = LIVE_SHARE_TIGHT if self._is_short else LIVE_SHARE, 0, []
         try:
+            chosen = [*await self._sparse_files(share), *await self._sparse_segments(share)]
+            intact = list(filter(self._is_intact, chosen))
+            pieces = merged(intact, self._files_before(intact), self._segment_bytes // FILES_PER_SEGMENT)
+            repairs = [piece for piece in chosen if not self._is_intact(piece)]  # not merged: they may never succeed
+            plan = _Plan(self._listed, [*repairs, *pieces])
             await plan.list_again()
             if plan.pieces and await self._is_covered(plan.pieces[-1].listed_at):
                 while plan.pieces:
@@ -302,7 +323,9 @@ class Compactor:
         except OSError as error:
             self._postpone(error)
             self._check_deadlock(error)
-        self._is_stuck = not done and len(pieces) > 0
+        self.is_stuck = not done and len(pieces) > 0
+        if self.is_stuck and self._disk.usage.free < self._segment_bytes:  # other files have taken the kept space
+            await self._store.give_up_spare()
         return done > 0
 
     def _postpone(self, error: OSError) -> None:
@@ -321,9 +344,9 @@ class Compactor:
     def _is_intact(self, piece: Piece) -> bool:
         return not any(file.is_damaged for _start, _end, file in self._store.retained.spans(piece.start, piece.end))
 
-    async def _listed(self, piece: Piece, share: float) -> Piece | None:
-        """Return the piece with its exact size and the index of that listing, or None if a rewrite gains nothing."""
-        state, nbytes = (self.live.changes, share), 0
+    async def _listed(self, piece: Piece) -> Piece:
+        """Return the piece with its current size, and the index of that listing."""
+        nbytes = 0
 
         async def add(parts: list[tuple[int, int]]) -> None:
             nonlocal nbytes
@@ -331,11 +354,6 @@ class Compactor:
             await trio.lowlevel.checkpoint()
 
         index = await self.live.list_ranges(piece.start, piece.end, add)
-        old = [file for _start, _end, file in self._store.retained.spans(piece.start, piece.end)]
-        is_one_file = len(old) == 1 and piece.end <= self._store.first_position
-        if is_one_file and not old[0].is_damaged and nbytes >= old[0].data_bytes:
-            old[0].checked = state  # the estimate was wrong
-            return None
         return piece._replace(nbytes=nbytes, listed_at=index)
 
     async def _is_covered(self, index: int) -> bool:
@@ -355,7 +373,9 @@ class Compactor:
     async def _rewrite(self, piece: Piece, rest: _Plan) -> bool:
         """Replace a listed piece, once both checkpoints cover its listing. Return whether that was done."""
         run_in_thread, index = self._env.run_in_thread, piece.listed_at
-        writer = await run_in_thread(RetainedWriter, self._env.files, self._folder, piece.start, piece.end)
+        writer = self._writer = await run_in_thread(
+            RetainedWriter, self._env.files, self._folder, piece.start, piece.end
+        )
         try:
             latest = await self.live.list_ranges(piece.start, piece.end, partial(self._copy, writer))
             # Live ranges only become fewer, so the same size means the same ranges.
@@ -365,8 +385,9 @@ class Compactor:
                 await rest.list_again()
             if not await self._is_covered(info.index) or not self._is_free(piece):
                 return False
-            if not await self._store.replace(piece.start, piece.end, (writer.path, info)):
-                return False
+            async with self.replacing:
+                if not await self._store.replace(piece.start, piece.end, (writer.path, info)):
+                    return False
         except _Unreadable as error:
             self._report_unreadable(error.args[0])
             return False
@@ -376,6 +397,7 @@ class Compactor:
         finally:
             with trio.CancelScope(shield=True):
                 await run_in_thread(writer.discard)
+            self._writer = None
         self._counters["compactions"] += 1
         self._counters["compacted_bytes"] += info.nbytes
         if is_repair:

@@ -98,6 +98,8 @@ class GroupConfig(LogSettings):
                 raise ValueError(f"node id {name!r} must have 1 to {NODE_ID_BYTES_MAX} bytes")
         if self.flush not in ("async", "sync"):
             raise ValueError('flush must be "async" or "sync"')
+        if self.delete_when_full not in ("auto", "unneeded", True, False):
+            raise ValueError('delete_when_full must be "auto", "unneeded", True or False')
         if self.join and self.format_if_empty:
             raise ValueError("a directory is formatted for a new group, or for a node that joins one, not both")
         if problem := next(broken_rules(self, _WIDER_RANGES), None) or self.timing_problem():

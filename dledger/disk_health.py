@@ -92,11 +92,15 @@ class DiskMonitor:
         self.is_ok = True
         self.is_full = False
         """Whether a write or the creation of the next segment failed for lack of space."""
+        self.uses_last_segment = False
+        """Whether the node may lead although it has no next segment, so that consumers can drain full disks."""
         self.usage = Usage()
         self.is_refusing = False
         """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
         self.full_peer: str | None = None
         """A follower whose disk is so full that this node, as the leader, rejects new client messages."""
+        self.advice = "space must be freed there"
+        """What fills the disk for which messages are rejected, and what to do, as of retention's last decision."""
         self._hysteresis = Hysteresis(STABLE_SECONDS)
         _, forced, refuse = config.disk_watermarks
         self._calm_share = (forced + refuse) / 2
@@ -138,7 +142,7 @@ class DiskMonitor:
     @property
     def is_under_pressure(self) -> bool:
         """Whether the disk is full, or so nearly full that retention deletes even unexpired segments."""
-        return self.is_full or self.usage.share > self._config.disk_watermarks[1]
+        return self.is_full or self.is_refusing or self.usage.share > self._config.disk_watermarks[1]
 
     def is_stable(self) -> bool:
         """Return whether the disk has been healthy for a while, with its usage well below the level at which sends are
@@ -150,12 +154,11 @@ class DiskMonitor:
         )
 
     @property
-    def rejection(self) -> str:
-        """The error message for a client whose proposal is rejected because of disk usage."""
-        return (
-            f"the disk is {self.usage.share:.0%} full; sends are rejected above {self._config.disk_watermarks[2]:.0%},"
-            " free some disk space"
-        )
+    def rejection(self) -> str | None:
+        """The error message for client messages, if they are rejected because of disk usage."""
+        if self.is_refusing:
+            return f"the disk is {self.usage.share:.0%} full, and {self.advice}"
+        return self.full_peer and f"the disk of {self.full_peer} is nearly full, and {self.advice}"
 
     async def refresh_usage(self) -> None:
         try:
@@ -164,7 +167,7 @@ class DiskMonitor:
             self._log.warning("cannot read the disk usage", error=str(error))
             return
         self.usage = Usage(free, total)
-        is_refusing = self.usage.share >= self._config.disk_watermarks[2]
+        is_refusing = self.usage.share >= self._config.disk_watermarks[2] or self.uses_last_segment
         if is_refusing != self.is_refusing:
             self.is_refusing = is_refusing
             self._log.warning(

@@ -27,6 +27,10 @@ class DiskFull(Overloaded):
     """A proposal was rejected because the disk is full or nearly full. Nothing was appended to the log."""
 
 
+class DiskNearlyFull(DiskFull):
+    """A client's message was rejected to leave space for consumption. The text names the cause and the remedy."""
+
+
 class TooLarge(LedgerError):
     """A proposal was rejected because it does not fit into one log entry."""
 

@@ -726,6 +726,8 @@ def _statistics_of(driver: Driver, config: GroupConfig, now: float) -> GroupStat
         disk_ok=core.is_disk_ok,
         disk_usage=driver.disk.usage.share,
         disk_watermarks=config.disk_watermarks,
+        delete_when_full=driver.retention.deletes,
+        disk_rejection=driver.disk.rejection if core.is_leader else None,
         is_disk_slow=store.is_slow,
         health=driver.peers.health,
         loop_saturation=driver.saturation.share,

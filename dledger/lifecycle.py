@@ -22,6 +22,7 @@ from functools import partial
 import trio
 from attrs import evolve, frozen
 
+from dledger.compaction import LIVE_SHARE_TIGHT
 from dledger.config import GroupConfig
 from dledger.core.errors import LocalError
 from dledger.core.log import LogView
@@ -33,7 +34,8 @@ from dledger.driver.driver import Driver
 from dledger.driver.hard_state import NO_SPACE_RETRY_SECONDS
 from dledger.driver.roster import known_members
 from dledger.errors import CoreStopped, FormatError, LedgerError, LogDamaged, NoSpace, Reopen
-from dledger.machine import StateMachine
+from dledger.limits import KEPT_CLOSED, Shortage
+from dledger.machine import Compacting, StateMachine
 from dledger.recovery.fetch import FetchClient, FetchEndpoint, FetchServer, LogSource
 from dledger.recovery.gaps import fill_gaps
 from dledger.recovery.install import FetchedLog, Installer, SegmentCatchUp, end_switch, finish_install, is_useful
@@ -44,8 +46,9 @@ from dledger.store.checkpoint import read_checkpoint
 from dledger.store.failure import has_failed, is_cache_kept
 from dledger.store.faults import EntryDamaged, refuse_faults
 from dledger.store.format import FORMAT_FILE, Format, check_format, read_format
-from dledger.store.incoming import INCOMING_FOLDER
+from dledger.store.incoming import INCOMING_FOLDER, staged_bytes
 from dledger.store.log_store import LogStore, format_folder, is_blank
+from dledger.store.manifest import Manifest
 from dledger.store.meta import MetaFile, boot_tag
 from dledger.store.options import StoreOptions
 from dledger.store.recovery import RecoveredLog
@@ -422,41 +425,68 @@ class LifeCycle:
         self._state = "installing"
         # This node may have acknowledged entries that the segments do not hold.
         await log.meta.save_recovering(True)
-        self._installer = self._new_installer(log, client, partial(self._drop_old_log, log.store))
+        self._installer = self._new_installer(log, client, partial(self._drop_old_log, log.store, client))
         self._pulled = await self._installer.pull(lambda: 1, lambda: not phase.is_loss_accepted)
         self._installer = None
         self._state = "repairing"
         return self._pulled is not None
 
-    async def _drop_old_log(self, store: LogStore, start: int, end: int) -> None:
-        """Delete what the log stores before `end`, because a peer's log would not fit beside it. Raises StoreFailed.
+    async def _drop_old_log(self, store: LogStore, client: FetchClient, offer: Manifest) -> None:
+        """Delete the local log, because a peer's log would not fit beside it. Raises StoreFailed.
 
-        The peer has all that is left from `start` on. If the install does not finish, that counts as damaged, or the
-        tables as lost, so the next start fetches them again.
+        What lies before the peer's segments goes first, and the rest only if that was not enough. If the install does
+        not finish, the gap counts as damage, or the tables as lost, so the next start fetches them again.
         """
-        if store.retained.nbytes or any(each.base < end for each in store.closed_segments()[:-1]):
-            # The download may rely on the retained files, and the base record needs a little space.
-            await self._env.run_in_thread(self._env.files.remove_tree, f"{self._config.data_dir}/{INCOMING_FOLDER}")
-            await store.replace(store.begin_position, min(end, store.first_position), None)
-            with suppress(LogDamaged):
-                await store.trim(start)
-                if start < end:
-                    await store.replace(store.begin_position, end, None)
+        start, end = offer.retained_range
+        if await store.give_up_spare():
+            return
+        if not store.retained.nbytes and not any(each.base < end for each in store.closed_segments()[:-1]):
+            if not await self._fits(store, client, offer) or not isinstance(self._machine, Compacting):
+                return
+            end = offer.segments[-1].base
+        # The download may rely on the retained files, and the base record needs a little space.
+        await self._env.run_in_thread(self._env.files.remove_tree, f"{self._config.data_dir}/{INCOMING_FOLDER}")
+        await store.replace(store.begin_position, min(end, store.first_position), None)
+        with suppress(LogDamaged):
+            await store.trim(start)
+            if start < end:
+                await store.replace(store.begin_position, end, None)
 
-    async def _make_space(self, driver: Driver, start: int, end: int) -> None:
-        """Free disk space for a peer's log, whose retained files cover [start, end), while this node serves."""
-        await trio.lowlevel.checkpoint()
-        if start < end:  # a trim would give up messages that the group keeps
+    async def _fits(self, store: LogStore, client: FetchClient, offer: Manifest) -> bool:
+        """Return whether deleting the local log makes room for a peer's. If not, tell the peers what is lacking."""
+        run_in_thread, files, folder = self._env.run_in_thread, self._env.files, self._config.data_dir
+        free, _total = await run_in_thread(files.free_space, folder)
+        lacks = offer.nbytes - free - await run_in_thread(staged_bytes, files, folder) - _old_bytes(store, offer)
+        if lacks <= 0 and _old_bytes(store, offer):
+            return True
+        # A copy includes the garbage that its source does not free.
+        holds = LIVE_SHARE_TIGHT * (offer.nbytes - min(KEPT_CLOSED, len(offer.segments)) * offer.segment_bytes)
+        client.report_shortage(Shortage(max(1, lacks), int(holds)))
+        return False
+
+    async def _make_space(self, driver: Driver, client: FetchClient, offer: Manifest) -> None:
+        """Free disk space for a peer's log while this node serves."""
+        if driver.retention.follow_trim(offer.retained_range[0]):
+            return
+        if await self._fits(driver.store, client, offer):
+            self._give_up_log(driver, "the disk cannot hold both this node's log and the peer's")
+
+    def _adopt(self, driver: Driver, offer: Manifest) -> None:
+        """Follow a peer's trims, or else replace the log with the peer's if that is smaller."""
+        is_smaller = offer.segments and offer.nbytes + offer.segment_bytes < _old_bytes(driver.store, offer)
+        if not driver.retention.follow_trim(offer.retained_range[0]) and is_smaller:
+            self._give_up_log(driver, "the disk is full, and a peer's log is smaller")
+
+    def _give_up_log(self, driver: Driver, reason: str) -> None:
+        if isinstance(self._machine, Compacting):  # no other machine can start with a gap in its log
             self._lacks_tables = True
-            driver.reopen("the disk cannot hold both this node's log and the peer's")
-        else:
-            driver.retention.free_space_for_segments(start)
+            driver.reopen(reason)
 
     def _new_installer(
         self,
         log: OpenLog,
         client: FetchClient,
-        needs_space: Callable[[int, int], Awaitable[None]],
+        needs_space: Callable[[Manifest], Awaitable[None]],
         own: LogStore | None = None,
     ) -> Installer:
         return Installer(
@@ -508,8 +538,9 @@ class LifeCycle:
         )
         catch_up = SegmentCatchUp(
             store,
-            lambda: self._new_installer(log, client, lambda start, end: self._make_space(driver, start, end), store),
+            lambda: self._new_installer(log, client, lambda offer: self._make_space(driver, client, offer), store),
             lambda: driver.core.verified_index,
+            lambda offer: self._adopt(driver, offer),
             client if self.counters["installs"] else None,
         )
         driver = Driver(
@@ -640,6 +671,11 @@ class LifeCycle:
     async def _stop_driver(self, driver: Driver) -> None:
         await self._stop_wanted.wait()
         driver.stop()
+
+
+def _old_bytes(store: LogStore, offer: Manifest) -> int:
+    """Return the bytes that `_drop_old_log` can free."""
+    return store.retained.nbytes + len(store.closed_segments()[:-1]) * offer.segment_bytes
 
 
 def identify(env: Env, config: GroupConfig, log: Logger) -> Format:

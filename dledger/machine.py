@@ -147,19 +147,23 @@ class LiveData(Protocol):
         """Whether the group has agreed that its members compact. It then has none that would ignore retained files."""
 
     @property
+    def keeps_needed(self) -> bool:
+        """Whether the group was formed with the default that a filling disk deletes no needed message."""
+
+    @property
     def applied_index(self) -> int:
         """The index that a checkpoint would cover now."""
 
     @property
     def changes(self) -> object:
-        """A value that changes whenever a range stops being live, other than by a trim, or an estimate has failed."""
+        """A value that changes whenever a range stops being live, other than by a trim."""
 
     @property
     def recent_position(self) -> int:
         """The position from which ranges are useful even if they are not live."""
 
     async def live_bytes(self, bounds: Sequence[int]) -> list[int]:
-        """Estimate the live bytes between each two neighbours of the ascending positions `bounds`."""
+        """Return the exact live bytes between each two neighbours of the ascending `bounds`. Raises OSError."""
 
     async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
         """Pass the live (position, size) ranges in [start, end) to `take`, in order and a few at a time.
@@ -176,8 +180,14 @@ class LiveData(Protocol):
     def expire(self, position: int, before_ms: int, *, is_manual: bool) -> None:
         """On the leader, hide the unneeded messages before `position` that were stored before `before_ms`, soon."""
 
-    async def hide(self, nbytes: int) -> bool:
-        """On the leader, hide about `nbytes` of old, unneeded messages. Return False if there certainly are none."""
+    async def hide_finished(self) -> bool:
+        """On the leader, hide what has been finished or delivered. Return False if it is too early to judge sizes."""
+
+    async def hide(self, room: int) -> bool:
+        """On the leader, hide the oldest unneeded messages until the old files have at most `room` live bytes.
+
+        Return False if there certainly are none.
+        """
 
 
 @runtime_checkable
@@ -262,6 +272,10 @@ class GroupStatistics:
     disk_usage: float = 0.0
     """The share of the log's file system that is in use."""
     disk_watermarks: tuple[float, float, float] = (0.75, 0.85, 0.90)
+    delete_when_full: bool | str = True
+    """The effective value of that setting."""
+    disk_rejection: str | None = None
+    """Why this node, as the leader, rejects client messages for lack of disk space, if it does."""
     is_disk_slow: bool = False
     """Whether log writes currently run in a thread because a recent one was slow."""
     health: Health = field(factory=Health)

@@ -8,13 +8,12 @@ position. The node deletes the segment files later, once two conditions hold:
 
 Each checkpoint records the trimmed position, because replay skips the TRIM entries before the checkpoint.
 
-A follower whose disk is nearly full asks the leader for a trim, since the leader's disk may be larger. If there is no
-leader, or no space to store a TRIM entry, the follower trims its own log. It records this on disk, and does not become
-leader until the group has trimmed as far. Without `delete_when_full`, neither trim happens, and the leader rejects new
-client messages for as long as a follower asks.
+`dledger.limits` makes the decision. Where needed messages keep a limit from trimming, the state machine hides the
+others, and `dledger.compaction` frees their space.
 
-Where needed messages keep a limit from trimming, the state machine hides the others, and `dledger.compaction` frees
-their space. Garbage that compaction is about to free does not count towards a limit.
+A follower whose disk is nearly full tells the leader how many bytes it lacks, since the leader's disk may be larger. If
+it has no space to store the outcome, it adopts the leader's smaller log. Without a leader, it trims its own log. It
+records this on disk, and does not become leader until the group has trimmed as far.
 
 Near the log's size limit, or on a nearly full disk, a node saves a checkpoint each time a segment fills up. Deletions
 then do not have to wait for the next periodic checkpoint.
@@ -25,19 +24,21 @@ from __future__ import annotations
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
+from typing import Literal
 from zlib import crc32
 
 from attrs import evolve
 
 from dledger.ages import LogAges
-from dledger.compaction import LIVE_SHARE, Compactor, PeerNeeds
+from dledger.compaction import KEPT_FREE_SEGMENTS, Compactor, PeerNeeds
 from dledger.config import GroupConfig
 from dledger.core.types import Entry, EntryType
 from dledger.disk_health import DiskMonitor, Usage
 from dledger.driver.log_feed import read_entries
 from dledger.errors import StoreFailed
-from dledger.limits import AHEAD, HOUR_MS, KEPT_CLOSED, Closed, Plan, Situation, decide
+from dledger.limits import AHEAD, HOUR_MS, KEPT_CLOSED, Closed, Plan, Shortage, Situation, decide
 from dledger.machine import Compacting, EntryView, LiveData, StateMachine
+from dledger.recovery.install import SegmentCatchUp
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import SegmentSpan
 from dledger.store.rows import DISK_FULL
@@ -56,8 +57,6 @@ ALONE_AFTER_SECONDS = 10.0
 """How long a node must be without a leader, or without disk space, before it deletes old segments on its own."""
 PRESSURE_DECIDE_SECONDS = 2.0
 """The shorter interval between retention checks that applies while the disk is nearly full."""
-ESTIMATE_SECONDS_MAX = 2.0
-"""How long a decision waits for a new estimate of the garbage. With very many queues, it uses an older one."""
 REFUSAL_SECONDS = 3 * PRESSURE_DECIDE_SECONDS
 """How long after a follower's last request for space the leader rejects client messages, if it may not delete."""
 ALONE_LEADS_AFTER_SECONDS = 30.0
@@ -98,8 +97,8 @@ def trim_base(entry: Entry, segment_bytes: int) -> int:
 class Retention:
     """Deletes old log segments on one node.
 
-    On the leader, it also decides how much the group deletes. On a follower whose disk is nearly full, it asks the
-    leader to delete more, or as a last resort deletes segments on its own.
+    On the leader, it also decides how much the group deletes. On a follower whose disk is nearly full, it reports that
+    to the leader, or as a last resort deletes segments on its own.
     """
 
     def __init__(
@@ -114,16 +113,17 @@ class Retention:
         ages: LogAges,
         segment_bytes: int,
         propose: Callable[[Plan], None],
-        request_trim: Callable[[int], None],
+        request_space: Callable[[Shortage, int], None],
         applied: Callable[[], int],
         leased: Callable[[], int | None],
         removed: Callable[[], None],
         peers: PeerNeeds,
+        catch_up: SegmentCatchUp,
     ) -> None:
         """Store the settings and the callbacks.
 
         - `propose` appends a TRIM entry, which tells all members to delete the start of the log.
-        - `request_trim` asks the leader to trim up to a position.
+        - `request_space` sends a shortage to the leader, or the position to trim to if that leader is too old for it.
         - `applied` returns the applied index.
         - `leased` returns the first position that a peer or backup still needs.
         - `removed` is called after segments have been deleted.
@@ -136,7 +136,8 @@ class Retention:
         self._disk = disk
         self._segment_bytes = segment_bytes
         self._propose = propose
-        self._request_trim = request_trim
+        self._request_space = request_space
+        self._catch_up = catch_up
         self._applied = applied
         self._leased = leased
         self._removed = removed
@@ -152,12 +153,12 @@ class Retention:
         """The position before which the state machine has had time to copy its messages."""
         self._reappending_to = (0, 0.0)
         """The next such position, and the monotonic time at which it was requested."""
-        self._garbage = 0
         self._released = 0
         self.read_from: int | None = None
         """The first position that the state machine still reads. Its file stays, even if it is trimmed."""
-        self._wanted: dict[str, int] = {}
-        self._refusing_until = 0.0
+        self._wanted: dict[str, Shortage] = {}
+        self._wanted_position = 0
+        self._peer_short_until = self._refusing_until = 0.0
         self._checkpoints = (0, 0)
         self._leaderless_since: float | None = env.clock.monotonic()
         self._full_since: float | None = None
@@ -171,8 +172,6 @@ class Retention:
         """The position up to which this node trimmed its log on its own, without the leader. None again once the group
         has trimmed as far."""
         self._saved_local_trim: int | None = None
-        self._asked_for = 0
-        """The position that this node last asked the leader to trim to."""
         self.is_leader = False
         self.trimmed_position = 0
         """The position up to which the log is trimmed, whether the leader or this node decided it."""
@@ -242,14 +241,14 @@ class Retention:
             self.counters["lost_to_trim"] += self._stored(max(self.begin_position, self._machine.trim_floor()), base)
         self._advance_trim(base)
 
-    def free_space_for_segments(self, position: int) -> None:
-        """Trim this node's log before `position`, to free disk space for segments that it is fetching from a peer. The
-        peer's log begins at `position`."""
+    def follow_trim(self, position: int) -> bool:
+        """Trim this node's log before `position`, where a peer's log begins. Return whether that frees space soon."""
         end = self._store.position_end
         base = min(position, end - end % self._segment_bytes)
         if base > self.trimmed_position:
             self._record_trim(self._applied(), base)
             self._advance_trim(base)
+        return self.limit(self._removable()[0]) > self._store.begin_position
 
     def _record_trim(self, index: int, base: int) -> None:
         known = self._applied_trims
@@ -280,6 +279,8 @@ class Retention:
             self._leaderless_since = self._env.clock.monotonic()
         if is_leader and self._local_trim is not None:
             self._decide_soon()
+        elif leader_known and self._local_trim is not None:
+            self.is_unfit = True  # as leader, it would delete what the others still have
 
     def checkpoint_saved(self, index: int) -> None:
         """Record that a checkpoint up to entry `index` is durable. Thread-safe."""
@@ -299,18 +300,27 @@ class Retention:
             if self.is_leader or self._disk.is_under_pressure:
                 self._decide_soon()
 
-    def wanted_by(self, peer: str, position: int) -> None:
-        """Handle a follower's request to delete the log before `position`. The follower's disk is nearly full."""
-        if not self.is_leader:
-            return
-        if self._config.delete_when_full:
-            self._wanted[peer] = position
-        else:
-            if self._disk.full_peer is None:
-                self._log.warning("the disk of a follower is nearly full: client messages are refused", peer=peer)
-            self._disk.full_peer, self._is_manual = peer, True
-            self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
-        self._decide_soon()
+    def wanted_by(self, peer: str, shortage: Shortage | int) -> None:
+        """Handle the report of a follower whose disk is nearly full.
+
+        Before peer protocol 8, that is a position to trim to, which depends on the follower's files. So it is never
+        forced. The position 0 asks to reject client messages.
+        """
+        self._peer_short_until = self._env.clock.monotonic() + REFUSAL_SECONDS
+        if self._compactor is not None:
+            self._compactor.wake()
+        if self.is_leader:
+            if isinstance(shortage, int):
+                self._wanted_position, shortage = shortage if self.deletes else 0, Shortage(0, 0, True)
+            self._wanted[peer] = shortage
+            self._decide_soon()
+
+    @property
+    def deletes(self) -> Literal[True, False, "unneeded"]:
+        """The effective value of `delete_when_full`."""
+        if (setting := self._config.delete_when_full) != "auto":
+            return setting
+        return "unneeded" if self._compactor is not None and self._compactor.live.keeps_needed else True
 
     def time_ms(self, newest_ms: int | None) -> int | None:
         """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
@@ -335,7 +345,8 @@ class Retention:
     def limit(self, position: int) -> int:
         """Round `position` down to the nearest end of a file before which the log may be deleted, or return 0 if
         there is none. The two newest full segments are always kept."""
-        return max((each.end for each in self._closed() if each.end <= position), default=0)
+        ends = (each.base + self._segment_bytes for each in self._candidates(self._store.closed_segments()))
+        return max((end for end in ends if end <= position), default=self._store.retained.end_before(position))
 
     # The background tasks.
 
@@ -385,11 +396,13 @@ class Retention:
     def _stored(self, start: int, end: int) -> int:
         """Return the bytes that deleting the positions [start, end) frees, once those before them are deleted."""
         store = self._store
-        files = (file.info.nbytes for _low, high, file in store.retained.spans(start) if high <= end)
-        return sum(files) + max(0, end - max(start, store.first_position))
+        files = store.retained.bytes_from(start) - store.retained.bytes_from(end)
+        return max(0, files) + max(0, end - max(start, store.first_position))
 
     def _headroom(self) -> int:
         """Return how many bytes may be added before the disk reaches its first watermark, or the log its limit."""
+        if self._env.clock.monotonic() < self._peer_short_until:
+            return 0  # that follower may need a copy of this node's files
         limit, free = self._config.retention_bytes, -self._disk.usage.excess(self._config.disk_watermarks[0])
         used = self._stored(self.begin_position, self._files_end()) + self._segment_bytes
         return free if limit is None else min(free, limit - used)
@@ -403,69 +416,74 @@ class Retention:
         is_manual, self._is_manual = self._is_manual, False
         wanted, self._wanted = self._wanted, {}
         await self._disk.refresh_usage()
-        if self._env.clock.monotonic() >= self._refusing_until:
-            self._disk.full_peer = None
-        now_ms = self._ages.now_ms()
+        if self._disk.is_under_pressure and not await self._catch_up.delete_abandoned():
+            return  # an install is replacing the files, so they say nothing of what this node lacks
         if not self.is_leader:
-            await self._trim_locally()
-            await self._ask_for_trim(now_ms)
-            return
-        if self._local_trim is not None:
+            self._ages.now_ms()  # a later leader relies on these readings of the clocks
+            self._disk.full_peer = None
+            await self._help_itself()
+            await self._report_shortage()
+        elif self._local_trim is not None:
             # This node leads, but its log begins later than the group has agreed.
             self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
-            return
-        garbage = await self._estimate_garbage()
+        else:
+            await self._decide_for_group(wanted, is_manual=is_manual)
+
+    async def _decide_for_group(self, wanted: dict[str, Shortage], *, is_manual: bool) -> None:
+        config, live = self._config, None if self._compactor is None else self._compactor.live
+        now = await self._situation(wanted)
+        if live is not None and any(now.rooms(config)):
+            if not await live.hide_finished():
+                return
+            now = await self._situation(wanted)
+        now = await self._with_ages(now)
+        if wanted or self._disk.full_peer is None:
+            self._disk.advice = now.advice(config)
+        if (peer := now.full_peer()) is not None:
+            if self._disk.full_peer is None:
+                self._log.warning("the disk of a follower is nearly full: client messages are refused", peer=peer)
+            self._disk.full_peer, self._is_manual = peer, True
+            self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
+        elif self._env.clock.monotonic() >= self._refusing_until:
+            self._disk.full_peer = None
+        released, self._wanted_position = max(self._released, self._wanted_position), 0
+        now = evolve(now, floor=self._machine.trim_floor(), released=released, has_unneeded=live is not None)
+        plan = decide(config, now, is_manual=is_manual)
+        if live is None:
+            plan = self._request_reappend(now, plan, is_manual=is_manual)
+        else:
+            self._expire(live, now, is_manual=is_manual)
+            if plan is not None and plan.room is not None:
+                has_unneeded = await live.hide(plan.room)
+                now = evolve(now, floor=self._machine.trim_floor(), has_unneeded=has_unneeded)
+                plan = decide(config, now, is_manual=is_manual)
+        if plan is not None and plan.position > self.begin_position:
+            self._propose(plan)
+
+    def _expire(self, live: LiveData, now: Situation, *, is_manual: bool) -> None:
+        """Have the state machine hide the expired messages that no trim can reach."""
+        if (before_ms := now.expired_before_ms(self._config, is_manual=is_manual)) is not None:
+            expired = now.position_at(before_ms)
+            # A retained file can span any length of time, so the ages of its messages are always examined.
+            if (position := max(expired, self._store.first_position)) > now.boundary(min(expired, now.floor)):
+                live.expire(position, before_ms, is_manual=is_manual)
+
+    async def _with_ages(self, now: Situation) -> Situation:
+        """Add the time, and the times at which the old files were closed."""
         closed = self._store.closed_segments()
-        has_old = bool(closed and self._closed())
+        has_old = bool(closed and now.segments)
         newest_ms = await self._time_of(closed[-1].last_index + 1) if has_old else None
         times = await self._times_after(closed, newest_ms) if has_old else {}
-        now_ms = self._ages.now_ms()  # `closed_ms` refers to the last reading, which may have changed meanwhile
-        first = self._store.first_position
-        segments = [
-            evolve(each, closed_ms=self._ages.closed_ms(max(each.end, first), times.get(max(each.end, first))))
-            for each in self._closed()
-        ]
+        now_ms, first = self._ages.now_ms(), self._store.first_position  # `closed_ms` refers to the last reading
+        closed_ms = {
+            at: self._ages.closed_ms(at, times.get(at)) for at in {max(each.end, first) for each in now.segments}
+        }
+        segments = [Closed(each.base, each.end, closed_ms[max(each.end, first)], each.nbytes) for each in now.segments]
         first_index = self._store.first_index
         self._times = {index: stored_ms for index, stored_ms in self._times.items() if index >= first_index}
         self._ages.forget_before(first)
         is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * HOUR_MS)
-        now = evolve(self._situation(segments, now_ms, garbage), are_ages_certain=is_certain)
-        plan = decide(self._config, now, is_manual=is_manual)
-        for peer, position in wanted.items():
-            if (allowed := now.boundary(position)) > (now.first_position if plan is None else plan.position):
-                plan = Plan(allowed, True, f"the disk of {peer} is nearly full")
-        if self._compactor is not None:
-            plan = await self._hide_unneeded(self._compactor.live, now, plan, is_manual=is_manual)
-        else:
-            plan = self._request_reappend(now, plan, is_manual=is_manual)
-        if plan is not None and plan.position > self.begin_position:
-            self._propose(plan)
-
-    async def _hide_unneeded(
-        self, live: LiveData, now: Situation, plan: Plan | None, *, is_manual: bool
-    ) -> Plan | None:
-        """Have the state machine hide what a limit cannot trim. Return `plan`, but force it only as the last resort."""
-        config, safe = self._config, now.boundary(min(now.floor, 0 if plan is None else plan.position))
-        before_ms = now.expired_before_ms(config, is_manual=is_manual)
-        # A retained file can span any length of time, so the ages of its messages are always examined.
-        if before_ms is not None and (position := max(now.position_at(before_ms), self._store.first_position)) > safe:
-            live.expire(position, before_ms, is_manual=is_manual)
-        excess = max(now.size_excess(config), now.disk_excess(config))
-        is_loss = plan is not None and plan.position > safe
-        if not is_loss and now.position_after(excess) <= safe:
-            return plan
-        excess -= self._stored(now.first_position, safe)
-        if plan is not None and is_loss and now.disk_excess(config) <= 0:  # a follower's files are not this node's
-            excess = max(excess, *await live.live_bytes([safe, plan.position]))
-        is_spared = excess <= 0 or await live.hide(excess) or await self._is_little_needed(live, safe)
-        return evolve(plan, position=safe) if plan is not None and is_spared else plan
-
-    async def _is_little_needed(self, live: LiveData, start: int) -> bool:
-        """Return whether compaction frees nearly as much as a forced trim, as on a disk that other programs fill."""
-        if not live.may_compact or self._disk.is_full:
-            return False
-        (nbytes,) = await live.live_bytes([start, max(start, self.limit(self._store.position_end))])
-        return nbytes <= LIVE_SHARE * self._segment_bytes
+        return evolve(now, now_ms=now_ms, segments=segments, are_ages_certain=is_certain)
 
     def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> Plan | None:
         """Have the state machine copy the needed messages out of the segments that a limit deletes, or soon will.
@@ -474,7 +492,7 @@ class Retention:
         """
         wanted = decide(self._config, evolve(now, floor=self._store.position_end), is_manual=is_manual)
         position = 0 if wanted is None else wanted.position
-        if self._config.delete_when_full:
+        if now.deletes:
             early, forced, _ = self._config.disk_watermarks
             margin = int((forced - early) / 2 * now.disk.total)
             soon = (
@@ -492,47 +510,62 @@ class Retention:
             return plan
         return evolve(plan, position=self.limit(min(plan.position, max(now.floor, self._reappended_to))))
 
-    async def _estimate_garbage(self) -> int:
-        """Return the bytes that compaction is about to free. They matter only near a limit of size."""
-        if self._compactor is None or self._headroom() > 0:
-            return 0
-        with self._env.clock.move_on_after(ESTIMATE_SECONDS_MAX):
-            self._garbage = await self._compactor.reclaimable()
-        await self._disk.refresh_usage()  # the garbage must not be counted again if it was freed meanwhile
-        return self._garbage
-
-    def _situation(self, segments: Sequence[Closed], now_ms: int, garbage: int) -> Situation:
+    def _stored_situation(self, peers: dict[str, Shortage]) -> Situation:
+        """Return the figures of this node's files, in which garbage counts as visible, and without any times."""
         usage = self._disk.usage
         return Situation(
-            now_ms=now_ms,
+            now_ms=0,
             hour=datetime.fromtimestamp(self._env.clock.wall_ms() / 1000).hour,
-            segments=segments,
+            segments=self._closed(),
             first_position=self.begin_position,
             files_end=self._files_end(),
             floor=self._machine.trim_floor(),
-            released=self._released,
             disk=Usage(usage.free + self._stored(self._store.begin_position, self.begin_position), usage.total),
-            garbage=garbage,
+            segment_bytes=self._segment_bytes,
+            deletes=self.deletes,
+            peers=peers,
         )
 
-    async def _ask_for_trim(self, now_ms: int) -> None:
-        """If this follower's disk is nearly full, ask the leader to delete old segments.
+    async def _situation(self, peers: dict[str, Shortage]) -> Situation:
+        """Return the figures of this node's files. Above a limit, measure the visible messages too."""
+        compactor = self._compactor
+        if compactor is None or not compactor.live.may_compact or (self._headroom() > 0 and not peers):
+            await self._disk.refresh_usage()
+            return self._stored_situation(peers)
+        async with compactor.replacing:  # files that are being deleted would count for neither figure
+            await self._disk.refresh_usage()
+            now, holds = self._stored_situation(peers), compactor.holds()
+        start, end, step = now.first_position, now.visible[-1][0], self._segment_bytes
+        visible = {end: 0}
 
-        The leader would not notice otherwise, because it monitors only its own disk.
-        """
+        async def exceeds(position: int, room: int) -> bool:
+            # What lies behind a position only shrinks, so concurrent hiding cannot make the result delete too much.
+            if position not in visible:
+                (visible[position],) = await compactor.live.live_bytes([position, end])
+            return visible[position] > room
+
+        try:
+            await exceeds(start, 0)
+            for room in evolve(now, visible=[(start, visible[start])], holds=holds).rooms(self._config):
+                low, high, stride = start, end, step
+                while high - low > step:  # the boundary is usually near the start
+                    middle, stride = low + min(stride, (high - low) // step // 2 * step), 2 * stride
+                    low, high = (middle, high) if await exceeds(middle, room.nbytes) else (low, middle)
+        except OSError as error:
+            if not compactor.live.is_transient(error):
+                raise
+            visible = {start: 0, end: 0}  # nothing is hidden for space without exact figures
+        return evolve(now, visible=sorted(visible.items()), holds=holds)
+
+    async def _report_shortage(self) -> None:
+        """Tell the leader if this follower's disk is nearly full."""
         if not self._disk.is_under_pressure or self._leaderless_since is not None:
             return
-        if not self._config.delete_when_full:
-            if self._disk.is_refusing or self._disk.is_full:
-                self._request_trim(0)  # not even a leader with the other setting deletes anything for this
-            return
-        garbage = await self._estimate_garbage()
-        plan = decide(self._config, self._situation(self._closed(), now_ms, garbage))
-        if plan is not None and plan.is_forced:
-            if plan.position != self._asked_for:
-                self._asked_for = plan.position
-                self._log.info("asking the leader for a trim", position=plan.position, reason=plan.reason)
-            self._request_trim(plan.position)
+        now, is_refusing = await self._situation({}), self._disk.is_refusing or self._disk.is_full
+        shortage = now.disk_shortage(self._config)._replace(is_refusing=is_refusing)
+        position = now.position_for(shortage.room(now.visible_bytes))
+        if position > now.first_position or is_refusing:
+            self._request_space(shortage, position if position > now.first_position else 0)
 
     async def _times_after(self, closed: Sequence[SegmentSpan], newest_ms: int | None) -> dict[int, int | None]:
         """Estimate when the log reached the start of each segment in `closed`, in wall-clock milliseconds.
@@ -570,22 +603,7 @@ class Retention:
         - The state machine is not reading it. Nor is a peer or a backup, unless the disk is nearly full.
         - The last two checkpoints both cover it, because a restart may replay the log from either one.
         """
-        store = self._store
-        position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
-        covered = min(self._checkpoints)
-        position = min(at for at in (position, self._first_in_use()) if at is not None)
-        if position <= store.begin_position:
-            return
-        target = min(position, store.first_position)
-        is_waiting = False
-        for segment in self._store.closed_segments():
-            end = segment.base + self._segment_bytes
-            if end > position:
-                break
-            if segment.last_index > covered:
-                is_waiting = True
-                break
-            target = end
+        store, (target, is_waiting) = self._store, self._removable()
         if target > store.begin_position:
             nbytes = self._stored(store.begin_position, target)
             await store.trim(target)
@@ -594,38 +612,63 @@ class Retention:
         if is_waiting:
             self._machine.checkpoint_soon()
 
-    async def _trim_locally(self) -> None:
-        """Mark this node's oldest segments for deletion, without a decision from the leader.
+    def _removable(self) -> tuple[int, bool]:
+        """Return the position before which `_remove` may delete, and whether later segments wait for a checkpoint."""
+        store = self._store
+        position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
+        covered = min(self._checkpoints)
+        position = min(at for at in (position, self._first_in_use()) if at is not None)
+        target = min(position, store.first_position)
+        for segment in store.closed_segments():
+            end = segment.base + self._segment_bytes
+            if end > position:
+                break
+            if segment.last_index > covered:
+                return target, True
+            target = end
+        return target, False
 
-        This happens only if the disk is nearly full, and either there is no leader or the disk has no space to store
-        the leader's decision. Segments that a restart might need to replay are kept.
-        """
-        now = self._env.clock.monotonic()
-        if not self._disk.is_full:
+    async def _help_itself(self) -> None:
+        """Free space on a follower that has had no leader for a while, or no space to store the leader's decisions."""
+        now, compactor = self._env.clock.monotonic(), self._compactor
+        is_stuck = compactor is not None and compactor.is_stuck
+        if not self._disk.is_full and not (is_stuck and self._disk.is_refusing):
             self._full_since = None
         elif self._full_since is None:
             self._full_since = now
-        leaderless = now - self._leaderless_since if self._leaderless_since is not None else 0.0
-        # A follower with a full disk cannot store a TRIM entry, so it would never apply one.
-        disk_full_for = now - self._full_since if self._full_since is not None else 0.0
-        if self.is_unfit and leaderless > ALONE_LEADS_AFTER_SECONDS:
-            self.is_unfit = False
-        alone = max(leaderless, disk_full_for)
-        if alone < ALONE_AFTER_SECONDS or not self._config.delete_when_full:
+        if self._leaderless_since is None:
+            if self._full_since is not None and now - self._full_since >= ALONE_AFTER_SECONDS:
+                await self._catch_up.shrink()
             return
-        garbage = await self._estimate_garbage()
-        situation, usage = self._situation(self._closed(), 0, garbage), self._disk.usage
-        if (excess := situation.disk_excess(self._config)) <= 0:
+        if now - self._leaderless_since > ALONE_LEADS_AFTER_SECONDS:
+            self.is_unfit = False
+        if now - self._leaderless_since >= ALONE_AFTER_SECONDS and self._disk.is_under_pressure:
+            if self._disk.is_full and not self._disk.uses_last_segment:
+                self._disk.uses_last_segment = True  # that may be enough to elect a leader
+            else:
+                await self._trim_locally(is_stuck=is_stuck and self._disk.is_full)
+
+    async def _trim_locally(self, *, is_stuck: bool) -> None:
+        """Mark this node's oldest segments for deletion, without a decision from the leader.
+
+        Segments that a restart might need to replay are kept. If compaction `is_stuck`, this makes room for it.
+        """
+        now = await self._situation({})
+        position = now.position_for(now.disk_shortage(self._config).room(now.visible_bytes))
+        if is_stuck and now.deletes:
+            stored = self._stored_situation({})
+            lacks = int((1 + KEPT_FREE_SEGMENTS) * self._segment_bytes) - stored.disk.free
+            position = max(position, stored.position_for(Shortage(lacks, 0).room(stored.visible_bytes)))
+        if position <= now.first_position or (now.deletes is not True and not self._disk.is_full):
             return
         covered = min(self._checkpoints)
-        uncovered = (each.base for each in self._store.closed_segments() if each.last_index > covered)
-        base = min([situation.position_after(excess), *uncovered])
-        if not self._disk.is_full:  # a leader would first hide what is not needed
-            base = situation.boundary(min(base, situation.floor))
+        base = min([position, *(each.base for each in self._store.closed_segments() if each.last_index > covered)])
+        if now.deletes is not True or not self._disk.is_full:  # a leader would first hide what is not needed
+            base = min(base, now.boundary(self._machine.trim_floor()))
         if base <= self.begin_position:
             self._machine.checkpoint_soon()
             return
-        self._log.warning("trimmed without the group: the disk is nearly full", position=base, usage=usage.share)
+        self._log.warning("trimmed without the group: the disk is nearly full", position=base, usage=now.disk.share)
         self._local_trim, self.is_unfit = base, True
         self.counters["trimmed_alone"] += 1
         self._advance_trim(base)

@@ -469,6 +469,7 @@ class _Conversion:
             **self._tables(),
             # The files of these queues do not exist, which makes each node build them from the log.
             "queues": [[queue.topic, key[1], queue.first, queue.end, -1] for key, queue in self._queues.items()],
+            "keep_needed": True,
             "key_index": None,
             "dedup": [],
             "last_store_ms": self._writer.last_store_ms,

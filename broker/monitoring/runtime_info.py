@@ -156,6 +156,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
         "raftFlush": statistics.flush,
         "raftWaitingRecords": str(statistics.waiting_records),
         "raftLoopSaturation": f"{statistics.loop_saturation:.3f}",
+        "raftDiskRejection": statistics.disk_rejection or "",
         "raftDiskOk": "true" if statistics.disk_ok else "false",
     }
 

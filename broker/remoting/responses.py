@@ -93,7 +93,7 @@ def service_failure_response(request: Command, failure: Failure, fields: Mapping
 
     `fields` holds optional header fields (extFields). They are omitted for Raft log failures and internal errors.
     """
-    is_rejection = failure not in LOG_FAILURES and failure.code is not ErrorCode.INTERNAL
+    is_rejection = failure not in LOG_FAILURES and failure.code not in (ErrorCode.INTERNAL, ErrorCode.DISK_FULL)
     return failure_response(request, failure, fields if is_rejection else {})
 
 

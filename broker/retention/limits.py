@@ -9,19 +9,27 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from itertools import pairwise
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
 from broker.jobs import TOO_MANY_READS
-from broker.peer_versions import COMPACTION_SINCE, FLOORS_SINCE, upgrade_problem
+from broker.peer_versions import COMPACTION_SINCE, FLOORS_SINCE, KEEP_NEEDED_SINCE, upgrade_problem
 from broker.retention import visible
 from broker.retention.dead_letters import ResentLetters
 from broker.retention.expired import PAUSE_PER_SCAN, SCAN_INTERVAL_S
 from broker.retention.hiding import SYSTEM_TOPICS, Hider, Operation
 from broker.retention.visible import Floors
-from broker.service import LOG_UNAVAILABLE, TOPIC_DELETED, Callback, Caller, ErrorCode, Failure, failure_of
+from broker.service import (
+    LOG_UNAVAILABLE,
+    TOPIC_DELETED,
+    Callback,
+    Caller,
+    ErrorCode,
+    Failure,
+    failure_of,
+    ignore_result,
+)
 from broker.state.deletions import pop_retry_topics_of
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE
@@ -79,10 +87,15 @@ class TopicRetention:
         """The value of `Holds.started` before the last scan."""
         self._expiry: tuple[int, int] | None = None
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
-        self._failed_measurements = 0
-        """How often `live_bytes` had to count everything as live. Compaction must not remember such a result."""
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
+        state.on_role.append(self._role_changed)
+
+    def _role_changed(self, _role: object, _term: int, _leader_id: str | None, is_ready: bool) -> None:
+        """Record in a new Raft group's first entry that it has the current default of `delete_when_full`."""
+        state = self._state
+        if is_ready and not state.applied_index and not state.raft.older_members(KEEP_NEEDED_SINCE):
+            state.proposer.propose_op(("keep_needed",), ignore_result)
 
     async def run(self) -> None:
         """Scan the topics until cancelled: periodically, and on the leader also whenever a segment has filled up."""
@@ -200,7 +213,7 @@ class TopicRetention:
         """Return the (queue id, offset) at which groups have lately been told to start."""
         return [row for each in (self._started, self._state.holds.started) for row in each.get(topic, {}).items()]
 
-    async def _hide_finished(self) -> None:
+    async def _hide_finished(self, *, is_short: bool = False) -> None:
         """Hide what the work queues' groups have finished, and end unneeded pins."""
         state, holds, hider = self._state, self._state.holds, self._hider
         work_queues = [topic for topic, is_work_queue in holds.topics.items() if is_work_queue]
@@ -213,7 +226,7 @@ class TopicRetention:
             return
         letters = await self._letters.floors(limit)
         await hider.log([op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})])
-        if work_queues:  # other groups keep these copies for queries, until a limit needs their space
+        if work_queues or is_short:  # other groups keep these copies for queries, until a limit needs their space
             await self._raise(self._of_copies(), partial(self._spent, limit))
 
     def _of_copies(self) -> list[str]:
@@ -263,9 +276,11 @@ class TopicRetention:
             if now_ms is not None and (old := await self._older_than(topic, now_ms - round(hours * 3_600_000))):
                 self._checked_at[topic], floors = state.env.clock.monotonic(), old
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
+        hidings = self._hidings
         if (excess := await visible.bytes_within(state.queues, {}, ends) - limit) > 0:
             over, _nbytes = await visible.oldest(state.queues, ends, excess, state.committed_position)
-            floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
+            if self._hidings == hidings:
+                floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
         return floors
 
     async def _older_than(self, topic: str, time_ms: int) -> Floors | None:
@@ -301,41 +316,40 @@ class TopicRetention:
         ):
             self._checked_at[_LOG] = state.env.clock.monotonic()
 
-    async def hide(self, nbytes: int) -> bool:
-        state = self._state
-        if state.raft.older_members(COMPACTION_SINCE) and not self.may_compact:
+    async def hide_finished(self) -> bool:
+        if self._cannot_compact:
+            return True
+        async with self._hiding:
+            if self._state.is_ready_leader and await self._enable():
+                await _unless_transient(self._hide_finished(is_short=True), None)
+        return self.may_compact
+
+    async def hide(self, room: int) -> bool:
+        if self._cannot_compact:
             return False
         async with self._hiding:
-            return await _unless_transient(self._hide_oldest(nbytes), True)
+            return await _unless_transient(self._hide_oldest(room), True)
 
-    async def _hide_oldest(self, nbytes: int) -> bool:
-        """Hide finished messages first, then those that only the log's limits keep, and then the long-lived ones."""
+    async def _hide_oldest(self, room: int) -> bool:
+        """Hide the messages that only the log's limits keep, and then the long-lived ones."""
         state, hider = self._state, self._hider
-        if not state.is_ready_leader or not await self._enable():
-            return True
-        limit = state.raft.trim_limit()
-        stored = await self.live_bytes([0, limit])
         await state.holds.refresh()
-        await self._hide_finished()
-        await self._raise(self._of_copies(), partial(self._spent, limit))
-        nbytes -= stored[0] - (await self.live_bytes([0, limit]))[0]
-        has_found = nbytes <= 0
+        limit, before = state.raft.trim_limit(), self._hidings
         for is_long_lived in (False, True):
-            limits: dict[QueueState, int] = {}
-            for topic in state.queues.topics() if nbytes > 0 else ():
+            hidings, limits = self._hidings, dict["QueueState", int]()
+            if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, limit])) - room) <= 0:
+                return True
+            for topic in state.queues.topics():
                 if (topic in state.holds.long_lived) == is_long_lived:
                     limits |= await hider.unneeded(topic, await hider.before(topic, limit))
-            floors, hidden = await visible.oldest(state.queues, limits, nbytes, limit)
+            floors, _nbytes = await visible.oldest(state.queues, limits, nbytes, limit)
 
             async def wanted(topic: str, floors: Floors = floors) -> Floors:
                 return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
-            changes = self._hidings
-            if not await self._raise(dict.fromkeys(queue.topic for queue in floors), wanted):
+            if self._hidings != hidings or not await self._raise(dict.fromkeys(each.topic for each in floors), wanted):
                 return True
-            if self._hidings != changes:
-                has_found, nbytes = True, nbytes - hidden
-        return has_found or not state.is_ready_leader
+        return self._hidings != before or not state.is_ready_leader
 
     # ------------------------------------------------------------------------------------------------------ compaction
 
@@ -344,26 +358,32 @@ class TopicRetention:
         return self._state.tables.pins.is_enabled
 
     @property
+    def _cannot_compact(self) -> bool:
+        return not self.may_compact and bool(self._state.raft.older_members(COMPACTION_SINCE))
+
+    @property
+    def keeps_needed(self) -> bool:
+        return self._state.tables.keep_needed.is_set
+
+    @property
     def applied_index(self) -> int:
         return self._state.applied_index
 
     @property
-    def _hidings(self) -> tuple[int, int]:
-        return self._state.queues.floor_changes, self._state.queues.deletions
+    def _hidings(self) -> tuple[object, int]:
+        """A value that changes whenever messages are hidden, which invalidates a measurement that is in progress."""
+        return self.changes, self._state.queues.trimmed_to
 
     @property
     def changes(self) -> object:
-        return self._hidings, self._failed_measurements
+        return self._state.queues.floor_changes, self._state.queues.deletions
 
     @property
     def recent_position(self) -> int:
         return self._state.dedup.first_young_position(self._state.committed_position)
 
     async def live_bytes(self, bounds: Sequence[int]) -> list[int]:
-        if (sizes := await _unless_transient(visible.live_bytes(self._state.queues, bounds), None)) is not None:
-            return sizes
-        self._failed_measurements += 1
-        return [end - start for start, end in pairwise(bounds)]
+        return await visible.live_bytes(self._state.queues, bounds)
 
     async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
         await visible.list_ranges(self._state.queues, start, end, take)

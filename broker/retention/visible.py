@@ -19,7 +19,8 @@ import trio
 
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import UnitsLost
-from broker.storage.records import UNIT_NUMBERS, UNIT_RANGE, bytes_of_messages, numbers_of
+from broker.storage.records import UNIT_NUMBERS, UNIT_RANGE, numbers_of
+from dledger.core.types import BODY_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -35,7 +36,8 @@ BLOCK_UNITS: Final = 4_096
 """An exact measurement remembers the size of each aligned block of this many messages, and so reads it only once."""
 LISTED_RANGES: Final = 1_024
 LISTED_BYTES: Final = 1 << 20
-EMPTY_AT_ONCE: Final = 1_000
+SKIPPED_AT_ONCE: Final = 200
+_NO_END: Final = 1 << 63
 _SIZE: Final = 2
 _NEIGHBOURS: Final = 2
 """A search by position ends beside a corrupt entry that misleads it, which then contradicts the entry after that."""
@@ -73,6 +75,16 @@ def bytes_between(queues: QueueTable, queue: QueueState, low: int, high: int) ->
     return sum(sizes) * (high - low) // len(sizes) if sizes else 0
 
 
+def _checked_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
+    """Return the size of the messages at the offsets [low, high). Raises UnitsLost if their entries are implausible."""
+    units = queues.files.units(queue, low, high)
+    sizes = numbers_of(units)[_SIZE::UNIT_NUMBERS]
+    nbytes, span = sum(sizes), UNIT_RANGE.unpack(units[-UNIT_RANGE.size :])[0] - UNIT_RANGE.unpack_from(units)[0]
+    if nbytes - sizes[-1] > span or (nbytes > BODY_BYTES_MAX and max(sizes) > BODY_BYTES_MAX):
+        raise queues.files.reject(queue, low, high)
+    return nbytes
+
+
 async def exact_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
     """Return the size of the messages at the offsets [low, high) that are visible and unpinned. Raises OSError."""
     known, nbytes = queue.block_bytes, 0
@@ -85,7 +97,7 @@ async def exact_bytes(queues: QueueTable, queue: QueueState, low: int, high: int
         if is_whole and block in known:
             nbytes += known[block]
         else:
-            nbytes += (size := bytes_of_messages(queues.files.units(queue, low, stop)))
+            nbytes += (size := _checked_bytes(queues, queue, low, stop))
             if is_whole:
                 known[block] = size
                 await trio.lowlevel.checkpoint()
@@ -107,18 +119,18 @@ def _pinned(queues: QueueTable, queue: QueueState, offsets: range | None = None)
 
 
 async def visit_queues(queues: QueueTable, visit: Callable[[QueueState], Awaitable[None] | None]) -> None:
-    """Call `visit` for each queue that has visible messages, and let other tasks run in between."""
+    """Call `visit` for each queue that has visible messages. It returns None if it has read nothing."""
     for number, queue in enumerate(queues.all()):
         low, high = settled(queues, queue)
-        is_empty = low == high and not _pinned(queues, queue)
-        if not is_empty and (pending := visit(queue)) is not None:
+        pending = visit(queue) if low < high or _pinned(queues, queue) else None
+        if pending is not None:
             await pending
-        if not is_empty or not number % EMPTY_AT_ONCE:
+        if pending is not None or not number % SKIPPED_AT_ONCE:
             await trio.lowlevel.checkpoint()
 
 
 async def live_bytes(queues: QueueTable, bounds: Sequence[int]) -> list[int]:
-    """Estimate the size of the visible messages between each two neighbours of the positions `bounds`."""
+    """Return the size of the visible messages between each two neighbours of the positions `bounds`. Raises OSError."""
     sizes = [0] * (len(bounds) - 1)
 
     async def add(queue: QueueState) -> None:
@@ -131,7 +143,7 @@ async def live_bytes(queues: QueueTable, bounds: Sequence[int]) -> list[int]:
             if number == len(bounds):
                 return
             high = offset_at(queues, queue, bounds[number], low)
-            sizes[number - 1] += bytes_between(queues, queue, low, high)
+            sizes[number - 1] += await exact_bytes(queues, queue, low, high)
             low = high
             await trio.lowlevel.checkpoint()
 
@@ -163,11 +175,14 @@ def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Ite
 
 async def _check_omitted(queues: QueueTable, queue: QueueState, offsets: tuple[int, int]) -> None:
     """Raise UnitsLost unless the entries on both sides of a listing, which it omits, point to their messages."""
-    log = queues.log
-    for offset in offsets:
-        if log is None or offset in queue.checked_offsets or offset not in range(*settled(queues, queue)):
+    log, beside, max_offset = queues.log, [-1, _NO_END], queue.max_offset
+    for side, offset in enumerate(offsets):
+        if log is None or offset not in range(*settled(queues, queue)):
             continue
         position, size, _code = queues.files.unit(queue, offset)
+        beside[side] = position
+        if offset in queue.checked_offsets:
+            continue
         head = await log.read_cold(position, _RECORD.size)
         if head is None and log.is_unreadable(position):
             continue  # the damage is repaired by way of this listing
@@ -175,6 +190,8 @@ async def _check_omitted(queues: QueueTable, queue: QueueState, offsets: tuple[i
         if not is_right and offset in range(*settled(queues, queue)):
             raise queues.files.reject(queue, offset, offset + 1)
     queue.checked_offsets = offsets
+    if log is not None and offsets[0] + 1 == offsets[1]:
+        queue.gap = beside[0], beside[1], max_offset
 
 
 async def list_ranges(
@@ -183,8 +200,11 @@ async def list_ranges(
     """Pass the (position, size) of each visible message in [start, end) to `take`, in log order. Raises OSError."""
     sources: list[Iterator[tuple[int, int]]] = []
 
-    def add(queue: QueueState) -> Awaitable[None]:
+    def add(queue: QueueState) -> Awaitable[None] | None:
         pinned = [each for each in _pinned(queues, queue) if start <= each[0] < end]
+        after, before, max_offset = queue.gap
+        if not pinned and after < start and end <= before and max_offset == queue.max_offset:
+            return None
         low = offset_at(queues, queue, start)
         if low == (high := offset_at(queues, queue, end, low)):
             _in_order(queues, queue, low, high)
@@ -237,7 +257,7 @@ async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> t
     """
     lows = {queue: min(limit, settled(queues, queue)[0]) for queue, limit in limits.items()}
     highs, start, hidden, doubtful = dict(limits), 0, 0, await bytes_within(queues, lows, limits)
-    while start + 1 < end and hidden + doubtful > nbytes and doubtful > nbytes // 100:
+    while start + 1 < end and hidden + doubtful > nbytes:
         middle, floors = (start + end) // 2, dict(lows)
         for queue in (each for each in lows if lows[each] < highs[each]):
             floors[queue] = min(highs[queue], offset_at(queues, queue, middle, lows[queue], highs[queue]))

@@ -121,3 +121,20 @@ class Pins:
         self._queues.pins, self.count, self.is_enabled = {}, 0, snapshot is not None
         for topic, rows in snapshot or ():
             self._put(topic, rows)
+
+
+class KeepNeeded:
+    """Knows whether the Raft group was formed with the default that a filling disk deletes no needed message."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+
+    def operations(self) -> dict[str, Operation]:
+        """["keep_needed"] is the first operation of such a group."""
+        return {"keep_needed": Operation(apply=lambda _term: self.restore(True))}
+
+    def snapshot(self) -> bool | None:
+        return self.is_set or None
+
+    def restore(self, snapshot: bool | None) -> None:
+        self.is_set = bool(snapshot)

@@ -20,7 +20,7 @@ import msgspec
 from broker.errors import InvariantBroken, StartupError
 from broker.state.departures import Departures
 from broker.state.fences import TopicFences
-from broker.state.floors import Pins, TopicFloors
+from broker.state.floors import KeepNeeded, Pins, TopicFloors
 from broker.state.groups import GroupTable
 from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
@@ -107,6 +107,7 @@ class ReplicatedTables:
         self.fences = self.add("fences", TopicFences())
         self.pop_leases = self.add("pop_leases", leases)
         self.pins = self.add("pins", Pins(queues))
+        self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge"))
         self.known = self.add("known_subscribers", KnownSubscribers())

@@ -201,6 +201,7 @@ class QueueFiles:
         `first_byte` is the byte offset in the queue's index at which the file begins.
         """
         self._open.drop(path)
+        queue.block_bytes, queue.gap = {}, (0, 0, 0)
         with suppress(OSError):  # the disk may reject writes
             self._files.make_dirs(f"{self.folder}/{DOUBT}")
         return self.lost.lose(queue, first_byte, path)

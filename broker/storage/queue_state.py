@@ -19,6 +19,7 @@ class QueueState:
         "checked_offsets",
         "delay_ms",
         "dirty",
+        "gap",
         "gone",
         "index_seed",
         "is_unread",
@@ -64,6 +65,8 @@ class QueueState:
         """A log position before all of the queue's messages, and after those of a deleted topic of the same name."""
         self.checked_offsets = -1, -1
         """The entries that compaction last compared with their messages."""
+        self.gap = 0, 0, 0
+        """Two positions between which compaction has found no message, and `max_offset` at that time."""
         self.block_bytes: dict[int, int] = {}
         """The exact size of each whole block of messages that retention has measured, by block number."""
         self.mean_bytes = 0.0

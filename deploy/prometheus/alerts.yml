@@ -54,8 +54,9 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node_id }} in Raft group {{ $labels.group }} is more than 80 % full."
           description: >-
-            Enlarge the disk, or lower the retention of the largest topics, which `quorate doctor` names. Above the
-            second of the `disk_watermarks` (85 % by default), messages are deleted even if nobody has consumed them.
+            `quorate doctor` names the largest topics, and the consumer group with the oldest held message. Let that
+            group catch up, lower the retention, or enlarge the disk. By default, ordinary messages are deleted above
+            85 % even if nobody has consumed them, and sends are rejected above 90 %.
 
       - alert: QuorateRetainedFileDamaged
         expr: dledger_retained_damaged > 0
@@ -77,7 +78,8 @@ groups:
           summary: "Raft group {{ $labels.group }} rejects or drops sends ({{ $labels.reason }})."
           description: >-
             For a quota, slow the producer down or raise the quota. For overload, check the disks and followers, or add
-            a Raft group. For other reasons, send without one-way mode to see the error.
+            a Raft group. For a full disk, `quorate doctor` says what fills it. For other reasons, send without one-way
+            mode to see the error.
 
       - alert: QuorateConsumerLagging
         expr: >-

@@ -69,7 +69,7 @@ from dledger.driver.role_log import RoleLog
 from dledger.driver.roster import Roster
 from dledger.driver.steady import SteadyFollower
 from dledger.errors import CoreStopped, LedgerError, LogDamaged, NotLeader, Reopen
-from dledger.limits import Plan
+from dledger.limits import Plan, Shortage
 from dledger.machine import StateMachine
 from dledger.metrics import GroupMetrics, LagHistory, Saturation
 from dledger.recovery.catch_up_lease import CatchUpLease
@@ -213,11 +213,12 @@ class Driver:
             ages=self.peers.ages,
             segment_bytes=segment_bytes,
             propose=self._propose_trim,
-            request_trim=self._want_trim,
+            request_space=self._request_space,
             applied=lambda: self.applier.applied_index,
             leased=lambda: self._leased_position(fetched_position()),
             removed=self._segments_removed,
             peers=PeerNeeds(self._position_for_peers, fetch.block_with, lambda: catch_up.installer is not None),
+            catch_up=catch_up,
         )
 
     def _new_applier(self, replay: Replay) -> Applier:
@@ -332,11 +333,10 @@ class Driver:
         self._app_bytes += len(payload)
         self._app_inbox.append((peer, payload))
 
-    def on_trim_wanted(self, peer: str, position: int) -> None:
-        """Handle a peer's request to delete the log before `position`, by passing it to `Retention`. Requests from
-        removed members are ignored."""
+    def on_trim_wanted(self, peer: str, wanted: Shortage | int) -> None:
+        """Pass the report of a peer whose disk is nearly full to `Retention`, unless that peer was removed."""
         if peer in self.roster.members:
-            self.retention.wanted_by(peer, position)
+            self.retention.wanted_by(peer, wanted)
 
     def on_peer_up(self, peer: str) -> None:
         self._inbox.append(PeerUp(self._monotonic(), peer))
@@ -417,9 +417,9 @@ class Driver:
         if not self.batch.leading:
             raise NotLeader(self.leader_id)
 
-    def _want_trim(self, position: int) -> None:
+    def _request_space(self, shortage: Shortage, position: int) -> None:
         if self.leader_id is not None:
-            self.peers.send_trim_wanted(self.leader_id, position)
+            self.peers.send_trim_wanted(self.leader_id, shortage, position)
 
     def _propose_trim(self, plan: Plan) -> None:
         body = encode_trim(plan.position, is_forced=plan.is_forced)

@@ -248,9 +248,12 @@ class LogFlusher:
                 if store.unwritten:
                     self._schedule_iteration()
                 await store.sync_name()
-            if store.disk_full != self._disk.is_full:
-                self._disk.is_full = store.disk_full
-                self._log.warning("disk full" if store.disk_full else "disk has free space again")
+                await self._disk.refresh_usage()  # fast producers could fill the rest before the periodic check
+            self._disk.uses_last_segment &= store.disk_full
+            is_full = store.disk_full and not (self._disk.uses_last_segment and store.can_write)
+            if is_full != self._disk.is_full:
+                self._disk.is_full = is_full
+                self._log.warning("disk full" if is_full else "disk has free space again")
             if store.disk_full:
                 await self._clock.sleep(DISK_FULL_RETRY_SECONDS)
             else:

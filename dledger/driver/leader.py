@@ -27,7 +27,7 @@ from dledger.driver.pacing import Pacer
 from dledger.driver.reads import Done
 from dledger.driver.roster import Roster
 from dledger.driver.throttle import Throttle
-from dledger.errors import CoreStopped, DiskFull, NotLeader, Overloaded
+from dledger.errors import CoreStopped, DiskFull, DiskNearlyFull, NotLeader, Overloaded
 from dledger.machine import StateMachine
 from dledger.metrics import GroupMetrics, RoundTrips
 from dledger.store.log_store import LogStore
@@ -349,9 +349,7 @@ class Leadership:
 
     def check_disk_usage(self) -> DiskFull | None:
         """Return an error if the disk is too full for new client messages. Consumers can still drain it."""
-        if self._disk.full_peer is not None:
-            return DiskFull(f"the disk of {self._disk.full_peer} is nearly full; free some disk space")
-        return DiskFull(self._disk.rejection) if self._disk.is_refusing else None
+        return None if (rejection := self._disk.rejection) is None else DiskNearlyFull(rejection)
 
     def _open_batch(self) -> None:
         """Start accepting client proposals, if all of these conditions hold:

@@ -26,6 +26,7 @@ from attrs import define, evolve, frozen
 from dledger.core.types import Buffer
 from dledger.driver.log_feed import read_entries
 from dledger.errors import LogDamaged
+from dledger.limits import Shortage
 from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
 from dledger.store.faults import FaultyRange
 from dledger.store.incoming import encode_manifest
@@ -469,6 +470,12 @@ class FetchClient:
     def sources(self) -> list[str]:
         """Return the connected peers that support fetches."""
         return self.peers.fetchable() if self.peers is not None else []
+
+    def report_shortage(self, shortage: Shortage) -> None:
+        """Tell all sources that their files do not fit on this node's disk."""
+        if self.peers is not None:
+            for peer in self.sources():
+                self.peers.send_trim_wanted(peer, shortage, 0)
 
     def too_old(self) -> list[str]:
         """Return the connected peers whose protocol version is too old to support fetch requests."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from zlib import crc32
 
 import trio
@@ -123,7 +124,7 @@ class Installer:
         *,
         failed_installs: int = 0,
         retained: Callable[[], Sequence[RetainedFile]] = tuple,
-        needs_space: Callable[[int, int], Awaitable[None]] | None = None,
+        needs_space: Callable[[Manifest], Awaitable[None]] | None = None,
     ) -> None:
         """Prepare to fetch segments into `folder`.
 
@@ -131,8 +132,8 @@ class Installer:
         - `failed_installs` is the number of consecutive downloads that have failed verification. After each failure,
           the next peer is tried. After two or more, the data downloaded so far is discarded.
         - `retained()` returns this node's retained files.
-        - `needs_space(start, end)` is awaited if the disk fills up. It should delete the local log before `end`, where
-          the peer's segments begin. The peer's retained files begin at `start`.
+        - `needs_space(manifest)` is awaited with the source's list of files if the disk fills up. It should delete the
+          local log.
         """
         self._env = env
         self._folder = folder
@@ -143,8 +144,10 @@ class Installer:
         self._failed_installs = failed_installs
         self._needs_space = needs_space
         self._retained = retained
-        self._retained_range: tuple[int, int] | None = None
-        """The positions before the source's first segment, unless it lacks some of them."""
+        self._offered: Manifest | None = None
+        """The source's list of files, unless it lacks some of them."""
+        self._resumed_bytes = 0
+        """The size of the files of an earlier list, if the download continues with that."""
         self._putting = trio.Lock()
         self.total_bytes = 0
         self.missing_bytes = 0
@@ -159,7 +162,7 @@ class Installer:
         pause = PAUSE_SECONDS_MIN
         attempt, pulled = self._failed_installs, None
         if self._failed_installs > 1:  # the manifest or any part may be wrong, so start over
-            await self._env.run_in_thread(self._discard)
+            await self.discard()
         while is_needed():
             sources = self._client.sources()
             self.waits_for = "" if sources else "no peer is connected"
@@ -177,11 +180,14 @@ class Installer:
                     self._log.warning("no disk space for segments", error=str(error))
                     self._release_leases()  # the peers' files must be able to shrink until they fit
                     before = self._client.bytes_received  # what was not stored is no progress
-                    if self._needs_space is not None and self._retained_range is not None:
-                        await self._needs_space(*self._retained_range)
+                    if self._offered is not None and self._offered.nbytes < self._resumed_bytes:
+                        await self.discard()
+                        attempt -= 1  # this source has a smaller log
+                    elif self._offered is not None and self._needs_space is not None:
+                        await self._needs_space(self._offered)
                 except _Outdated as error:
                     self._log.info("beginning a new transfer of segments", reason=str(error))
-                    await self._env.run_in_thread(self._discard)
+                    await self.discard()
                 except _Failed as error:
                     self.waits_for = f"{source}: {error}"
                     self._log.info("segments are not available now", source=source, reason=str(error))
@@ -192,15 +198,30 @@ class Installer:
         self._release_leases()
         return pulled
 
+    async def _ask_for_offer(self, source: str) -> Manifest:
+        """Return a peer's list of files. That creates a lease on the peer, which must be released later."""
+        offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
+        is_whole = all(info.nbytes for info in cover(offered.retained, *offered.retained_range))
+        self._offered = offered if is_whole else None
+        return offered
+
+    async def smallest_offer(self) -> Manifest | None:
+        """Return the smallest complete list of files that a peer has, if any."""
+        offers = []
+        for source in self._client.sources():
+            with suppress(_Failed):
+                if await self._ask_for_offer(source) is self._offered:
+                    offers.append(self._offered)
+        self._release_leases()
+        return min(offers, key=lambda each: each.nbytes, default=None)
+
     async def _pull_from(self, source: str, wanted_index: int, is_needed: Callable[[], bool]) -> FetchedLog | None:
         env = self._env
         begun = await env.run_in_thread(self._begun)
+        self._resumed_bytes = 0 if begun is None else begun.manifest.nbytes
         fresh = await self._pull_checkpoint(source) if begun is None else None
-        # The manifest request creates a lease on that peer, which must be released later.
-        offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
+        offered = await self._ask_for_offer(source)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
-        is_whole = all(info.nbytes for info in cover(offered.retained, *offered.retained_range))
-        self._retained_range = offered.retained_range if is_whole else None
         incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None)
         try:
             missing = incoming.missing()
@@ -297,8 +318,9 @@ class Installer:
             files.write_atomic(f"{self._folder}/{INCOMING_FOLDER}/{TABLES_FILE}", pulled.checkpoint or b"")
         return incoming
 
-    def _discard(self) -> None:
-        self._env.files.remove_tree(f"{self._folder}/{INCOMING_FOLDER}")
+    async def discard(self) -> None:
+        """Delete what has been downloaded. Raises OSError."""
+        await self._env.run_in_thread(self._env.files.remove_tree, f"{self._folder}/{INCOMING_FOLDER}")
 
     def _common(self, manifest: Manifest) -> frozenset[int]:
         """Return the start positions of the segments in `manifest` that the local log already has, and that need not be
@@ -411,9 +433,11 @@ class SegmentCatchUp:
         store: LogStore,
         make_installer: Callable[[], Installer],
         verified_index: Callable[[], int],
+        adopt: Callable[[Manifest], None],
         installed_by: FetchClient | None = None,
     ) -> None:
         """`verified_index()` returns the index up to which the local log `store` is known to match the leader's log.
+        `adopt` is given a peer's list of files, after `shrink`.
 
         Pass a client as `installed_by` if this process has installed segments before.
         """
@@ -424,6 +448,22 @@ class SegmentCatchUp:
         self._needed = 0
         self._need = WakeUp()
         self.installer: Installer | None = None
+        self._adopt = adopt
+        self._downloading = trio.Lock()
+        """Held while `incoming/` is in use."""
+
+    async def delete_abandoned(self) -> bool:
+        """Delete the files of a download that is not running, and return True. Return False if one is."""
+        if self._downloading.locked():
+            return False
+        async with self._downloading:
+            await self._make_installer().discard()
+        return True
+
+    async def shrink(self) -> None:
+        """Look for a peer's log that takes less space, on a node whose own disk is too full to get there."""
+        if (offer := await self._make_installer().smallest_offer()) is not None and not self._downloading.locked():
+            self._adopt(offer)
 
     def need(self, first_index: int) -> None:
         """Start fetching the entries before `first_index` in the background, as whole segments.
@@ -447,6 +487,7 @@ class SegmentCatchUp:
         """
         while True:
             await self._need.wait()
+            await self._downloading.acquire()
             self.installer = self._make_installer()
             try:
                 pulled = await self.installer.pull(lambda: self._needed - 1, self._is_needed)
@@ -454,6 +495,8 @@ class SegmentCatchUp:
                 self.installer = None
             if pulled is not None and is_useful(self._store, pulled):
                 return pulled
+            self._downloading.release()
+            await self.delete_abandoned()
 
     def _is_needed(self) -> bool:
         """Return whether this node still lacks entries that the leader will not send through normal replication."""

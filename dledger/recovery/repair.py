@@ -555,7 +555,7 @@ class NullPeerEvents:
     def on_app_message(self, peer: str, payload: bytes) -> None:
         return
 
-    def on_trim_wanted(self, peer: str, position: int) -> None:
+    def on_trim_wanted(self, peer: str, wanted: object) -> None:
         return
 
     def on_peer_up(self, peer: str) -> None:

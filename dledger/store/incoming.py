@@ -91,6 +91,16 @@ def staged_manifest(files: Files, folder: str) -> Manifest:
     return decode_manifest(files.read_bytes(f"{folder}/{INCOMING_FOLDER}/{_MANIFEST_FILE}"))
 
 
+def staged_bytes(files: Files, folder: str) -> int:
+    """Return the size of the files that have been fetched into `incoming/`. Blocks. Raises OSError."""
+    nbytes = 0
+    for sub in (f"{folder}/{INCOMING_FOLDER}/{each}" for each in _FOLDERS):
+        for name in files.listdir(sub):
+            with closing(files.open(f"{sub}/{name}")) as file:
+                nbytes += file.size()
+    return nbytes
+
+
 class IncomingLog:
     """Stores the segments fetched from a peer in the directory `incoming/` until they replace the log. All methods do
     blocking file I/O."""

@@ -374,6 +374,11 @@ class LogStore(LogReader):
         return self._is_write_full or self._is_spare_full
 
     @property
+    def can_write(self) -> bool:
+        """Whether the entries so far have fitted into the existing segments."""
+        return not self._is_write_full and self.position_end <= (self._spare or self._segments[-1]).end
+
+    @property
     def needs_spare(self) -> bool:
         """Whether `prepare_spare` has space to allocate."""
         if self._reserved < self._segment_bytes:
@@ -737,10 +742,20 @@ class LogStore(LogReader):
         except OSError as error:
             if error.errno not in DISK_FULL or self._spare is None:
                 raise
-            spare, self._spare = self._spare, None
-            spare.retire()
-            await self._env.run_in_thread(remove_segments, files, folder, [spare.base])
+            await self._delete_spare(self._spare)
             await self._env.run_in_thread(write_base, files, folder, base)
+
+    async def give_up_spare(self) -> bool:
+        """Delete the preallocated segment to make room, and return whether there was one. Raises OSError."""
+        async with self._creating, self._writing:
+            if (spare := self._spare) is not None:
+                await self._delete_spare(spare)
+        return spare is not None
+
+    async def _delete_spare(self, spare: Segment) -> None:
+        self._spare = None
+        spare.retire()
+        await self._env.run_in_thread(remove_segments, self._env.files, self._folder, [spare.base])
 
     def _base_at(self, index: int) -> BaseRecord:
         term, head_crc = self.term_at(index), self.head_crc_at(index)

@@ -57,5 +57,10 @@ class Manifest:
     """The retained files before the first segment, in order. A damaged replica's list can have gaps."""
 
     @property
+    def nbytes(self) -> int:
+        """The disk space that the files take."""
+        return len(self.segments) * self.segment_bytes + sum(info.nbytes for info in self.retained)
+
+    @property
     def retained_range(self) -> tuple[int, int]:
         return self.base.retained_range(self.segment_bytes)

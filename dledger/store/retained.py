@@ -99,8 +99,6 @@ class RetainedFile:
         self.file = file
         self.is_damaged = self.is_lost = True
         self.data_bytes = 0
-        self.checked: object = None
-        """What compaction knew when it last found that a rewrite gains nothing."""
         self._firsts = self._ends = self._counts = self._crcs = array("Q")
 
     @classmethod
@@ -332,6 +330,11 @@ class RetainedFiles:
         """Return the size of the files that end after `position`."""
         return self.nbytes - self._bytes_before[bisect_right(self._ends, position)]
 
+    def end_before(self, position: int) -> int:
+        """Return the end of the last file that ends at or before `position`, or 0 if there is none."""
+        count = len(self.files) if position >= self.end else bisect_right(self._ends, position)
+        return min(self._ends[count - 1], self.end) if count else 0
+
     def remove_others(self, files: Files, folder: str) -> None:
         """Delete the unfinished and superseded files that a crash has left. Blocks. Raises OSError."""
         remove_except(files, folder, (file.path.rpartition("/")[2] for file in self.files))
@@ -339,7 +342,7 @@ class RetainedFiles:
     def spans(self, start: int = 0, end: int | None = None) -> Iterator[tuple[int, int, RetainedFile]]:
         """Yield each file with the part of the positions [start, end) that is read from it."""
         start, end = max(start, self.start), self.end if end is None else min(end, self.end)
-        for file in self.files[bisect_right(self._ends, start) :]:
+        for file in map(self.files.__getitem__, range(bisect_right(self._ends, start), len(self.files))):
             if start >= end:
                 return
             yield start, min(end, file.info.end), file

@@ -17,6 +17,7 @@ from dledger.ages import LogAges
 from dledger.core.messages import Append, AppendReply, Message
 from dledger.core.types import Buffer, Entry
 from dledger.errors import CoreStopped
+from dledger.limits import Shortage
 from dledger.transport.wire import (
     KIND_APP,
     KIND_FETCH,
@@ -27,6 +28,7 @@ from dledger.transport.wire import (
     LARGE_BYTES,
     PROTOCOL_VERSION,
     RETAINED_SINCE,
+    SHORTAGE_VERSION,
     Fetch,
     Fetched,
     FetchKind,
@@ -141,10 +143,10 @@ class Link:
         is_known = fetch.kind < FetchKind.RETAINED or self.version >= RETAINED_SINCE
         return is_known and self._send_of_version_2(encode_fetch(fetch))
 
-    def send_trim_wanted(self, position: int) -> bool:
-        """Ask the peer, which is the leader, to delete the log before `position`. Returns False if the connection is
-        closed or the peer's protocol version is too old."""
-        return self._send_of_version_2(encode_trim_wanted(position))
+    def send_trim_wanted(self, shortage: Shortage, position: int) -> bool:
+        """Tell the peer, which is the leader, what this node lacks, or ask an older one to delete the log before
+        `position`. Returns False if the connection is closed or the peer's protocol version is too old for both."""
+        return self._send_of_version_2(encode_trim_wanted(shortage if self.version >= SHORTAGE_VERSION else position))
 
     def _send_of_version_2(self, parts: list[Buffer]) -> bool:
         if self.version < 2 or self.is_closed:
@@ -272,7 +274,7 @@ class PeerEvents(Protocol):
 
     def on_app_message(self, peer: str, payload: bytes) -> None: ...
 
-    def on_trim_wanted(self, peer: str, position: int) -> None: ...
+    def on_trim_wanted(self, peer: str, wanted: Shortage | int) -> None: ...
 
     def on_peer_up(self, peer: str) -> None: ...
 

@@ -18,6 +18,7 @@ import trio
 from dledger.ages import LogAges
 from dledger.config import Address, GroupConfig
 from dledger.core.messages import AppendReply, Message, PreVoteReply, VoteReply
+from dledger.limits import Shortage
 from dledger.store.format import Format
 from dledger.transport.link import Fetching, Link, LinkReader, PeerEvents, PlaceOf, nowhere
 from dledger.transport.probes import Prober, echo
@@ -212,11 +213,10 @@ class Peers:
         link = self._dialled.get(peer)
         return link is not None and link.send_fetch(fetch)
 
-    def send_trim_wanted(self, peer: str, position: int) -> bool:
-        """Ask `peer`, the leader, to trim the log up to `position`. Returns False if the peer is not connected or its
-        protocol version is too old."""
+    def send_trim_wanted(self, peer: str, shortage: Shortage, position: int) -> bool:
+        """See `Link.send_trim_wanted`. Also returns False if `peer` is not connected."""
         link = self._dialled.get(peer)
-        return link is not None and link.send_trim_wanted(position)
+        return link is not None and link.send_trim_wanted(shortage, position)
 
     def fetchable(self) -> list[str]:
         """Return the connected peers whose protocol version lets this node fetch log data from them."""

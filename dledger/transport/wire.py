@@ -18,6 +18,7 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 4 to 6: no new messages.
 - 7: a Ping carries its sender's `Health`. A Proof with the raw bytes `FOR_PROBES` opens a connection for `probes.py`.
   Adds the fetches of retained data.
+- 8: TrimWanted carries a `Shortage` instead of a position.
 
 In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
 
@@ -54,6 +55,7 @@ from dledger.core.messages import (
     VoteReply,
 )
 from dledger.core.types import BODY_BYTES_MAX, BadFrame, Buffer, Entry, parse_entry
+from dledger.limits import Shortage
 from quorate._native import hot
 from quorate.runtime.node_health import Health
 
@@ -62,6 +64,7 @@ PROTOCOL_VERSION_MIN = 1
 RETAINED_SINCE = 7
 FIXED_HEADERS_VERSION = 3
 HEALTH_VERSION = 7
+SHORTAGE_VERSION = 8
 FOR_PROBES = b"probes"
 NONCE_BYTES = 16
 HANDSHAKE_BYTES_MAX = 4096
@@ -332,9 +335,9 @@ def read_reply_header(buffer: Buffer, at: int) -> tuple[int, ...] | None:
     return None
 
 
-def encode_trim_wanted(position: int) -> list[Buffer]:
-    """Encode a follower's request to trim the log up to `position`, because its disk is nearly full."""
-    return encode(KIND_TRIM_WANTED, (position,))
+def encode_trim_wanted(wanted: Shortage | int) -> list[Buffer]:
+    """Encode the report of a follower whose disk is nearly full: what it lacks, or the position to trim up to."""
+    return encode(KIND_TRIM_WANTED, (wanted,) if isinstance(wanted, int) else tuple(wanted))
 
 
 def encode_fetch(fetch: Fetch) -> list[Buffer]:
@@ -500,11 +503,12 @@ def _check_fields(kind: int, fields: Sequence[Any]) -> None:
         raise WireError(f"a message of kind {kind} with a number out of range")
 
 
-def decode_trim_wanted(received: Received) -> int:
+def decode_trim_wanted(received: Received) -> Shortage | int:
     fields = received.fields
-    if received.raw or len(fields) != 1 or type(fields[0]) is not int or not 0 <= fields[0] <= NUMBER_MAX:
+    is_known = list(map(type, fields)) in ([int], [int, int, bool])
+    if received.raw or not is_known or not all(0 <= each <= NUMBER_MAX for each in fields):
         raise WireError("an unreadable trim request")
-    return fields[0]
+    return Shortage(*fields) if fields[1:] else int(fields[0])
 
 
 def decode_pong(received: Received) -> int | None:

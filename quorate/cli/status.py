@@ -177,6 +177,8 @@ def _print_tables(statuses: list[NodeStatus]) -> None:
             click.echo(f"{one.name} {one.problem}")
         if one.health is not None and one.health.causes:
             click.echo(f"{one.name} has delays: {one.health.text}")
+        if one.disk_rejection is not None:
+            click.echo(f"{one.group} rejects sends: {one.disk_rejection}")
         if one.is_leader and one.held_by is not None:
             click.echo(f"{one.group}: {one.held_by.text}")
     for name, topics in {one.group: one.largest_topics for one in statuses if one.largest_topics}.items():

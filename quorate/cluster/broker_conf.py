@@ -86,6 +86,7 @@ _GROUP_KEYS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
         if type(field.default) in _BY_TYPE and not key.endswith(("IntervalMs", "PerSecond"))
     },
     "flushDiskType": ("flush", _choice({"ASYNC_FLUSH": "async", "SYNC_FLUSH": "sync"})),
+    "cleanFileForciblyEnable": ("delete_when_full", _boolean),
     "mapedFileSizeCommitLog": ("segment_bytes", _number),
     "deleteWhen": ("delete_hour", lambda text: _number(text.split(";")[0].strip())),
     "diskMaxUsedSpaceRatio": ("disk_watermarks", _watermarks),

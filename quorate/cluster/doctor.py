@@ -256,6 +256,15 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
             text = f"{raft.role}, committed {raft.commit_index:,}, disk {raft.disk_usage:.0%}"
             problems = [*_check_retained(node.name, raft), *_node_problems(node.name, raft)]
             yield from problems or [Finding(node.name, "ok", text)]
+    if best.raft.disk_rejection is not None:
+        yield Finding(group.name, "bad", f"sends are rejected: {best.raft.disk_rejection}")
+    if best.raft.delete_when_full is True and best.raft.settings.get("delete_when_full") == "auto":
+        yield Finding(
+            group.name,
+            "warning",
+            "an earlier release formatted it, so a full disk deletes even held, delayed and popped messages",
+            'set delete_when_full = "unneeded" in its [[group]] to reject sends instead, or true to keep this',
+        )
     if best.raft.held_by is not None:
         yield _hold(group.name, best.raft.held_by, best.raft)
     if largest := group.largest_topics:
@@ -465,15 +474,13 @@ def _node_problems(about: str, report: RaftReport) -> Iterator[Finding]:
         yield Finding(
             about, "bad", f"disk {usage:.0%} full: sends are rejected", "free up disk space or lower retention_hours"
         )
-    elif usage >= forced and report.settings.get("delete_when_full") is False:
-        yield Finding(about, "bad", f"disk {usage:.0%} full: sends are rejected at {refuse:.0%}", "free up disk space")
     elif usage >= forced:
-        yield Finding(
-            about,
-            "bad",
-            f"disk {usage:.0%} full: the oldest messages are deleted before they expire",
-            "free up disk space",
-        )
+        effect = "the oldest messages are deleted before they expire"
+        if report.settings.get("delete_when_full") is False:
+            effect = f"sends are rejected at {refuse:.0%}"
+        elif report.delete_when_full == "unneeded":
+            effect += f", unless they are needed; sends are rejected at {refuse:.0%}"
+        yield Finding(about, "bad", f"disk {usage:.0%} full: {effect}", "free up disk space")
     elif usage >= early:
         yield Finding(
             about, "warning", f"disk {usage:.0%} full: expired messages are deleted without waiting for delete_hour"

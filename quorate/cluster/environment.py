@@ -8,7 +8,7 @@ from __future__ import annotations
 import difflib
 import tomllib
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import attrs
 
@@ -54,7 +54,8 @@ def apply_variables(document: dict[str, Any], variables: Mapping[str, str]) -> N
         found = document.get(table, []) if table == "group" else [document.setdefault(table, {})]
         for section in found if isinstance(found, list) else ():
             if isinstance(section, dict):  # validation reports any other form
-                section[field.name] = _unquoted(text) if field.type in _UNQUOTED_TYPES else text
+                is_unquoted = field.type in _UNQUOTED_TYPES or True in get_args(field.type)
+                section[field.name] = _unquoted(text) if is_unquoted else text
 
 
 def _unquoted(text: str) -> Any:

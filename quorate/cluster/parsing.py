@@ -51,6 +51,7 @@ _LATER_KEYS: Final = frozenset(
     {
         *("secret_file", "secret_env", "alternate_secret", "alternate_secret_file", "alternate_secret_env", "insecure"),
         *("grpc", "grpc_namespaces", "tls", "plaintext_health", "access", "address", "drain_s", "dedup_keys"),
+        "delete_when_full",
     }
 )
 """The keys that `to_plain` omits while they have their defaults, because an earlier release could not read them."""
@@ -161,7 +162,7 @@ def _value(kind: Any, value: Any, where: tuple[str, ...], keys: Mapping[str, str
     if NoneType in parts:
         return None if value is None else _value(parts[0], value, where, keys)
     if origin is Literal:
-        if value not in parts:
+        if not any(value == each and type(value) is type(each) for each in parts):  # 1 equals True
             raise _mistake(where, f"{_show(value)} is not one of {', '.join(map(_show, parts))}")
         return value
     if origin is Mapping:

@@ -97,6 +97,9 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     disk_ok: bool = True
     disk_usage: float = 0.0
     disk_watermarks: tuple[float, float, float] = (1.0, 1.0, 1.0)
+    delete_when_full: bool | str | None = None
+    """The effective value of that setting."""
+    disk_rejection: str | None = None
     is_disk_slow: bool = False
     health: Health = Health()
     loop_saturation: float = 0.0

@@ -80,6 +80,8 @@ class NodeStatus:
     group_uuid: str | None = None
     held_by: HeldBy | None = None
     largest_topics: Mapping[str, int] | None = None
+    disk_rejection: str | None = None
+    """Why the leader rejects sends for lack of disk space, if it does."""
     health: Health | None = None
     is_ready: bool = True
     """False until a node with the role of leader has applied the first log entry of its term."""
@@ -158,6 +160,7 @@ def _from_runtime_info(node: RunningNode, info: Mapping[str, str]) -> NodeStatus
         group_uuid=raft.group_uuid,
         held_by=raft.held_by,
         largest_topics=raft.largest_topics or None,
+        disk_rejection=raft.disk_rejection or None,
         health=raft.health,
     )
     if not raft.members:

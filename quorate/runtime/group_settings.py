@@ -88,9 +88,10 @@ class LogSettings:
         "diskMaxUsedSpaceRatio",
         _ascending_ratios,
     )
-    delete_when_full: bool = setting(
-        True,
-        "delete unexpired and held messages above the second disk watermark; if false, the third rejects sends",
+    delete_when_full: Literal["auto", "unneeded", True, False] = setting(
+        "auto",
+        'which messages are deleted early above the second disk watermark: `"unneeded"` ones, needed ones too '
+        '(`true`), or none (`false`); `"auto"` is `"unneeded"`, but `true` in a Raft group formatted before 0.7.0',
         "cleanFileForciblyEnable",
     )
     scrub_bytes_per_second: int = setting(

@@ -210,6 +210,7 @@ async def test_topics_that_are_not_taken(tmp_path: Path, changes: Any, config: A
 async def test_the_topic_for_traces_is_there_from_the_beginning(tmp_path: Path, enabled: bool) -> None:
     """Also where topics need an administrator."""
     rig = ProcessorRig(tmp_path, auto_create_topic=False, trace_topic=enabled)
+    rig.state.tables.applied_index = 1  # or it would also log that it is a new Raft group
     for _ in range(2):
         rig.state.role_changed(Role.LEADER, 1, "n0", True)
     rig.group.commit()

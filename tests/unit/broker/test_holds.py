@@ -79,7 +79,7 @@ async def test_the_slowest_group_holds_the_log_until_it_is_deleted_also_after_a_
         assert node.state.queues.offsets_of("jobs", 0) == (3, 3)
 
 
-@pytest.mark.parametrize("deletes", [True, False])
+@pytest.mark.parametrize("deletes", [True, False, "auto"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monkeypatch, role, deletes):
     async with whole_cluster(tmp_path, 3, group={**SMALL, "delete_when_full": deletes}) as (mq, _, cluster):
@@ -90,8 +90,10 @@ async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monk
         free_share = 0.08
         fill_disk(monkeypatch, cluster, role, leader, lambda: free_share)
         await trio.sleep(DECIDE_SECONDS + REFUSAL_SECONDS)
-        assert {node.state.queues.min_offset("jobs", 0) for node in cluster.nodes.values()} == {3 if deletes else 0}
-        if deletes:
+        assert {node.state.queues.min_offset("jobs", 0) for node in cluster.nodes.values()} == {
+            3 if deletes is True else 0
+        }
+        if deletes is True:
             return
         with pytest.raises(quorate.SendFailed, match="disk"):
             await mq.send("jobs", "new")

@@ -60,7 +60,8 @@ async def test_finished_tasks_pass_a_long_one_and_five_behind_it_without_loss_or
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_full_disk_deletes_finished_then_ordinary_then_long_lived_then_held_messages(tmp_path, foreign, role):
     topics, count = (TIMER_TOPIC, "ordinary", "audit", "held"), 16
-    async with whole_cluster(tmp_path, 1 if role == "leader" else 3, group=SMALL) as (mq, _, cluster):
+    group = {**SMALL, "delete_when_full": True}
+    async with whole_cluster(tmp_path, 1 if role == "leader" else 3, group=group) as (mq, _, cluster):
         leader, rng = cluster.nodes[await cluster.leader()], random.Random(0)
         full = leader if role == "leader" else next(node for node in cluster.nodes.values() if node is not leader)
         for topic, attributes in (("ordinary", {}), ("audit", KEPT), ("held", HELD), ("filler", {})):
@@ -77,6 +78,7 @@ async def test_a_full_disk_deletes_finished_then_ordinary_then_long_lived_then_h
         foreign[folder] = int(DISK_BYTES * full.config.group.disk_watermarks[0]) - used_bytes(folder)
         while not history[-1][-1]:
             foreign[folder] += SEGMENT_BYTES // 2
+            assert foreign[folder] < DISK_BYTES, history
             await trio.sleep(6)
             history.append(tuple(leader.state.queues.min_offset(topic, 0) for topic in topics))
         assert all(before == count for lost in history for before, after in pairwise(lost) if after), history

@@ -17,6 +17,7 @@ from dledger.core.messages import Append, AppendReply, SegmentsOffer
 from dledger.core.types import Buffer, EntryType
 from dledger.errors import LedgerError
 from dledger.group import AddLearner
+from dledger.limits import Shortage
 from dledger.store.checkpoint import read_checkpoint
 from dledger.store.format import Format, read_format
 from dledger.store.log_store import LogStore
@@ -246,7 +247,7 @@ async def test_a_node_of_protocol_1_is_met_on_its_terms(env: Env) -> None:
         peers.send("n1", SegmentsOffer(3, 1, 10, 7))
         received = await accepted.receive()
         assert isinstance(decode_raft(received), Append)
-        assert not peers.send_trim_wanted("n1", 7), "it knows no trims"
+        assert not peers.send_trim_wanted("n1", Shortage(1, 2), 7), "it knows no trims"
         await dialled.stream.send_parts(encode(KIND_OF_TOMORROW, (1, "two"), b"three"))
         await dialled.stream.send_parts(encode_raft(Append(3, 0, 0, 0, 0, 1), 1))
         await wait_until(lambda: seen.messages, what="the heartbeat, behind what is passed over")

@@ -512,22 +512,23 @@ def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int =
     async def look() -> None:
         await trio.lowlevel.checkpoint()
 
-    machine = ToyMachine()
+    machine, usage = ToyMachine(), Usage(100 - used, 100)
     found = Retention(
         cast(Any, SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0], wall_ms=lambda: 0))),
         lone_config(),
         machine,
         get_logger("test"),
         cast(LogStore, store),
-        cast(Any, SimpleNamespace(look=look, usage=Usage(100 - used, 100), is_full=False, is_under_pressure=False)),
+        cast(Any, SimpleNamespace(refresh_usage=look, usage=usage, is_full=False, is_under_pressure=used > 85)),
         ages=cast(Any, None),
         segment_bytes=SEGMENT,
         propose=lambda plan: None,
-        request_trim=lambda position: None,
+        request_space=lambda shortage, position: None,
         applied=lambda: applied,
         leased=lambda: None,
         removed=lambda: None,
         peers=cast(Any, None),
+        catch_up=cast(Any, None),
     )
     now[0] += alone_for
     return found, machine
@@ -556,7 +557,7 @@ async def test_a_local_trim_waits_before_it_starts() -> None:
     kept, machine = retention(Shelf(6), applied=12, alone_for=5.0, used=95)
     kept.checkpoint_saved(8)
     kept.checkpoint_saved(8)
-    await kept._trim_locally()
+    await kept._help_itself()
     assert machine.trims == [] and not kept.is_unfit
 
 
@@ -576,5 +577,5 @@ async def test_a_local_trim_keeps_entries_that_no_checkpoint_covers() -> None:
     kept._disk.usage = Usage(5 * SEGMENT, 100 * SEGMENT)
     kept.checkpoint_saved(4)
     kept.checkpoint_saved(8)
-    await kept._trim_locally()
+    await kept._help_itself()
     assert machine.trims == [2 * SEGMENT] and kept.is_unfit and kept.trimmed_position == 2 * SEGMENT

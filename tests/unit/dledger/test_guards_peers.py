@@ -15,6 +15,7 @@ import trio
 from dledger.config import GroupConfig
 from dledger.core.messages import AppendReply
 from dledger.errors import CoreStopped, LedgerError
+from dledger.limits import Shortage
 from dledger.recovery.fetch import FetchClient, LogSource
 from dledger.recovery.install import FetchedLog, Installer, _Failed, adds_to
 from dledger.recovery.repair import INSTALL_AFTER_SECONDS, RepairOutcome, RepairPhase, _Found
@@ -234,7 +235,7 @@ async def test_a_peer_of_version_1_is_asked_no_fetches() -> None:
     stream = Narrow()
     link = Link("n1", stream, MessageReader(MESSAGE_BYTES_MAX), 0.0, 1)  # type: ignore[arg-type]
     assert not link.send_fetch(Fetch(1, FetchKind.MANIFEST)) and not link._has_backlog
-    assert not link.send_trim_wanted(7) and not link._has_backlog
+    assert not link.send_trim_wanted(Shortage(1, 2), 7) and not link._has_backlog
 
 
 async def test_a_removed_peers_connections_are_closed(tmp_path: Path) -> None:

@@ -355,7 +355,7 @@ async def test_segments_that_end_before_the_own_mark_are_no_new_damage(tmp_path:
 
 
 async def test_segments_that_replication_has_overtaken_are_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    are_useful = iter([False, True])
+    are_useful, discarded = iter([False, True]), []
     wanted: list[int] = []
 
     class Puller:
@@ -364,14 +364,17 @@ async def test_segments_that_replication_has_overtaken_are_not_installed(monkeyp
             wanted.append(wanted_index())
             return wanted[-1]
 
+        async def discard(self) -> None:
+            discarded.append(wanted[-1])
+
     monkeypatch.setattr("dledger.recovery.install.is_useful", lambda store, pulled: next(are_useful))
-    catch_up = SegmentCatchUp(cast(LogStore, None), lambda: cast(Installer, Puller()), lambda: 0)
+    catch_up = SegmentCatchUp(cast(LogStore, None), lambda: cast(Installer, Puller()), lambda: 0, lambda offer: None)
     async with trio.open_nursery() as nursery:
         catch_up.need(5)
         nursery.start_soon(wait_for, catch_up)
         await wait_until(lambda: wanted, what="the first transfer")
         catch_up.need(9)
-    assert wanted == [4, 8] and catch_up.installer is None
+    assert wanted == [4, 8] and discarded == [4] and catch_up.installer is None
 
 
 async def wait_for(catch_up: SegmentCatchUp) -> None:

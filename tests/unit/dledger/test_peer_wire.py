@@ -19,6 +19,7 @@ import dledger.transport.wire
 from dledger.core.cbor import loads, loads_plain
 from dledger.core.messages import Append, AppendReply, Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
 from dledger.core.types import EntryType, frame_entry, next_position
+from dledger.limits import Shortage
 from dledger.transport.wire import _RAFT_KINDS as RAFT_KINDS
 from dledger.transport.wire import (
     KIND_APP,
@@ -279,7 +280,9 @@ def hello(node: str = "n0", nonce: bytes = bytes(16)) -> Hello:
 def test_a_wish_for_a_trim_is_read_back_or_refused() -> None:
     (received,) = MessageReader().feed(b"".join(map(bytes, encode_trim_wanted(5 << 30))))
     assert (received.kind, decode_trim_wanted(received)) == (KIND_TRIM_WANTED, 5 << 30)
-    wrong: list[list[object]] = [[], [1, 2], ["1"], [-1], [1 << 63], [True]]
+    (received,) = MessageReader().feed(b"".join(map(bytes, encode_trim_wanted(Shortage(1, 2, True)))))
+    assert decode_trim_wanted(received) == Shortage(1, 2, True)
+    wrong: list[list[object]] = [[], [1, 2], ["1"], [-1], [1 << 63], [True], [1, -2, True], [1, 2, 3]]
     for fields in wrong:
         with pytest.raises(WireError, match="trim request"):
             decode_trim_wanted(Received(KIND_TRIM_WANTED, fields, memoryview(b"")))

@@ -16,7 +16,7 @@ from dledger import retention
 from dledger.core.types import EntryType, frame_entry
 from dledger.disk_health import Usage
 from dledger.errors import LedgerError, NotLeader
-from dledger.limits import Closed, Plan, Situation, decide
+from dledger.limits import Closed, Plan, Shortage, Situation, decide
 from dledger.recovery.fetch import FetchClient
 from dledger.retention import (
     LONE_TRIM_FILE,
@@ -43,16 +43,8 @@ def situation(ages_hours: Sequence[float | None], **changes: Any) -> Situation:
         Closed(number * SEGMENT, (number + 1) * SEGMENT, None if age is None else NOW_MS - int(age * HOUR_MS))
         for number, age in enumerate(ages_hours)
     ]
-    known = Situation(
-        now_ms=NOW_MS,
-        hour=4,
-        segments=segments,
-        first_position=0,
-        files_end=(len(ages_hours) + 3) * SEGMENT,
-        floor=1 << 60,
-        disk=Usage(50, 100),
-    )
-    return evolve(known, **changes)
+    known = {"now_ms": NOW_MS, "hour": 4, "first_position": 0, "floor": 1 << 60, "disk": Usage(50, 100)} | changes
+    return Situation(segments=segments, files_end=(len(ages_hours) + 3) * SEGMENT, segment_bytes=SEGMENT, **known)
 
 
 def test_segments_older_than_the_retention_go_at_the_hour_of_deletion() -> None:
@@ -102,6 +94,40 @@ def test_segments_that_the_state_machine_needs_stay_unless_forced() -> None:
     assert decide(config(retention_bytes=1), evolve(now, floor=SEGMENT - 1)) is None
     forced = decide(config(), evolve(now, floor=0, disk=Usage(1, 100)))
     assert forced is not None and forced.is_forced
+
+
+def crowded(visible: Sequence[int], **changes: Any) -> Situation:
+    """Ten segments, of which this many are visible from each boundary on. The disk lacks two."""
+    figures = [(number * SEGMENT, count * SEGMENT) for number, count in enumerate(visible)]
+    known = {"visible": figures, "holds": 10 * SEGMENT, "disk": Usage(13 * SEGMENT, 100 * SEGMENT), "hour": 12}
+    return situation([1] * 10, **known | changes)
+
+
+DENSE = range(10, -1, -1)
+
+
+def test_garbage_is_freed_before_anything_is_hidden() -> None:
+    assert decide(config(), crowded([8, 7, 6, 5, 4, 3, 2, 1, 0, 0, 0])) is None
+    assert decide(config(), crowded([9, 8, 7, 6, 5, 4, 3, 2, 1, 0, 0])).position == SEGMENT
+    assert decide(config(), crowded([9, 9, 9, 8, 7, 6, 5, 4, 3, 2, 0])).position == 3 * SEGMENT
+
+
+def test_needed_messages_go_last_and_only_if_the_operator_chose_that() -> None:
+    now, reason = crowded(DENSE, floor=0), "the disk is 87% full"
+    assert decide(config(), evolve(now, has_unneeded=True)) == Plan(0, False, reason, 8 * SEGMENT)
+    assert decide(config(), now) == Plan(2 * SEGMENT, True, reason)
+    assert decide(config(), evolve(now, deletes="unneeded")) is None
+    assert decide(config(), evolve(now, deletes=False, has_unneeded=True)) is None
+    assert decide(config(), crowded([9, 8, 7, 6, 5, 4, 3, 2, 1, 0, 0], floor=0)) is None, "garbage has yet to be freed"
+
+
+def test_a_repeated_or_outdated_report_of_a_member_deletes_nothing_more() -> None:
+    peers = {"n1": Shortage(3 * SEGMENT, 10 * SEGMENT, True)}
+    calm = {"disk": Usage(50, 100), "peers": peers, "floor": 0}
+    assert decide(config(), crowded(DENSE, **calm)) == Plan(3 * SEGMENT, True, "the disk of n1 is nearly full")
+    assert decide(config(), crowded([7, 7, 7, 7, 6, 5, 4, 3, 2, 1, 0], **calm)) is None
+    assert crowded(DENSE, deletes="unneeded", **calm).full_peer() == "n1"
+    assert crowded([7, 7, 7, 7, 6, 5, 4, 3, 2, 1, 0], deletes="unneeded", **calm).full_peer() is None
 
 
 def test_trimmed_segments_are_not_trimmed_again() -> None:
@@ -613,7 +639,7 @@ async def test_a_leader_gives_no_more_than_may_go_to_a_follower_that_wants_it(tm
         leader = await toy.leader()
         end = leader.running.end_position - leader.running.end_position % SEGMENT
         follower = next(node for node in toy.alive() if node is not leader)
-        driver_of(follower).retention._request_trim(1 << 50)
+        driver_of(follower).retention._request_space(Shortage(1 << 50, 0), 0)
         await wait_until(lambda: leader.machine.trims, what="the trim")
         assert leader.machine.trims == [end - 2 * SEGMENT]
         driver_of(follower).on_trim_wanted(leader.node_id, 1 << 50)
@@ -627,11 +653,11 @@ async def test_only_a_members_disk_counts(tmp_path: Path) -> None:
         driver = driver_of(leader)
         driver.on_trim_wanted("n9", 1 << 50)
         assert not driver.retention._wanted
-        driver.on_trim_wanted(follower.node_id, 1 << 50)
-        assert driver.retention._wanted == {follower.node_id: 1 << 50}
+        driver.on_trim_wanted(follower.node_id, Shortage(1, 2))
+        assert driver.retention._wanted == {follower.node_id: Shortage(1, 2)}
 
 
-async def test_a_follower_with_a_full_log_trims_locally_and_continues(
+async def test_a_follower_with_a_full_log_follows_the_groups_trim_and_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A TRIM is an entry, so it cannot reach a log that has no space for it."""
@@ -666,13 +692,15 @@ async def test_a_follower_with_a_full_log_trims_locally_and_continues(
                 number += 1
                 leader.machine.put(leader.running, b"more %d" % number, lambda outcome: None)
             await toy.env.clock.sleep(0.01)
-        await wait_until(lambda: small.running.first_position > 0, what="the follower to help itself")
-        free[small.node_id] = 50 * SEGMENT
-        assert driver_of(small).retention.counters["trimmed_alone"] >= 1 and (small.folder / LONE_TRIM_FILE).exists()
-        assert all(node.running.first_position == 0 for node in others)
-        held = 1000
+        await decided(toy, small)
+        await toy.env.clock.sleep(1)
+        assert small.running.first_position == 0, "the group still keeps everything"
+        driver_of(leader).trim_to(2 * SEGMENT)
+        await wait_until(lambda: all(node.running.first_position == 2 * SEGMENT for node in others))
+        await wait_until(lambda: small.running.first_position == 2 * SEGMENT, what="the follower to help itself")
+        free[small.node_id], held = 50 * SEGMENT, 1000
         await toy.level()
-        assert driver_of(small).retention.is_unfit
+        assert not driver_of(small).retention.is_unfit and not (small.folder / LONE_TRIM_FILE).exists()
 
 
 async def test_after_a_restart_both_checkpoints_count_at_once(tmp_path: Path) -> None:
