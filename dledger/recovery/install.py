@@ -16,6 +16,7 @@ with the segments, and restarts Raft. Term and vote are kept.
 
 from __future__ import annotations
 
+import errno
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
@@ -222,7 +223,9 @@ class Installer:
         fresh = await self._pull_checkpoint(source) if begun is None else None
         offered = await self._ask_for_offer(source)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
-        incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None)
+        own = {file.info for file in self._retained()}
+        needed = pulled.manifest.nbytes - sum(info.nbytes for info in pulled.manifest.retained if info in own)
+        incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None, needed)
         try:
             missing = incoming.missing()
             self.total_bytes = sum(segment.used_bytes for segment in pulled.manifest.segments)
@@ -306,10 +309,12 @@ class Installer:
             return None
         return FetchedLog(manifest, checkpoint or None)
 
-    def _open_incoming(self, pulled: FetchedLog, is_new: bool) -> IncomingLog:
+    def _open_incoming(self, pulled: FetchedLog, is_new: bool, needed_bytes: int) -> IncomingLog:
         files = self._env.files
         if is_new:
             files.remove_tree(f"{self._folder}/{INCOMING_FOLDER}")
+            if files.free_space(self._folder)[0] < needed_bytes:  # making space later would waste the download
+                raise OSError(errno.ENOSPC, "No space left on device")
         try:
             incoming = IncomingLog.open(files, self._folder, pulled.manifest)
         except ValueError as error:

@@ -78,7 +78,7 @@ async def leave_behind(mq, cluster, name):
     await cluster.kill(name)
     await mq.admin.create_topic("garbage", queues=1)
     for _ in range(20):
-        if all(node.group.log_position > end for node in cluster.nodes.values()):
+        if all(node.group.log_position > end + SEGMENT_BYTES for node in cluster.nodes.values()):
             return
         await interleave(cluster.nodes[await cluster.leader()], 2, garbage=10)
         await mq.admin.purge_topic("garbage")
@@ -234,12 +234,12 @@ async def test_a_member_with_too_small_a_disk_for_the_install_makes_ordinary_mes
         leader, name = await leader_and_follower(cluster)
         await declare(mq, 1, HELD, "g")
         await mq.admin.create_topic("events", queues=1)
-        foreign[folder_of(cluster.nodes[name])] = DISK_BYTES // 2
+        foreign[folder_of(cluster.nodes[name])] = DISK_BYTES * 6 // 10
         await leave_behind(mq, cluster, name)
-        await interleave(leader, 24, events=10)
+        await interleave(leader, 18, events=10)
         node = await cluster.start(name)
-        await after_scans(lambda: node.state.queues.max_offset("events", 0) == 240, limit=120)
-        assert node.state.queues.min_offset("jobs", 0) == 0 and 0 < node.state.queues.min_offset("events", 0) < 160
+        await after_scans(lambda: node.state.queues.max_offset("events", 0) == 180, limit=120)
+        assert node.state.queues.min_offset("jobs", 0) == 0 and 0 < node.state.queues.min_offset("events", 0) < 140
 
 
 async def test_a_round_examines_each_retained_file_a_few_times(tmp_path, monkeypatch):
