@@ -199,8 +199,8 @@ class Compacting(Protocol):
     def restore_compacted(self, checkpoint: bytes | None, *, first_index: int, first_position: int) -> tuple[int, bool]:
         """Like `restore`, for a log with retained files. Also return whether the machine must be shown their ranges."""
 
-    def show_retained(self, ranges: Sequence[Range] | None) -> None:
-        """Take the next ranges of the retained files, including some that are no longer live. None follows the last."""
+    def show_retained(self, data: bytes | None) -> None:
+        """Take the next ranges of the retained files, joined. Some are no longer live. None follows the last."""
 
 
 @frozen(kw_only=True)

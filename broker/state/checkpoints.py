@@ -11,10 +11,9 @@ from the retained log at startup.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from io import BytesIO
 from itertools import chain, islice, repeat
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import cbor2
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
     from broker.state.staging import Staging
     from broker.storage.indexes import Indexes
     from dledger.group import RaftGroup
-    from dledger.store.retained import Range
     from quorate.runtime.env import Env
     from quorate.runtime.logs import Logger
 
@@ -398,13 +396,13 @@ class Checkpoints:
             raise LogDamaged(f"the log begins with entry {first_index}, and {reason}")
         return None
 
-    def show_retained(self, ranges: Sequence[Range] | None) -> None:
+    def show_retained(self, data: bytes | None) -> None:
         """Rebuild the index entries of the next messages in retained files. None ends that part of a rebuild.
 
         The files also have messages that were hidden or deleted later. Those may be followed by gaps, and are skipped.
         """
         assert self._rebuild_bounds is not None
-        if ranges is None:
+        if data is None:
             self._visible_from = {}
             if self._rebuild_first_index - 1 == self.covered_index:
                 self._finish()
@@ -415,8 +413,7 @@ class Checkpoints:
                 self._rebuild_bounds, chain(self._rebuild_starts, repeat(0)), strict=False
             )
         }
-        keys, staged = self._indexes.keys, Staged(0)
-        data, at = b"".join(map(itemgetter(1), ranges)), 0
+        keys, staged, at = self._indexes.keys, Staged(0), 0
         while at < len(data):
             # A queue exists only from its first visible message on, and all of its later messages are visible too.
             end = self._staging.stage_retained_run(staged, data, at)

@@ -13,7 +13,7 @@ their operations, and `checkpoints` saves and loads the state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from broker.errors import InvariantBroken
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from broker.loop import NodeLoop
     from dledger.core.types import Entry
     from dledger.machine import LiveData
-    from dledger.store.retained import Range
 
 DispatchListener = Callable[[str, int, int, bytes], None]
 RoleListener = Callable[[Role, int, str | None, bool], None]
@@ -346,8 +345,8 @@ class BrokerState:
         self.trim(first_position)
         return replay_from, self.checkpoints.is_rebuilding
 
-    def show_retained(self, ranges: Sequence[Range] | None) -> None:
-        self.checkpoints.show_retained(ranges)
+    def show_retained(self, data: bytes | None) -> None:
+        self.checkpoints.show_retained(data)
 
     def change_permission(self, permission: int) -> None:
         """Set whether the broker allows reads and writes, and invalidate every cached topic."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 
 import trio
 
@@ -13,11 +14,11 @@ from dledger.machine import Compacting, EntryView, StateMachine
 from dledger.retention import trim_base
 from dledger.store.checkpoint import Checkpoint, scan_checkpoints
 from dledger.store.log_store import LogStore
-from quorate.runtime.env import Env
+from dledger.store.retained import RetainedDamaged
+from quorate.runtime.env import Clock, Env
 from quorate.runtime.logs import Logger
 
 REPLAY_BYTES = 1024 * 1024
-RETAINED_BYTES = 256 * 1024
 
 
 class TablesLost(LogDamaged):
@@ -73,18 +74,31 @@ class Replay:
             self._machine.trim(position)
 
 
-async def _restore_compacted(machine: Compacting, store: LogStore, blob: bytes | None) -> int:
+def _retained_data(store: LogStore) -> Iterator[bytes]:
+    """Yield the ranges of the retained files, joined block by block. Blocks. Raises OSError."""
+    for start, end, file in store.retained.spans(store.begin_position, store.first_position):
+        if file.is_lost:
+            raise RetainedDamaged(file.path)
+        yield from (block.joined(start, end) for block in map(file.block, file.numbers_between(start, end)) if block)
+
+
+async def _restore_compacted(clock: Clock, machine: Compacting, store: LogStore, blob: bytes | None) -> int:
     """Restore the machine, and show it the retained files if it has to rebuild its indexes. Raises LogDamaged."""
-    position, end = store.begin_position, store.first_position
-    covered, is_rebuilding = machine.restore_compacted(blob, first_index=store.first_index, first_position=position)
-    while is_rebuilding and position < end:
-        found = await store.ranges_from(position, end, RETAINED_BYTES)
-        if found is None:
-            raise LogDamaged(f"the indexes must be rebuilt, and the retained file at position {position} is damaged")
-        machine.show_retained(found[0])
-        position = found[1]
-    if is_rebuilding:
-        machine.show_retained(None)
+    covered, is_rebuilding = machine.restore_compacted(
+        blob, first_index=store.first_index, first_position=store.begin_position
+    )
+    if not is_rebuilding:
+        return covered
+    slice_end = 0.0
+    try:
+        for data in _retained_data(store):
+            if clock.monotonic() > slice_end:
+                await trio.lowlevel.checkpoint()
+                slice_end = clock.monotonic() + APPLY_SECONDS_MAX
+            machine.show_retained(data)
+    except RetainedDamaged as error:
+        raise LogDamaged(f"the indexes must be rebuilt, and the retained file {error.filename} is damaged") from error
+    machine.show_retained(None)
     return covered
 
 
@@ -117,7 +131,7 @@ async def replay_log(
     # The machine may ask to replay from before the checkpoint, to rebuild its deduplication window.
     try:
         if store.retained.files and isinstance(machine, Compacting):
-            covered = await _restore_compacted(machine, store, blob)
+            covered = await _restore_compacted(env.clock, machine, store, blob)
         else:
             covered = machine.restore(blob, first_index=store.first_index, first_position=store.begin_position)
     except LogDamaged as error:

@@ -13,7 +13,6 @@ from __future__ import annotations
 from contextlib import closing
 from itertools import accumulate, chain
 from typing import Any, Self
-from zlib import crc32
 
 import cbor2
 from attrs import astuple
@@ -28,6 +27,7 @@ from dledger.store.retained import RetainedDamaged, RetainedFile, cover, remove_
 from dledger.store.rows import row_of
 from dledger.store.segments import Segment, segment_name
 from dledger.store.walk import FrameReader
+from quorate._native import crc32
 from quorate.runtime.env import File, Files
 from quorate.runtime.files import sync_dirs
 

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Protocol
-from zlib import crc32
 
 from attrs import asdict, evolve, frozen
 
@@ -28,6 +27,7 @@ from dledger.store.log_store import format_folder
 from dledger.store.manifest import Manifest, RetainedInfo, SegmentInfo
 from dledger.store.retained import is_copy_of
 from dledger.store.segments import segment_bases, segment_name
+from quorate._native import crc32
 from quorate.runtime.env import Buffer, Env, Files
 from quorate.runtime.system.read_only import open_read_only
 

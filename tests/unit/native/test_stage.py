@@ -13,7 +13,7 @@ from broker.state.staging import Staged, Staging
 from broker.storage.dedup import DedupWindow
 from broker.storage.queue_state import QueueState
 from broker.storage.records import PropertyFacts
-from quorate.remoting.codes import SCHEDULE_TOPIC
+from quorate.remoting.codes import HALF_TOPIC, SCHEDULE_TOPIC
 from quorate.remoting.message_codec import encode_record
 from tests.support.env import needs_extension
 
@@ -32,6 +32,8 @@ PIECES = [
     "TAGS\x01a longer tag than most",
     "TAGS\x01größer",
     "XTAGS\x01blue",
+    "REAL_TOPIC\x01T",
+    "REAL_TOPIC\x01",
     "WAIT\x01true",
     "",
     "\x01",
@@ -41,7 +43,7 @@ PROPERTIES = st.tuples(st.lists(st.sampled_from(PIECES), max_size=5), st.boolean
 )
 RECORDS = st.lists(
     st.tuples(
-        st.sampled_from(["T", "Trade", SCHEDULE_TOPIC, "N" * 127, "W" * 128]),
+        st.sampled_from(["T", "Trade", SCHEDULE_TOPIC, HALF_TOPIC, "N" * 127, "W" * 128]),
         st.integers(0, 3),
         st.sampled_from([0, 0, 0, 1]),
         st.sampled_from([IPV4, IPV4, IPV4, IPV6]),
