@@ -97,31 +97,41 @@ def cost(options: argparse.Namespace) -> dict[str, Any]:
     return found
 
 
+def store_kept(address: str, messages: int, queues: int) -> int:
+    """Send at least `messages` small messages to the topic "kept", and return their number."""
+    send = partial(generator.run_sends, address, "kept", queues=queues, size=100, warm=0.0, seconds=messages / 4e6)
+    count = 0
+    while count < messages:
+        count += send(batch=generator.BATCH_MESSAGES, window=generator.BATCH_FRAMES).messages
+    log_progress(f"stored {count:,} messages")
+    return count
+
+
+def compact_kept(cluster: QuorateCluster) -> float:
+    """Have the log compacted, by writing and purging more than it holds. Return the seconds from the purge on."""
+    address = cluster.make_topic("other", 8)
+    with connect(cluster.namesrv) as mq:
+
+        def end() -> int:
+            return int(mq.admin.broker_info(address)["raftCommittedPosition"])
+
+        kept_end = end()
+        while end() < 2 * kept_end + (640 << 20):
+            generator.run_sends(address, "other", size=64 << 10, window=8, warm=0.0, seconds=1.0)
+        mq.admin.purge_topic("other")
+    segments = cluster.data.glob("*/raft/log/*")
+    old = [path for path in segments if path.name.isdigit() and int(path.name) < kept_end]
+    began = time.perf_counter()
+    wire.wait_until(lambda: not any(path.exists() for path in old) or None, 1800.0, "compaction", pause=1.0)
+    return time.perf_counter() - began
+
+
 def retained(options: argparse.Namespace) -> dict[str, Any]:
     with QuorateCluster(data=options.folder) as cluster:
         cluster.start()
-        cluster.make_topic("other", 8)
         address = cluster.make_topic("kept", 8)
         empty_mb = max(map(kernel.anonymous_megabytes, cluster.broker_pids))
-        send = partial(generator.run_sends, address, warm=0.0, seconds=1.0)
-        with connect(cluster.namesrv) as mq:
-
-            def end() -> int:
-                return int(mq.admin.broker_info(address)["raftCommittedPosition"])
-
-            count = 0
-            while count < options.messages:
-                count += send("kept", size=100, batch=generator.BATCH_MESSAGES, window=generator.BATCH_FRAMES).messages
-            kept_end = end()
-            log_progress(f"stored {count:,} messages in {kept_end >> 20} MiB")
-            while end() < 2 * kept_end + (640 << 20):
-                send("other", size=64 << 10, window=8)
-            mq.admin.purge_topic("other")
-        segments = cluster.data.glob("*/raft/log/*")
-        old = [path for path in segments if path.name.isdigit() and int(path.name) < kept_end]
-        began = time.perf_counter()
-        wire.wait_until(lambda: not any(path.exists() for path in old) or None, 1800.0, "compaction", pause=1.0)
-        found = {"messages": count, "compaction_s": time.perf_counter() - began}
+        found = {"messages": store_kept(address, options.messages, 8), "compaction_s": compact_kept(cluster)}
         found["retained_bytes"], found["restart_s"] = min(_retained_bytes(cluster)), cluster.start_again()
         pulled = generator.run_pull(cluster.wait_until_healthy().address, "kept", seconds=8.0)
         growth_mb = max(map(kernel.anonymous_megabytes, cluster.broker_pids)) - empty_mb
