@@ -8,7 +8,18 @@ from typing import Final
 
 from attrs import frozen
 
-from chaos.selftest import brokers, compaction, cores, deliveries, handlers, ledger, pops, transactions, transfers
+from chaos.selftest import (
+    brokers,
+    compaction,
+    cores,
+    deliveries,
+    handlers,
+    ledger,
+    pops,
+    retention,
+    transactions,
+    transfers,
+)
 from chaos.selftest.injection import InjectedBug, violation
 from dledger.core.raft import Raft
 from quorate.runtime.clock import Stopwatch
@@ -91,7 +102,7 @@ def _of_programs(bug: InjectedBug) -> Bug:
 
 OF_PROGRAMS: Final = tuple(
     bug
-    for module in (ledger, brokers, transactions, pops, deliveries, handlers, transfers, compaction)
+    for module in (ledger, brokers, transactions, pops, deliveries, handlers, transfers, compaction, retention)
     for bug in module.INJECTED
 )
 BUGS: Final = {

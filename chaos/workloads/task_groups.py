@@ -109,6 +109,8 @@ class TaskGroups:
             await until_done(self._context, partial(self._admin.delete_group, old))
 
         first, second = (start, delete) if "rename" in self._features else (delete, start)
+        if self._rng.random() < 0.5:  # its retries then remain until it is deleted
+            leave.set()
         await first()
         await self._pause()
         await second()

@@ -125,6 +125,14 @@ COMPACTING: Final[Mapping[str, Any]] = {
     "workloads": (COMPACTION,),
 }
 """The simulation settings for the "compaction" workload, whose traffic would fill the disks."""
+FILLING: Final[Mapping[str, Any]] = {
+    **COMPACTING,
+    "rate": 0.2,
+    "fault_interval": 5.0,
+    "fault_seconds": retention.TRAFFIC_S + 2.0,
+    "workloads": (RETENTION,),
+}
+"""The base settings for the "retention" workload."""
 _SINGLE_FAULT: Final[Mapping[str, Any]] = {
     "spares": 0,
     "jitter": 0.0,
@@ -464,23 +472,16 @@ def with_retention(plan: FullPlan) -> FullPlan:
     shares["kill"] = 0.0 if mode is True or FILTERS in features else 0.3
     kinds = tuple(kind for kind, share in shares.items() if rng.random() < share) or ("reset",)
     plan = evolve(
-        plan,
-        **{
-            **COMPACTING,
-            "segment_bytes": segment_bytes,
-            "disk_bytes": disk_bytes,
-            "larger_disks": tuple(name for name in INITIAL_MEMBERS if rng.random() < 0.15),
-            "retention_bytes": disk_bytes // 2 if rng.random() < 0.15 else 0,
-            "retention_seconds": 12.0 if rng.random() < 0.1 else LONG_RETENTION_SECONDS,
-            "delete_when_full": mode,
-            "fetch_bytes_per_second": disk_bytes // rng.choice((1, 20, 30)),
-            "rate": 0.2,
-            "fault_interval": 5.0,
-            "fault_seconds": retention.TRAFFIC_S + 2.0,
-            "kinds": kinds,
-            "workloads": (RETENTION,),
-            "features": (*features, *[retention.PURGES_AT_END] * (mode is False)),
-        },
+        evolve(plan, **FILLING),
+        segment_bytes=segment_bytes,
+        disk_bytes=disk_bytes,
+        larger_disks=tuple(name for name in INITIAL_MEMBERS if rng.random() < 0.15),
+        retention_bytes=disk_bytes // 2 if rng.random() < 0.15 else 0,
+        retention_seconds=12.0 if rng.random() < 0.1 else LONG_RETENTION_SECONDS,
+        delete_when_full=mode,
+        fetch_bytes_per_second=disk_bytes // rng.choice((1, 20, 30)),
+        kinds=kinds,
+        features=(*features, *[retention.PURGES_AT_END] * (mode is False)),
     )
     if retention.ARCHIVE in features and rng.random() < 0.6:
         # These disks are larger, because a deletion would hide a gap.

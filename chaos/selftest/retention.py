@@ -1,0 +1,70 @@
+"""Injected bugs in the decision to delete, in work queues and in reads. The `retention` workload exposes them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker.retention.expired import ExpiredMessages
+from broker.retention.limits import TopicRetention
+from broker.state.holds import Holds
+from broker.state.reader import MessageReader
+from chaos.selftest.injection import InjectedBug, reword
+from chaos.sim.full.plan import DAMAGED_READS, FILLING
+from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS
+from chaos.workloads.task_groups import FILTERS
+from dledger.limits import Shortage, Situation
+
+
+def topic_size_overestimated(patch: Any) -> None:
+    """Injected bug: `reserve.bytes` hides a tenth more than it should."""
+    reword(patch, TopicRetention, "_beyond_limits", ("ends) - limit", "ends) - limit * 9 // 10"))
+
+
+def garbage_counts_as_visible(patch: Any) -> None:
+    """Injected bug: A filling disk hides what it lacks, although it could free garbage instead."""
+    reword(patch, Shortage, "room", ("max(self.holds, visible)", "visible"))
+
+
+def long_lived_hidden_first(patch: Any) -> None:
+    """Injected bug: A filling disk hides long-lived messages before ordinary ones."""
+    reword(patch, TopicRetention, "_hide_oldest", ("(False, True)", "(True, False)"))
+
+
+def needed_deleted_by_default(patch: Any) -> None:
+    """Injected bug: With `delete_when_full = "unneeded"`, a filling disk deletes held messages too."""
+    reword(patch, Situation, "rooms", ("self.deletes is True", "bool(self.deletes)"))
+
+
+def renamed_group_finishes_tasks(patch: Any) -> None:
+    """Injected bug: A deleted group's unfinished tasks return to their queue only if it has no other subscriber."""
+    patch.setattr(Holds, "leaves_tasks", Holds.is_last_of_work_queue)
+
+
+def filtered_tasks_not_counted(patch: Any) -> None:
+    """Injected bug: A task that matches no group's filter is not counted as expired."""
+    patch.setattr(ExpiredMessages, "_tasks_skipped", lambda *_: None)
+
+
+def damage_taken_for_deletion(patch: Any) -> None:
+    """Injected bug: A read leaves out a damaged message, as if retention had deleted it."""
+    patch.setattr(MessageReader, "is_damaged", lambda *_: False)
+
+
+def _calm(*features: str, **changes: Any) -> dict[str, Any]:
+    return {**FILLING, "delete_when_full": "unneeded", "fault_interval": 1e9, "features": features, **changes}
+
+
+_UNACCOUNTED = "neither acknowledged nor dead letters"
+INJECTED = (
+    InjectedBug(topic_size_overestimated, 0, "justifies events", _calm(EVENTS, "reserve.bytes")),
+    InjectedBug(garbage_counts_as_visible, 0, "ordinary messages", _calm(EVENTS)),
+    InjectedBug(long_lived_hidden_first, 0, "long-lived messages", _calm(BACKLOG, EVENTS, ARCHIVE)),
+    InjectedBug(
+        needed_deleted_by_default, 2, "needed messages", _calm(BACKLOG, disk_bytes=16 * FILLING["segment_bytes"])
+    ),
+    InjectedBug(renamed_group_finishes_tasks, 4, _UNACCOUNTED, _calm("rename", "failures")),
+    InjectedBug(filtered_tasks_not_counted, 0, _UNACCOUNTED, _calm(FILTERS)),
+    InjectedBug(
+        damage_taken_for_deletion, 0, "skips the visible", _calm(ARCHIVE, kinds=(DAMAGED_READS,), fault_interval=1.0)
+    ),
+)
