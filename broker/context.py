@@ -158,7 +158,8 @@ class BrokerContext:
         self.long_poll = LongPollTable()
         self.pop_waits = PopWaits(state, loop)
         self.rates = ConsumeRates(state, loop)
-        self.topic_retention = state.live = TopicRetention(state, self.jobs)
+        self.task_audit = TaskAudit(state)
+        self.topic_retention = state.live = TopicRetention(state, self.jobs, self.task_audit.examine_all)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients, self.subscribers = groups.clients, groups.subscribers
         self.subscriptions = SubscriptionExchange(state, self.subscribers.has_start, self.subscribers.subscribe)
@@ -222,7 +223,7 @@ class BrokerContext:
         yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention))
         yield _stopping_on_disk_errors(self.topic_retention.measure)
         yield _stopping_on_disk_errors(self.expired.count_delayed)
-        yield _stopping_on_disk_errors(TaskAudit(self.state).run)
+        yield _stopping_on_disk_errors(self.task_audit.run)
         yield from (self.check_backs.run, self.leases.run, self.owners.run, self.rates.run, self.subscribers.run)
         yield from (self.forwarder.run, self.replies.relay.run, self.lost_pulls.run)
         yield from [self.pulls.run_cold_reader] * COLD_READERS

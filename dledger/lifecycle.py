@@ -460,7 +460,7 @@ class LifeCycle:
         if lacks <= 0 and _old_bytes(store, offer):
             return True
         # A copy includes the garbage that its source does not free.
-        holds = LIVE_SHARE_TIGHT * (offer.nbytes - min(KEPT_CLOSED, len(offer.segments)) * offer.segment_bytes)
+        holds = LIVE_SHARE_TIGHT * (offer.nbytes - len(offer.segments[-KEPT_CLOSED - 1 :]) * offer.segment_bytes)
         client.report_shortage(Shortage(max(1, lacks), int(holds)))
         return False
 

@@ -168,9 +168,8 @@ class Situation:
         return max([self.first_position, *(each.end for each in old)])
 
     def boundary(self, position: int) -> int:
-        """Round `position` down to a boundary."""
-        ends = (*(each.end for each in self.segments), *(at for at, _nbytes in self.visible))
-        return max(end for end in ends if end <= position or end == self.first_position)
+        """Round `position` down to a segment boundary within the old files."""
+        return max(self.first_position, min(position - position % self.segment_bytes, self.visible[-1][0]))
 
 
 def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> Plan | None:

@@ -475,10 +475,13 @@ class Retention:
         newest_ms = await self._time_of(closed[-1].last_index + 1) if has_old else None
         times = await self._times_after(closed, newest_ms) if has_old else {}
         now_ms, first = self._ages.now_ms(), self._store.first_position  # `closed_ms` refers to the last reading
-        closed_ms = {
-            at: self._ages.closed_ms(at, times.get(at)) for at in {max(each.end, first) for each in now.segments}
-        }
-        segments = [Closed(each.base, each.end, closed_ms[max(each.end, first)], each.nbytes) for each in now.segments]
+        # Nothing tells the ages of the retained files apart.
+        old = [each for each in now.segments if now.first_position < each.end <= first]
+        files = [Closed(old[0].base, old[-1].end, None, sum(each.nbytes for each in old))] if old else []
+        segments = [
+            evolve(each, closed_ms=self._ages.closed_ms(max(each.end, first), times.get(max(each.end, first))))
+            for each in (*files, *(each for each in now.segments if each.end > first))
+        ]
         first_index = self._store.first_index
         self._times = {index: stored_ms for index, stored_ms in self._times.items() if index >= first_index}
         self._ages.forget_before(first)

@@ -32,12 +32,18 @@ class TaskAudit:
     def __init__(self, state: BrokerState) -> None:
         self._state = state
         self._table = state.tables.task_readers
+        self._examining = trio.Lock()
 
     async def run(self) -> None:
-        """Examine each work queue periodically, until cancelled."""
-        state, clock = self._state, self._state.env.clock
+        """Examine the work queues periodically, until cancelled."""
+        clock = self._state.env.clock
         while True:
             await clock.sleep_until(next_tick(clock, INTERVAL_S))
+            await self.examine_all()
+
+    async def examine_all(self) -> None:
+        state = self._state
+        async with self._examining:  # or skipped tasks would be counted twice
             for topic in list(state.holds.topics):
                 try:
                     if state.is_ready_leader and state.holds.is_work_queue(topic):

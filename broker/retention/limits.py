@@ -73,8 +73,10 @@ class TopicRetention:
 
     is_transient = staticmethod(is_transient)
 
-    def __init__(self, state: BrokerState, jobs: Jobs) -> None:
+    def __init__(self, state: BrokerState, jobs: Jobs, audit_tasks: Callable[[], Awaitable[None]]) -> None:
+        """`audit_tasks` counts the tasks that filters have skipped, which lets the floors pass them."""
         self._state = state
+        self._audit_tasks = audit_tasks
         self._jobs = jobs
         self._hider = Hider(state)
         self._letters = ResentLetters(state)
@@ -170,11 +172,10 @@ class TopicRetention:
             if kept < queues.trimmed_to + segment_bytes:
                 return 0
             owner = owner_of(topic)
-            for queue_id in (
-                () if topic in SYSTEM_TOPICS or state.holds.is_work_queue(topic) else queues.queues_of(topic)
-            ):
-                # Nobody replays a group's finished retries.
+            for queue_id in () if topic in SYSTEM_TOPICS else queues.queues_of(topic):
+                # Nobody replays a group's finished retries, nor finished tasks once all subscribers are known.
                 first = 0 if owner is None else state.offsets.query(owner, topic, queue_id) or 0
+                first = state.holds.polled_to(topic, queue_id) if state.holds.is_work_queue(topic) else first
                 if (position := queues.first_position(topic, queue_id, first)) is not None and position < kept:
                     kept, self._keeping = position, topic
                 yield
@@ -321,6 +322,7 @@ class TopicRetention:
             return True
         async with self._hiding:
             if self._state.is_ready_leader and await self._enable():
+                await self._audit_tasks()
                 await _unless_transient(self._hide_finished(is_short=True), None)
         return self.may_compact
 

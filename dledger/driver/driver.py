@@ -76,7 +76,7 @@ from dledger.recovery.catch_up_lease import CatchUpLease
 from dledger.recovery.fetch import FetchClient
 from dledger.recovery.install import SegmentCatchUp
 from dledger.recovery.replay import Replay
-from dledger.retention import Retention, encode_trim
+from dledger.retention import REFUSAL_SECONDS, Retention, encode_trim
 from dledger.store.log_store import LogStore
 from dledger.store.meta import MetaFile
 from dledger.transport.peers import Peers
@@ -336,6 +336,7 @@ class Driver:
     def on_trim_wanted(self, peer: str, wanted: Shortage | int) -> None:
         """Pass the report of a peer whose disk is nearly full to `Retention`, unless that peer was removed."""
         if peer in self.roster.members:
+            self._catch_up_lease.short_until[peer] = self._monotonic() + REFUSAL_SECONDS
             self.retention.wanted_by(peer, wanted)
 
     def on_peer_up(self, peer: str) -> None:

@@ -22,6 +22,8 @@ class CatchUpLease:
         self._store = store
         self._log = log
         self._announced: set[str] = set()
+        self.short_until: dict[str, float] = {}
+        """Until when each peer that has reported a lack of space counts as full."""
 
     def _holders(self, now: float) -> dict[str, Progress]:
         return {
@@ -37,7 +39,8 @@ class CatchUpLease:
         Peers with a full disk are ignored. They cannot catch up until retention frees space, so they must not block
         retention.
         """
-        ends = [max(each.written, each.segments_until - 1) for each in self._holders(now).values() if each.disk_ok]
+        holders = (each for peer, each in self._holders(now).items() if now >= self.short_until.get(peer, now))
+        ends = [max(each.written, each.segments_until - 1) for each in holders if each.disk_ok]
         return self._store.end_of(min(ends)) if ends else None
 
     def announce(self, now: float) -> None:

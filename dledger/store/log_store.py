@@ -16,7 +16,7 @@ from attrs import evolve
 
 from dledger.core.types import Buffer, Entry, EntryType
 from dledger.errors import LogDamaged, StoreFailed
-from dledger.store.base import BaseRecord, read_base, write_base
+from dledger.store.base import BaseRecord, keep_reserve, read_base, write_base, write_base_from_reserve
 from dledger.store.failure import NOT_OPENED, clear_failed, forget_cached_pages, mark_failed
 from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER, ROWS_FOLDER, Format, read_format, write_format
 from dledger.store.incoming import complete_install
@@ -450,6 +450,7 @@ class LogStore(LogReader):
     def _create_spare(self, base: int, kept_free: int) -> Segment:
         if kept_free and self._env.files.free_space(self._folder)[0] < self._segment_bytes + kept_free:
             raise OSError(errno.ENOSPC, "No space left on device")
+        keep_reserve(self._env.files, self._folder)
         spare = begin_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)
         if self._options.mlock:
             spare.file.lock_pages()
@@ -687,9 +688,10 @@ class LogStore(LogReader):
             if error.errno in DISK_FULL:
                 return None  # no space for the base record; nothing has changed, and a later call may succeed
             raise self._trim_failed(error) from error
+        retained = await self._env.run_in_thread(RetainedFiles, files, begin, first_position)  # there may be very many
         async with self._disk:
             removed = self._forget_before(count, base)
-            before, self.retained = self.retained, RetainedFiles(files, begin, first_position)
+            before, self.retained = self.retained, retained
         for file in set(before.files).difference(self.retained.files):
             file.close()
         paths = {file.path for file in before.files} - {"", *(file.path for file in self.retained.files)}
@@ -735,15 +737,16 @@ class LogStore(LogReader):
 
     async def _write_base(self, base: BaseRecord) -> None:
         """Save `base`, which identifies the last entry deleted by retention. If the disk is full, free some space by
-        deleting the empty segment that was preallocated for future entries."""
+        deleting the empty segment that was preallocated for future entries, or else the reserve."""
         files, folder = self._env.files, self._folder
         try:
             await self._env.run_in_thread(write_base, files, folder, base)
         except OSError as error:
-            if error.errno not in DISK_FULL or self._spare is None:
+            if error.errno not in DISK_FULL:
                 raise
-            await self._delete_spare(self._spare)
-            await self._env.run_in_thread(write_base, files, folder, base)
+            if self._spare is not None:
+                await self._delete_spare(self._spare)
+            await self._env.run_in_thread(write_base_from_reserve, files, folder, base)
 
     async def give_up_spare(self) -> bool:
         """Delete the preallocated segment to make room, and return whether there was one. Raises OSError."""

@@ -230,12 +230,13 @@ async def test_a_follower_with_a_full_disk_adopts_the_leaders_smaller_log(tmp_pa
 
 
 async def test_a_member_with_too_small_a_disk_for_the_install_makes_ordinary_messages_expire(tmp_path, foreign):
-    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+    group = {**SMALL, "segments_behind_bytes": 2 * SEGMENT_BYTES}
+    async with whole_cluster(tmp_path, 3, group=group, **NO_WINDOW) as (mq, _, cluster):
         leader, name = await leader_and_follower(cluster)
         await declare(mq, 1, HELD, "g")
         await mq.admin.create_topic("events", queues=1)
         foreign[folder_of(cluster.nodes[name])] = DISK_BYTES * 6 // 10
-        await leave_behind(mq, cluster, name)
+        await cluster.kill(name)
         await interleave(leader, 18, events=10)
         node = await cluster.start(name)
         await after_scans(lambda: node.state.queues.max_offset("events", 0) == 180, limit=120)
