@@ -56,7 +56,7 @@ class TaskGroups:
         async with trio.open_nursery() as self._nursery:
             self._group = await self._create(self._tag or TAGS[0])
             self._leave = self._join()
-            steps = {
+            steps: dict[str, Callable[[], Awaitable[None]]] = {
                 "rename" if "rename" in self._features else "replace": self._rename,
                 "more queues": self._add_queues,
                 "rewind": lambda: self._reset("earliest"),
@@ -84,9 +84,10 @@ class TaskGroups:
             retries=rng.randint(1, 2),
             is_ordered=False,
         )
-        settings = {"max_reconsume_times": group.retries, "retry_queues": int("no retry queues" not in features)}
+        create = partial(self._admin.create_group, name, max_reconsume_times=group.retries)
+        retry_queues = 0 if "no retry queues" in features else 1
         topics = [TASKS] if rng.random() < 0.5 else None
-        await until_done(self._context, partial(self._admin.create_group, name, topics=topics, **settings))
+        await until_done(self._context, partial(create, retry_queues=retry_queues, topics=topics))
         return group
 
     def _join(self) -> trio.Event:

@@ -17,12 +17,11 @@ from broker.state.deletions import pop_retry_topics_of
 from broker.state.machine import BrokerState
 from chaos.sim.full.oracle import DRIFT_SHARE
 from chaos.sim.full.servers import ServerSystem
-from chaos.sim.full.stored import Kind, Need, QueueKey, StoredQueue, need_of
+from chaos.sim.full.stored import Kind, Need, QueueKey, StoredQueue, hours_of, need_of
 from chaos.sim.full.world import World
 from dledger.core.types import Role
 from dledger.limits import AHEAD, KEPT_CLOSED
 from dledger.store.incoming import INCOMING_FOLDER
-from quorate.remoting.attributes import RESERVE_BYTES, RESERVE_TIME
 
 SPARED_SEGMENTS: Final = KEPT_CLOSED + 1 + AHEAD
 """No limit touches the newest closed segments, the active one and the preallocated ones, so they count in full."""
@@ -144,7 +143,7 @@ class DeletionChecker:
             for kind, count, nbytes in queue.parts_before(spared_from, needs[key]):
                 old[kind] += nbytes + INDEX_BYTES * count
         disks = self._disks(node.config.group.disk_watermarks[1]) if plan.delete_when_full else []
-        allowed = {}
+        allowed: dict[Kind, int] = {}
         for kind in DELETED:
             counted = disks if kind < Kind.NEEDED or plan.delete_when_full is True else []
             if found := lacking(kind, old, SPARED_SEGMENTS * plan.segment_bytes, counted, plan.retention_bytes):
@@ -197,12 +196,9 @@ class DeletionChecker:
 
     def _is_beyond_limits(self, state: BrokerState, topic: str, position: int, topic_bytes: int) -> bool:
         """Return whether the oldest message of a topic is too old, or the topic too large."""
-        attributes = state.topics.attributes_of(topic)
-        hours = RESERVE_TIME.of(attributes)
-        seconds = (hours if hours > 0 else state.config.group.retention_hours) * 3600
         stored_after = self._ends[bisect_right(self._ends, position, key=lambda each: each[0]) - 1][1]
-        is_old = self._world.time.now - stored_after >= seconds * (1 - DRIFT_SHARE)
-        return is_old or 0 < RESERVE_BYTES.of(attributes) < topic_bytes
+        is_old = self._world.time.now - stored_after >= hours_of(state, topic) * 3600 * (1 - DRIFT_SHARE)
+        return is_old or 0 < int(state.topics.attributes_of(topic).get("reserve.bytes", 0)) < topic_bytes
 
 
 def _purged_before(state: BrokerState) -> dict[str, int]:

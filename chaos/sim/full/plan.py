@@ -289,7 +289,7 @@ class FullPlan(RunPlan):
     @property
     def weights(self) -> Mapping[str, int]:
         known = {**KINDS, **MISTAKES, **INTERRUPTIONS, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2, CLOCK_AHEAD: 4}
-        known |= {LONG_OUTAGE: 4, DAMAGED_READS: 6} if RETENTION in self.workloads else {}
+        known |= {LONG_OUTAGE: 4, DAMAGED_READS: 6} if self.kind == "cluster" else {}
         return {kind: weight for kind, weight in known.items() if self.kind == "cluster" or kind not in TOPIC_FAULTS}
 
     @property

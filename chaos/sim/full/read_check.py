@@ -35,6 +35,7 @@ TRANSFER_SECONDS: Final = 2.0
 INVISIBLE_MS: Final = 2_000
 LEADER_SHARE: Final = 0.7
 ROUNDS_MAX: Final = 2
+"""Later rounds would mostly read from the node's cache of blocks."""
 
 
 def gap_in(way: str, queue: StoredQueue, wanted: Sequence[int], passed: range, got: Sequence[int]) -> str | None:
@@ -49,6 +50,8 @@ def gap_in(way: str, queue: StoredQueue, wanted: Sequence[int], passed: range, g
 
 
 class ReadChecker:
+    """Damages the long-lived topic of the `retention` workload, and checks what each way of reading returns."""
+
     def __init__(self, world: World, system: ServerSystem, deletions: DeletionChecker) -> None:
         self._world = world
         self._system = system

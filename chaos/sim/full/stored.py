@@ -6,16 +6,17 @@ import sys
 from bisect import bisect_left
 from collections.abc import Container, Iterator, Mapping
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from broker.retention.hiding import SYSTEM_TOPICS
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
 from broker.state.retry_topics import owner_of
-from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
+from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import UNIT
-from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 
+SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC = SYSTEM_TOPICS
+DLQ_TOPIC_PREFIX: Final = dlq_topic("")
 QueueKey = tuple[str, int]
 
 
@@ -126,7 +127,7 @@ def need_of(state: BrokerState, stored: Mapping[QueueKey, StoredQueue], topic: s
         purged = state.tables.floors.purged_to(topic, queue_id)
         return Need(purged, Kind.FINISHED, Kind.NEEDED if is_held else Kind.ORDINARY, in_flight)
     attributes = state.topics.attributes_of(topic)
-    kind = Kind.LONG_LIVED if RESERVE_TIME.of(attributes) > state.config.group.retention_hours else Kind.ORDINARY
+    kind = Kind.LONG_LIVED if hours_of(state, topic) > state.config.group.retention_hours else Kind.ORDINARY
     if not _is_held(state, topic):
         ordered = (
             window.next_offset for key, window in state.tables.pop_order.windows(0.0) if key[1:] == (topic, queue_id)
@@ -134,12 +135,18 @@ def need_of(state: BrokerState, stored: Mapping[QueueKey, StoredQueue], topic: s
         return Need(min(ordered, default=sys.maxsize), kind, in_flight=in_flight)
     groups = (group for group in state.offsets.groups_of(topic) if state.groups.get(group) is not None)
     bound = min((state.offsets.query(group, topic, queue_id) or 0 for group in groups), default=0)
-    return Need(bound, Kind.FINISHED if WORK_QUEUE.of(attributes) == "true" else kind, in_flight=in_flight)
+    return Need(bound, Kind.FINISHED if attributes.get("work.queue") == "true" else kind, in_flight=in_flight)
+
+
+def hours_of(state: BrokerState, topic: str) -> float:
+    """Return a topic's retention time."""
+    hours = float(state.topics.attributes_of(topic).get("reserve.time", -1))
+    return hours if hours > 0 else state.config.group.retention_hours
 
 
 def _is_held(state: BrokerState, topic: str) -> bool:
     attributes = state.topics.attributes_of(topic)
-    return "true" in (WORK_QUEUE.of(attributes), HOLD_UNREAD.of(attributes))
+    return "true" in (attributes.get("work.queue"), attributes.get("hold.unread"))
 
 
 def _is_holder(state: BrokerState, group: str) -> bool:

@@ -21,6 +21,7 @@ from chaos.sim.full.hosts import MemberHost
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX, Unread
 from chaos.sim.full.plan import COMPACTION, HELD, MIXED, RETENTION
 from chaos.sim.full.programs import PROGRAMS, connect
+from chaos.sim.full.stored import DLQ_TOPIC_PREFIX
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.process import Process
 from chaos.workloads.catalogue import SIMULATED
@@ -28,7 +29,6 @@ from chaos.workloads.task_groups import GROUPS, TASKS
 from chaos.workloads.workload import AccessPoint, Policies, RaftGroups, Workload, WorkloadContext, number_in
 from quorate import Credentials
 from quorate.client import Client
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.runtime.delay_levels import parse_levels
 
 EXPIRED: Final = "retention deleted unread messages"
