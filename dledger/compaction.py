@@ -324,8 +324,6 @@ class Compactor:
             self._postpone(error)
             self._check_deadlock(error)
         self.is_stuck = not done and len(pieces) > 0
-        if self.is_stuck and self._disk.usage.free < self._segment_bytes:  # other files have taken the kept space
-            await self._store.give_up_spare()
         return done > 0
 
     def _postpone(self, error: OSError) -> None:

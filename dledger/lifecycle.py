@@ -438,7 +438,7 @@ class LifeCycle:
         not finish, the gap counts as damage, or the tables as lost, so the next start fetches them again.
         """
         start, end = offer.retained_range
-        if await store.give_up_spare():
+        if await store.make_room():
             return
         if not store.retained.nbytes and not any(each.base < end for each in store.closed_segments()[:-1]):
             if not await self._fits(store, client, offer) or not isinstance(self._machine, Compacting):

@@ -39,7 +39,7 @@ from dledger.errors import StoreFailed
 from dledger.limits import AHEAD, HOUR_MS, KEPT_CLOSED, Closed, Plan, Shortage, Situation, decide
 from dledger.machine import Compacting, EntryView, LiveData, StateMachine
 from dledger.recovery.install import SegmentCatchUp
-from dledger.store.log_store import LogStore
+from dledger.store.log_store import RESERVES_PER_SEGMENT, LogStore
 from dledger.store.manifest import SegmentSpan
 from dledger.store.rows import DISK_FULL
 from dledger.wake_up import WakeUp
@@ -416,8 +416,10 @@ class Retention:
         is_manual, self._is_manual = self._is_manual, False
         wanted, self._wanted = self._wanted, {}
         await self._disk.refresh_usage()
-        if self._disk.is_under_pressure and not await self._catch_up.delete_abandoned():
-            return  # an install is replacing the files, so they say nothing of what this node lacks
+        if self._disk.is_under_pressure:
+            if not await self._catch_up.delete_abandoned():
+                return  # an install is replacing the files, so they say nothing of what this node lacks
+            await self._make_room_to_delete()
         if not self.is_leader:
             self._ages.now_ms()  # a later leader relies on these readings of the clocks
             self._disk.full_peer = None
@@ -428,6 +430,13 @@ class Retention:
             self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
         else:
             await self._decide_for_group(wanted, is_manual=is_manual)
+
+    async def _make_room_to_delete(self) -> None:
+        """Give up preallocated space if other files have left too little for the checkpoint or file that frees more."""
+        free, is_stuck = self._disk.usage.free, self._compactor is not None and self._compactor.is_stuck
+        is_waiting = self._removable()[1] and free < self._segment_bytes // RESERVES_PER_SEGMENT
+        if is_waiting or (is_stuck and free < self._segment_bytes):
+            await self._store.make_room()
 
     async def _decide_for_group(self, wanted: dict[str, Shortage], *, is_manual: bool) -> None:
         config, live = self._config, None if self._compactor is None else self._compactor.live

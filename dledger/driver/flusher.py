@@ -253,7 +253,8 @@ class LogFlusher:
             is_full = store.disk_full and not (self._disk.uses_last_segment and store.can_write)
             if is_full != self._disk.is_full:
                 self._disk.is_full = is_full
-                self._log.warning("disk full" if is_full else "disk has free space again")
+                relief = "disk full: using the last segment" if store.disk_full else "disk has free space again"
+                self._log.warning("disk full" if is_full else relief)
             if store.disk_full:
                 await self._clock.sleep(DISK_FULL_RETRY_SECONDS)
             else:

@@ -13,7 +13,6 @@ Releases that would ignore those files reject that version.
 from __future__ import annotations
 
 import struct
-from contextlib import closing, suppress
 from zlib import crc32
 
 from attrs import frozen
@@ -22,8 +21,6 @@ from dledger.errors import LogDamaged
 from quorate.runtime.env import Files
 
 BASE_FILES = ("base", "base.1")
-RESERVE_FILE = "reserve"
-RESERVE_BYTES = 16 * 1024
 BASE_MAGIC = 0x51524241
 BASE_VERSION = 2
 
@@ -84,20 +81,6 @@ def write_base(files: Files, folder: str, base: BaseRecord) -> None:
     each is written atomically. Blocks."""
     for name in reversed(BASE_FILES):
         files.write_atomic(f"{folder}/{name}", pack_base(base))
-
-
-def keep_reserve(files: Files, folder: str) -> None:
-    """Set space aside for the base record, without which a completely full disk could delete nothing. Blocks."""
-    with closing(files.open(f"{folder}/{RESERVE_FILE}", create=True)) as file:
-        if file.size() < RESERVE_BYTES:
-            file.pwrite(bytes(RESERVE_BYTES), 0)
-
-
-def write_base_from_reserve(files: Files, folder: str, base: BaseRecord) -> None:
-    """Like `write_base`, with the space that `keep_reserve` has set aside."""
-    with suppress(FileNotFoundError):
-        files.unlink(f"{folder}/{RESERVE_FILE}")
-    write_base(files, folder, base)
 
 
 def read_base(files: Files, folder: str) -> BaseRecord | None:

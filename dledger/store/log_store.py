@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import PurePosixPath
 
 import trio
@@ -16,7 +16,7 @@ from attrs import evolve
 
 from dledger.core.types import Buffer, Entry, EntryType
 from dledger.errors import LogDamaged, StoreFailed
-from dledger.store.base import BaseRecord, keep_reserve, read_base, write_base, write_base_from_reserve
+from dledger.store.base import BaseRecord, read_base, write_base
 from dledger.store.failure import NOT_OPENED, clear_failed, forget_cached_pages, mark_failed
 from dledger.store.format import LOG_FOLDER, RETAINED_FOLDER, ROWS_FOLDER, Format, read_format, write_format
 from dledger.store.incoming import complete_install
@@ -49,6 +49,9 @@ back from disk.
 """
 RECENT_ENTRIES_MAX = 4096
 RESERVED_BYTES_MIN = 16 * 1024 * 1024
+RESERVE_FILE = "reserve"
+"""Takes space that a completely full disk can give up, because deleting needs checkpoints and a base record."""
+RESERVES_PER_SEGMENT = 4
 
 _Unused = tuple[list[int], list[str]]
 """The start positions of segments and the paths of retained files that are to be deleted."""
@@ -450,10 +453,11 @@ class LogStore(LogReader):
     def _create_spare(self, base: int, kept_free: int) -> Segment:
         if kept_free and self._env.files.free_space(self._folder)[0] < self._segment_bytes + kept_free:
             raise OSError(errno.ENOSPC, "No space left on device")
-        keep_reserve(self._env.files, self._folder)
         spare = begin_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)
         if self._options.mlock:
             spare.file.lock_pages()
+        with suppress(OSError), closing(self._env.files.open(f"{self._folder}/{RESERVE_FILE}", create=True)) as reserve:
+            reserve.allocate(self._segment_bytes // RESERVES_PER_SEGMENT)
         return spare
 
     @property
@@ -736,29 +740,31 @@ class LogStore(LogReader):
         return StoreFailed(f"trimming the log in {self._folder} failed: {error}")
 
     async def _write_base(self, base: BaseRecord) -> None:
-        """Save `base`, which identifies the last entry deleted by retention. If the disk is full, free some space by
-        deleting the empty segment that was preallocated for future entries, or else the reserve."""
+        """Save `base`, which identifies the last entry deleted by retention. Makes room if the disk is full."""
         files, folder = self._env.files, self._folder
         try:
             await self._env.run_in_thread(write_base, files, folder, base)
         except OSError as error:
-            if error.errno not in DISK_FULL:
+            if error.errno not in DISK_FULL or not await self._make_room():
                 raise
-            if self._spare is not None:
-                await self._delete_spare(self._spare)
-            await self._env.run_in_thread(write_base_from_reserve, files, folder, base)
+            await self._env.run_in_thread(write_base, files, folder, base)
 
-    async def give_up_spare(self) -> bool:
-        """Delete the preallocated segment to make room, and return whether there was one. Raises OSError."""
+    async def make_room(self) -> bool:
+        """Delete the preallocated segment, or else the reserve, and return whether there was one. Raises OSError."""
         async with self._creating, self._writing:
-            if (spare := self._spare) is not None:
-                await self._delete_spare(spare)
-        return spare is not None
+            return await self._make_room()
 
-    async def _delete_spare(self, spare: Segment) -> None:
-        self._spare = None
-        spare.retire()
-        await self._env.run_in_thread(remove_segments, self._env.files, self._folder, [spare.base])
+    async def _make_room(self) -> bool:
+        files, reserve = self._env.files, f"{self._folder}/{RESERVE_FILE}"
+        if (spare := self._spare) is not None:
+            self._spare = None
+            spare.retire()
+            await self._env.run_in_thread(remove_segments, files, self._folder, [spare.base])
+        elif files.exists(reserve):
+            await self._env.run_in_thread(files.unlink, reserve)
+        else:
+            return False
+        return True
 
     def _base_at(self, index: int) -> BaseRecord:
         term, head_crc = self.term_at(index), self.head_crc_at(index)
