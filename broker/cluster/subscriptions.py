@@ -72,6 +72,10 @@ class SubscriptionExchange:
         self._versions: dict[str, str] = {}
         """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
         self._deleted: dict[str, float] = {}
+        self._new: set[str] = set()
+        """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
+        self.missing: set[str] = set()
+        """The known Raft groups that the name servers lacked at the last poll."""
         self._wake_up = WakeUp()
         state.offsets.on_moving.append(self._offset_moving)
         state.on_groups_changed.append(self._groups_changed)
@@ -109,7 +113,9 @@ class SubscriptionExchange:
     # -------------------------------------------------------------------------------------------------------- learning
 
     def _topics_changed(self, names: list[str]) -> None:
-        if any(self._is_subscribable(name) and self._state.topics.get(name) is not None for name in names):
+        self._new -= {name for name in names if self._state.topics.get(name) is None}
+        if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
+            self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
             self._poll_all()
 
     def _poll_all(self) -> None:
@@ -124,7 +130,9 @@ class SubscriptionExchange:
                 await self._wake_up.wait()
             begun_s = clock.monotonic()
             self._deleted = {name: at for name, at in self._deleted.items() if at > begun_s - JUST_DELETED_S}
-            if state.is_ready_leader and not state.raft.older_members(WORK_QUEUES_SINCE):
+            if not state.is_ready_leader:
+                self._new.clear()
+            elif not state.raft.older_members(WORK_QUEUES_SINCE):
                 if not await self._poll(registration):
                     self._wake_up.notify()
                 await clock.sleep(min(POLL_S, max(PAUSE_S, PAUSE_PER_POLL * (clock.monotonic() - begun_s))))
@@ -135,6 +143,7 @@ class SubscriptionExchange:
         unknown = {
             name: state.topics.get(name) for name in sorted(state.holds.topics.keys() - state.tables.known.topics)
         }
+        new = self._new.copy()
         queues, held = state.queues, filter(state.holds.is_work_queue, state.holds.topics)
         ends = {topic: {each: queues.max_offset(topic, each) for each in queues.queues_of(topic)} for topic in held}
         try:
@@ -143,15 +152,20 @@ class SubscriptionExchange:
             return not unknown
         # A name server that lacks this Raft group has just started, and may lack others too.
         is_complete = brokers.pop(state.config.broker_name, None) is not None
-        for name, broker in sorted(brokers.items()):
-            if broker.cluster == state.config.cluster and broker.broker_addrs:
-                try:
-                    is_complete &= await self._learn_from(registration, broker, versions)
-                except RemotingError as error:
-                    state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
-                    is_complete = False
+        up = {name for name, each in brokers.items() if each.cluster == state.config.cluster and each.broker_addrs}
+        before, self.missing = self.missing, state.tables.raft_groups.names - up
+        for name in sorted(self.missing - before):
+            state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
+        is_complete &= not self.missing
+        for name in sorted(up):
+            try:
+                is_complete &= await self._learn_from(registration, brokers[name], versions)
+            except RemotingError as error:
+                state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
+                is_complete = False
         if is_complete:
             state.holds.polled = ends
+            self._new -= new
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
             same = [
@@ -198,7 +212,7 @@ class SubscriptionExchange:
             await trio.lowlevel.checkpoint()
             if state.topics.get(topic) is None or (state.groups.get(group) and state.offsets.has_offsets(group, topic)):
                 continue
-            if self._has_start(topic):
+            if topic in self._new or self._has_start(topic):
                 if state.groups.get_pending(group) is None:
                     create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
                     if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):

@@ -406,14 +406,15 @@ class AdminProcessor:
     def delete_group(self, request: Command, conn: Client) -> bytes | None:
         """Handle DELETE_SUBSCRIPTIONGROUP. Deleting an unknown group succeeds.
 
-        Quorate's client names the Raft groups that it deletes from, and those that are gone for good. Any other one
-        would bring the group back when it returns.
+        A Raft group that is down would bring the group back when it returns. Quorate's client names the Raft groups
+        that it deletes from, and those that are gone for good. For other clients, the last poll shows which are down.
         """
         ext = request.ext
         name = require(ext, "groupName", str)
         clean = optional(ext, "cleanOffset", bool, False) or optional(ext, "removeOffset", bool, False)
         known, gone = self._state.tables.raft_groups.names, set(ext.get("without", "").splitlines())
-        if "raftGroups" in ext and (down := sorted(known - gone - set(ext["raftGroups"].splitlines()))):
+        up = set(ext["raftGroups"].splitlines()) if "raftGroups" in ext else known - self._broker.subscriptions.missing
+        if down := sorted(known - gone - up):
             remark = (
                 f"Raft group {down[0]} is down, and would bring back group {name}: start it first, or if it is gone "
                 f"for good, run `quorate group delete {name} --without {down[0]}`"
