@@ -155,8 +155,9 @@ class ExpiredMessages:
     def _keeper_of(self, topic: str) -> str | None:
         """Return the group for which a topic's messages are held although it has no offsets in them, if any."""
         holds = self._state.holds
-        is_unread = topic in holds and next(holds.subscribers(topic), None) is None
-        return holds.owner_of_letters(topic) or (NO_GROUP if is_unread else None)
+        if (owner := holds.owner_of_letters(topic)) is not None:
+            return owner if self._state.groups.get(owner) else NO_GROUP
+        return NO_GROUP if topic in holds and next(holds.subscribers(topic), None) is None else None
 
     def _floor_rising(self, topic: str) -> None:
         """Count a forced trim's losses before a floor covers them, below which nothing counts."""

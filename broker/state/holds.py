@@ -9,7 +9,7 @@ messages are needed until they are delivered, and half messages while their tran
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from itertools import islice, repeat
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import trio
@@ -185,9 +185,15 @@ class Holds:
         return bool(topics) and all(self.leaves_tasks(group, topic) for topic in topics)
 
     def owner_of_letters(self, topic: str) -> str | None:
-        """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any."""
+        """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any.
+
+        Those of a work queue outlast their group, like its other unfinished tasks.
+        """
         group = topic.removeprefix(DLQ_TOPIC_PREFIX)
-        return group if group != topic and not self.is_work_queue(topic) and self.is_holder(group) else None
+        if group == topic or self.is_work_queue(topic):
+            return None
+        has_left = (group in self.departed(each) for each in self._tables.offsets.topics_of(group))
+        return group if self.is_holder(group) or any(has_left) else None
 
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
@@ -363,7 +369,7 @@ class Holds:
         seen: set[str] = set()
         for topic in list(self.topics):
             yield from add(topic, (yield from self.first_needed(topic)))
-            for group in self.subscribers(topic):
+            for group in chain(self.subscribers(topic), self.departed(topic)):
                 retries = retry_topics_of(tables, group, topic)
                 if group not in seen:
                     seen.add(group)
@@ -373,8 +379,6 @@ class Holds:
                 for name in retries:
                     yield from add(name, (yield from self._unfinished(name, iter([group]))))
                 yield
-            for group, name in self.departed_retries(topic):
-                yield from add(name, (yield from self._unfinished(name, iter([group]))))
             yield
         for group, topic in tables.pop.readers():
             in_flight = yield from self._first_in_flight(group, topic)
