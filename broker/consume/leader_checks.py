@@ -4,6 +4,8 @@ Only the leader knows of offset resets, and only the leader may move a consumer 
 normally pulls from the leader, but a group address can keep it connected to a follower indefinitely. In a Raft group
 with such an address, a follower therefore checks one pull per second of each queue with the leader. The messages
 themselves always come from the follower's log.
+
+In any Raft group, a follower also tells the leader of a new filter on a work queue before it skips tasks by it.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from broker.cluster.forward_server import ForwardedConnection
 from broker.cluster.forward_wire import Payload
 from broker.cluster.forwarding import BUDGET_S, Forwarder, Retry
 from broker.peer_versions import LEADER_CHECKS_SINCE
-from broker.service import Caller, Failure
+from broker.service import Callback, Caller, Failure
 from quorate.remoting.fastjson import DECODE_ERRORS
 
 if TYPE_CHECKING:
@@ -38,6 +40,8 @@ class Position(NamedTuple):
     topic: str
     queue_id: int
     offset: int
+    filters: list[list[str]] | None = None
+    """The pull's filters, if the log lacks them. Only then is the field sent, which older members cannot decode."""
 
 
 class Move(NamedTuple):
@@ -56,9 +60,10 @@ class _Check:
     retry = Retry.IDEMPOTENT
     time_limits_s = (0.0, BUDGET_S)  # a pull never waits for an election
 
-    def __init__(self, caller: Caller, position: Position, done: Callable[[Move | None], None]) -> None:
+    def __init__(self, caller: Caller, position: Position, done: Callback[Move | None]) -> None:
         self.caller = caller
-        self.payload = _ENCODING, msgspec.msgpack.encode(position), b""
+        self._is_needed = position.filters is not None
+        self.payload = _ENCODING, msgspec.msgpack.encode(position if self._is_needed else position[:-1]), b""
         self._done = done
 
     def withdrawn(self) -> None:
@@ -71,7 +76,7 @@ class _Check:
         self._done(msgspec.msgpack.decode(response, type=Move) if response else None)
 
     def fail(self, failure: Failure, last_response: bytes | None = None) -> None:
-        self._done(None)
+        self._done(failure if self._is_needed else None)
 
 
 class LeaderChecks:
@@ -89,17 +94,18 @@ class LeaderChecks:
         self._interval_end = 0.0
         forwarder.register(self._serve, _ENCODING)
 
-    def start_if_due(self, caller: Caller, position: Position, done: Callable[[Move | None], None]) -> bool:
+    def start_if_due(self, caller: Caller, position: Position, done: Callback[Move | None]) -> bool:
         """Ask the leader about a pull, and return True. Return False, and never call `done`, if no check is due."""
         now, leader = self._monotonic(), self._raft.leader_id
         if now >= self._interval_end:
             self._checked.clear()
             self._interval_end = now + CHECK_EVERY_S
-        if position[:3] in self._checked or len(self._checked) >= QUEUES_MAX:
-            return False
-        self._checked.add(position[:3])
-        if leader in (None, self._raft.node_id, *self._raft.older_members(LEADER_CHECKS_SINCE)):
-            return False
+        if position.filters is None:
+            if position[:3] in self._checked or len(self._checked) >= QUEUES_MAX:
+                return False
+            self._checked.add(position[:3])
+            if leader in (None, self._raft.node_id, *self._raft.older_members(LEADER_CHECKS_SINCE)):
+                return False
         self._forwarder.submit(_Check(caller, position, done))
         return True
 

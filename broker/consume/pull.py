@@ -23,7 +23,15 @@ from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Positi
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
 from broker.consume.offsets import OffsetService
 from broker.consume.rates import ConsumeRates
-from broker.consume.subscriptions import ALL, Subscription, is_tag_type, tag_hashes, validate_filter, waiting_slots
+from broker.consume.subscriptions import (
+    ALL,
+    Subscription,
+    as_filters,
+    is_tag_type,
+    tag_hashes,
+    validate_filter,
+    waiting_slots,
+)
 from broker.loop import NodeLoop
 from broker.service import LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
@@ -187,9 +195,7 @@ class PullService:
         self._cold_send, self._cold_receive = trio.open_memory_channel[
             tuple[_Pull, Callable[[], Awaitable[PullResult | Failure]]]
         ](COLD_JOBS_MAX)
-        checks = LeaderChecks(state, forwarder, self._move_for)
-        self._leader_checks = None if state.config.group_address is None else checks
-        """Every node responds to the checks of followers, but sends its own only if the Raft group has an address."""
+        self._leader_checks = LeaderChecks(state, forwarder, self._move_for)
 
     def fetch(
         self, caller: Caller, request: PullRequest, done: Callback[PullResult], zero_copy: ZeroCopy | None = None
@@ -206,13 +212,14 @@ class PullService:
             done(failure)
             return None
         self._offsets.pulled[request.group, request.topic, request.queue_id] = request.offset
-        if request.has_subscription:
-            self._groups.subscribers.note_filter(
-                request.group, request.topic, request.expression_type, request.expression
-            )
+        filters, subscribers = None, self._groups.subscribers
+        if request.has_subscription and request.topic in self._state.holds:
+            used = as_filters(request.expression_type, request.expression)
+            if subscribers.is_new_filter(request.group, request.topic, used):
+                subscribers.note_filter(request.group, request.topic, filters := used)
         if request.commit_offset >= 0 and self._raft.is_ready_leader:
             self._offsets.update(request.group, request.topic, request.queue_id, request.commit_offset)
-        if self._leader_checks is None or self._raft.is_ready_leader or not self._ask_leader(self._leader_checks, pull):
+        if self._raft.is_ready_leader or not self._ask_leader(pull, filters):
             self._attempt(pull)
         return Filtering.TAGS if pull.sql92 is None else Filtering.SQL92
 
@@ -235,16 +242,21 @@ class PullService:
 
     # ------------------------------------------------------------------------------- pulls through a group address
 
-    def _ask_leader(self, checks: LeaderChecks, pull: _Pull) -> bool:
-        """On a follower, check the pull's offset with the leader if that is due. Return whether the pull now waits."""
+    def _ask_leader(self, pull: _Pull, filters: list[list[str]] | None) -> bool:
+        """On a follower, pass the pull's offset and new filters to the leader if due. Return whether the pull waits."""
         request = pull.request
+        if filters is None and self._state.config.group_address is None:
+            return False
         if request.wait_ms is not None:
             request.wait_ms = min(request.wait_ms, WAIT_MS_MAX)
-        position = Position(request.group, request.topic, request.queue_id, request.offset)
-        return checks.start_if_due(pull.caller, position, partial(self._checked, pull))
+        position = Position(request.group, request.topic, request.queue_id, request.offset, filters)
+        return self._leader_checks.start_if_due(pull.caller, position, partial(self._checked, pull))
 
-    def _checked(self, pull: _Pull, move: Move | None) -> None:
+    def _checked(self, pull: _Pull, move: Move | Failure | None) -> None:
         if pull.caller.is_closed:
+            return
+        if isinstance(move, Failure):
+            pull.done(move)
             return
         if move is None or not self._raft.is_serving:
             self._resume(pull)
@@ -260,8 +272,10 @@ class PullService:
         if self._state.topics.get(position.topic) is None:
             return None
         self._offsets.pulled[position[:3]] = position.offset
+        if position.filters is not None:
+            self._groups.subscribers.note_filter(position.group, position.topic, position.filters)
         results: list[PullResult | Failure] = []
-        self._attempt(_Pull(caller, PullRequest(*position, 0), results.append, None, None), may_read=False)
+        self._attempt(_Pull(caller, PullRequest(*position[:4], 0), results.append, None, None), may_read=False)
         moves = (each for each in results if isinstance(each, PullResult) and each.status is PullStatus.MOVED)
         return next((Move(each.reason, each.next_offset) for each in moves), None)
 

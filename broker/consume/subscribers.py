@@ -11,15 +11,14 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.consume.offsets import is_new_queue
-from broker.consume.subscriptions import is_tag_type, tag_hashes
+from broker.consume.subscriptions import as_filters, is_tag_type
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import Done, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
-from broker.state.task_readers import NO_FILTER
+from broker.state.task_readers import Filters
 from broker.state.topics import is_subscribable
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
-from quorate.remoting.codes import SQL92, TAG
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
@@ -38,8 +37,8 @@ class Subscribers:
         self._waiting: dict[tuple[str, str], None] = {}
         """The (group, topic) of each member's subscription that has yet to be stored, oldest first."""
         self._added = trio.Event()
-        self._noting: set[tuple[str, str]] = set()
-        """The (group, topic) of each filter that is not committed yet."""
+        self._noting: dict[tuple[str, str], Filters] = {}
+        """By (group, topic), the latest filters that are not committed yet."""
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
@@ -79,7 +78,7 @@ class Subscribers:
                 # The pulls of a push consumer need not carry its filter.
                 if connected.consume_type == "CONSUME_PASSIVELY" and (used := connected.subscriptions.get(topic)):
                     expression = used.expression if is_tag_type(used.expression_type) else used.valid_expression
-                    self.note_filter(group, topic, used.expression_type, expression)
+                    self.note_filter(group, topic, as_filters(used.expression_type, expression))
                 if topic not in state.holds or state.offsets.has_offsets(group, topic):
                     continue
                 if state.offsets.delta_size < ROWS_PER_ENTRY:
@@ -88,21 +87,29 @@ class Subscribers:
                     self._waiting[group, topic] = None
                     self._added.set()
 
-    def note_filter(self, group: str, topic: str, kind: str | None, expression: str | None) -> None:
-        """Log the valid filter with which a group reads a work queue, if it has changed. The next request retries."""
+    def is_new_filter(self, group: str, topic: str, filters: Filters) -> bool:
+        """Return whether a group reads a work queue with other filters than the log says, and the log can say so."""
         state, key = self._state, (group, topic)
-        if not state.holds.is_work_queue(topic) or not state.is_ready_leader:
+        return (
+            state.holds.is_work_queue(topic)
+            and filters != self._noting.get(key, state.tables.task_readers.filter_of(*key))
+            and not state.raft.older_members(TASK_READERS_SINCE)
+        )
+
+    def note_filter(self, group: str, topic: str, filters: Filters) -> None:
+        """Log the valid filters with which a group reads a work queue, if they are new. The next request retries."""
+        state, key = self._state, (group, topic)
+        if not state.is_ready_leader or not self.is_new_filter(group, topic, filters):
             return
-        is_tags = is_tag_type(kind)
-        is_all = not expression or (is_tags and tag_hashes(expression) is None)
-        used = NO_FILTER if is_all else (TAG if is_tags else SQL92, expression)
-        if used == state.tables.task_readers.filter_of(*key) or key in self._noting:
-            return
-        exists = state.groups.get_pending(group) is not None and not state.topics.is_being_deleted(topic)
-        if exists and not state.raft.older_members(TASK_READERS_SINCE):
-            self._noting.add(key)
-            state.proposer.log_offsets()  # these were reached with the former filter
-            state.proposer.propose_op(("task_filter", *key, *used), lambda _failure: self._noting.discard(key))
+
+        def logged(_failure: Failure | None) -> None:
+            if self._noting.get(key) is filters:
+                del self._noting[key]
+
+        if state.groups.get_pending(group) is not None and not state.topics.is_being_deleted(topic):
+            self._noting[key] = filters
+            state.proposer.log_offsets()  # these were reached with the former filters
+            state.proposer.propose_op(("task_filter", *key, filters), logged)
 
     def resize(self, topic: str, old: int, new: int) -> str | None:
         """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from attrs import evolve, frozen
 
 from broker.sql92.errors import InvalidExpression
-from broker.sql92.filters import filter_of
+from broker.sql92.filters import Filter, filter_of
+from broker.storage.records import find_property
 from quorate._limits import FILTER_CHARS, WAITING_FILTER_CHARS
 from quorate.remoting.codes import SQL92, TAG
 from quorate.remoting.message import java_hash
@@ -66,6 +68,31 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
     _cached_chars += len(expression) + _ENTRY_CHARS
     _cache[expression] = hashes
     return hashes
+
+
+def as_filters(kind: str | None, expression: str | None) -> list[list[str]]:
+    """Return a consumer's filter as [[type, expression]], or an empty list if it matches everything."""
+    is_tags = is_tag_type(kind)
+    if not expression or (is_tags and tag_hashes(expression) is None):
+        return []
+    return [[TAG if is_tags else SQL92, expression]]
+
+
+class AnyFilter(Filter):
+    """Matches what any of some valid [type, expression] filters matches, or everything if there are none.
+
+    It compares the tags themselves, as clients do, and not their hashes.
+    """
+
+    def __init__(self, filters: Sequence[Sequence[str]]) -> None:
+        self._tags = {tag.encode() for kind, text in filters if kind == TAG for tag in split_tags(text)}
+        self._sql92 = [filter_of(text) for kind, text in filters if kind != TAG]
+        self.size = 1 + sum(each.size for each in self._sql92)
+
+    def evaluate(self, data: bytes, start: int, end: int) -> bool:
+        if not (self._tags or self._sql92) or find_property(data, b"TAGS\x01", start, end) in self._tags:
+            return True
+        return any(each.matches(data, start, end) for each in self._sql92)
 
 
 @frozen

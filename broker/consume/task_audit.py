@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from broker.consume.subscriptions import is_tag_type, tag_hashes
+from broker.consume.subscriptions import AnyFilter
 from broker.peer_versions import TASK_READERS_SINCE
-from broker.sql92.filters import filter_of
 from broker.state.proposer import is_committed
 from broker.storage.queue_repair import is_transient
-from broker.storage.records import UNIT_CODE, properties_start
+from broker.storage.records import properties_start, store_timestamp_of
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 INTERVAL_S: Final = 10.0
-TASKS_AT_ONCE: Final = 512
+COMPARISONS_AT_ONCE: Final = 1_024
 
 
 class TaskAudit:
@@ -73,11 +72,9 @@ class TaskAudit:
         passed = await holds.run_steps(holds.passed(topic)) if self._table.is_filtered(topic) else None
         for queue_id, end in (passed or {}).items():
             start = max(self._table.checked_to(topic, queue_id), state.queues.min_offset(topic, queue_id))
-            for first in range(start, end, TASKS_AT_ONCE):
-                if (skipped := await self._skipped(topic, queue_id, first, min(TASKS_AT_ONCE, end - first))) is None:
-                    return
-                count += skipped
-            rows += [[queue_id, end]] * (start < end)
+            skipped, checked = await self._count_skipped(topic, queue_id, range(start, end))
+            count += skipped
+            rows += [[queue_id, checked]] * (start < checked)
         if rows and await log("tasks_checked", topic, rows, count) and count:
             state.log.warning("a work queue drops tasks that match no group's filter", topic=topic, messages=count)
 
@@ -95,28 +92,30 @@ class TaskAudit:
             yield
         return is_unread
 
-    async def _skipped(self, topic: str, queue_id: int, first: int, count: int) -> int | None:
-        """Count the tasks from `first` on that no group has received. Return None if they cannot be read now."""
-        state = self._state
-        if first < state.queues.min_offset(topic, queue_id):
-            return None
-        left = dict(enumerate(UNIT_CODE.iter_unpack(state.queues.units(topic, queue_id, first, count)), first))
-        for group in state.offsets.groups_of(topic):
-            for span, kind, expression in list(self._table.spans(group, topic, queue_id)):
-                if is_tag_type(kind):
-                    codes = tag_hashes(expression)
-                    left = {
-                        at: code
-                        for at, code in left.items()
-                        if at not in span or (codes is not None and code[0] & 0xFFFFFFFF not in codes)
-                    }
-                    continue
-                for at in [at for at in left if at in span]:
-                    if not (data := await state.reader.read_queued(state.queues, topic, queue_id, at)):
-                        return None
-                    if filter_of(expression).matches(data, properties_start(data, 0), len(data)):
-                        del left[at]
-            await trio.lowlevel.checkpoint()
-            if not left:
-                break
-        return len(left)
+    async def _count_skipped(self, topic: str, queue_id: int, offsets: range) -> tuple[int, int]:
+        """Count the tasks that no group has received, and return that with the offset at which the count has stopped.
+
+        It stops at a task that cannot be read now. It also stops at one that a deleted group would have received, which
+        waits for that group's successor for `retention_hours`.
+        """
+        state, count = self._state, 0
+        spans = [each for group in state.offsets.groups_of(topic) for each in self._table.spans(group, topic, queue_id)]
+        unfiltered = [span for span, filters in spans if not filters]
+        filtered = [(span, AnyFilter(filters)) for span, filters in spans if filters and span.stop > offsets.start]
+        departed = [AnyFilter(self._table.filter_of(group, topic)) for group in state.holds.departed(topic)]
+        now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None) or 0
+        kept_from_ms = now_ms - state.config.group.retention_hours * 3_600_000
+        step = max(1, COMPARISONS_AT_ONCE // (1 + len(unfiltered) + sum(each.size for _span, each in filtered)))
+        for offset in offsets:
+            if not offset % step:
+                await trio.lowlevel.checkpoint()
+            if any(offset in span for span in unfiltered):
+                continue
+            if not (data := await state.reader.read_queued(state.queues, topic, queue_id, offset)):
+                return count, offset
+            properties = data, properties_start(data, 0), len(data)
+            if not any(offset in span and each.matches(*properties) for span, each in filtered):
+                if store_timestamp_of(data) >= kept_from_ms and any(each.matches(*properties) for each in departed):
+                    return count, offset
+                count += 1
+        return count, offsets.stop

@@ -153,7 +153,7 @@ class ReceiveHandler:
                     self._dead_letters.move(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue
                 response = encoder.encode(decode_record(data), f"{prefix}{offset}", times)
-                if tags is not None and encoder.tag not in tags:
+                if tags is not None and key.topic == pop.topic and encoder.tag not in tags:
                     # The queue's index has only the tag's hash, and gRPC clients do not compare the text.
                     self._acks.ack(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue

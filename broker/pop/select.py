@@ -26,7 +26,7 @@ from broker.state.machine import BrokerState
 from broker.state.pop_batches import RELEASED_MS, Batch, BatchKey, QueueKey
 from broker.state.pop_order import Window
 from broker.storage.queue_state import QueueState
-from broker.storage.records import UNIT, UNIT_BYTES
+from broker.storage.records import UNIT, UNIT_BYTES, properties_start
 from quorate.remoting.attributes import PRIORITY_FACTOR
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -42,6 +42,8 @@ class MessageFilter:
     codes: frozenset[int] | None = None
     """The accepted tag hashes (their low 32 bits), or None if there is no tag filter."""
     sql92: Filter | None = None
+    own: Filter | None = None
+    """If set, `sql92` covers the whole group, and the pop stops in front of a message that only others want."""
 
 
 @define
@@ -62,6 +64,10 @@ class Selection:
     """For an ordered pop, maps each message's queue offset to the number of times it was delivered before."""
     is_after_reset: bool = False
     """Whether this is the first pop after a reset, which may not be committed yet."""
+    own: Filter | None = None
+    """See `MessageFilter.own`."""
+    is_stopped: bool = False
+    """Whether the message at `next_offset` waits for another member of the group."""
 
     @property
     def queue(self) -> QueueKey:
@@ -198,7 +204,7 @@ class Selector:
         end = queue.max_offset if waits_for_commit else queue.next_offset
         if offset >= end:
             return None
-        selection = Selection(group, topic, queue_id, offset, is_after_reset=is_after_reset)
+        selection = Selection(group, topic, queue_id, offset, is_after_reset=is_after_reset, own=wanted.own)
         try:
             if wanted.sql92 is not None:
                 self._select_by_sql92(selection, wanted.sql92, messages_max, bytes_max)
@@ -214,13 +220,12 @@ class Selector:
         return self.found(selection) if selection.messages or offset < queue.max_offset else None
 
     def found(self, selection: Selection) -> Selection | None:
-        """Move the group past a selection without messages. Return None if the queue has no further message either."""
+        """Move the group past a selection without messages. Return None if it has no further message either."""
         if selection.messages:
             return selection
         self._state.offsets.update(selection.group, selection.topic, selection.queue_id, selection.next_offset)
-        return (
-            selection if selection.next_offset < self._queues.max_offset(selection.topic, selection.queue_id) else None
-        )
+        has_more = selection.next_offset < self._queues.max_offset(selection.topic, selection.queue_id)
+        return selection if has_more and not selection.is_stopped else None
 
     def _select_by_tags(
         self,
@@ -301,6 +306,9 @@ class Selector:
         selection.next_offset = scan.next_offset
         for message in scan.found:
             size, offset, position = _OFFSETS.unpack_from(message)
+            if selection.own and not selection.own.matches(bytes(message), properties_start(message, 0), size):
+                selection.next_offset, selection.is_stopped = offset, True
+                return
             selection.messages.append((offset, position, size))
 
 

@@ -20,7 +20,7 @@ from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
 from broker.consume.offsets import OffsetService
 from broker.consume.pop_waits import ANY_QUEUE, PopWaits, Waiting, WaitKey
 from broker.consume.rates import ConsumeRates
-from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filter, waiting_slots
+from broker.consume.subscriptions import AnyFilter, as_filters, is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
 from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, RETRY_LIMITS_SINCE
@@ -59,6 +59,8 @@ from quorate.remoting.names import validate_group, validate_size, validate_topic
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 MESSAGES_MAX: Final = 32
+FILTERS_AT_ONCE: Final = 8
+"""How many different filters of a group's recent pops from a work queue are remembered."""
 RETRY_FIRST: Final = 0.2
 """Probability that a pop reads the retry topics before the topic itself, so that neither starves the other."""
 FORWARDED_WAIT_MS: Final = 400
@@ -187,12 +189,16 @@ class PopService:
         self._rng = state.env.rng("broker.pop")
         self._popped_at: dict[str, float] = {}
         """The monotonic time of each group's last pop."""
+        self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
+        """By (group, work queue), when each filter was last used, oldest first. The empty one matches everything."""
         self.early_pops = 0
         """How many pops were logged before all of their messages were committed."""
 
     def groups_since(self, moment: float) -> list[str]:
         """Return the groups that have popped since the monotonic time `moment`, and forget the others."""
         self._popped_at = {group: at for group, at in self._popped_at.items() if at >= moment}
+        recent = ((key, {each: at for each, at in row.items() if at >= moment}) for key, row in self._filters.items())
+        self._filters = {key: row for key, row in recent if row}
         return list(self._popped_at)
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
@@ -203,7 +209,6 @@ class PopService:
             return
         if not request.topic.startswith(RETRY_TOPIC_PREFIX):
             self._popped_at[request.group] = self._clock.monotonic()
-        self._groups.subscribers.note_filter(request.group, request.topic, request.expression_type, request.expression)
         if request.messages_max <= 0:
             done(Popped(self._clock.wall_ms(), self._remaining(request)))
         elif not self._state.offsets.has_offsets(request.group, request.topic):
@@ -287,6 +292,8 @@ class PopService:
     def _attempt(self, pop: _Pop) -> bool:
         """Select messages and record the pop in the log. Return False if no message is available."""
         group = pop.request.group
+        if self._state.holds.is_work_queue(pop.request.topic):
+            self._share_tasks(pop)
         if not (allowed := self._rates.allowance(group)):
             key = group, pop.request.topic, pop.request.queue_id
             self._rates.wait(group, key, partial(self._waits.retry, key))
@@ -310,6 +317,22 @@ class PopService:
         elif selections:
             self._complete_empty(pop)  # a scan ended early, and the client pops again at once
         return bool(selections)
+
+    def _share_tasks(self, pop: _Pop) -> None:
+        """Let a pop skip only the tasks that no recent pop of its group wants, as while a deploy changes the filter."""
+        request, subscribers = pop.request, self._groups.subscribers
+        key, own = (request.group, request.topic), as_filters(request.expression_type, request.expression)
+        recent = self._filters.setdefault(key, {})
+        recent.pop(used := tuple(*own), None)
+        recent[used] = self._clock.monotonic()
+        if len(recent) > FILTERS_AT_ONCE:
+            del recent[next(iter(recent))]
+        filters = [] if () in recent else sorted(map(list, recent))
+        if filters != own or pop.wanted.own:
+            pop.wanted = MessageFilter(sql92=AnyFilter(filters), own=AnyFilter(own))
+        if subscribers.is_new_filter(*key, filters):
+            self._batcher.flush()  # these pops have skipped by the former filters
+            subscribers.note_filter(*key, filters)
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
         """Select up to `messages_max` messages from the topic's queues and the group's retry topics.
@@ -456,9 +479,9 @@ class PopService:
             state.proposer.propose_op(("pop_retry_limit", group, limit), ignore_result)
 
     def _logged(self, pop: _Pop, selections: list[Selection], pop_ms: int, failure: Failure | None) -> None:
+        for selection in selections if failure is not None or pop.wanted.own else ():
+            self._waits.wake(*selection.queue)  # other pops may take these messages now, or those behind them
         if failure is not None:
-            for selection in selections:
-                self._waits.wake(*selection.queue)  # other pops may take these messages now
             pop.done(failure)
         else:
             # Messages that were committed together with the pop are readable only at the end of the driver iteration.
@@ -542,7 +565,11 @@ class PopService:
     def _retry(self, pop: _Pop) -> bool:
         config = self._state.topics.get(pop.request.topic)
         is_readable = config is not None and bool(config.perm & self._settings.broker_permission & PERM_READ)
-        return is_readable and self._attempt(pop)
+        if is_readable and self._attempt(pop):
+            return True
+        if is_in_the_way := is_readable and pop.wanted.own is not None and self._remaining(pop.request) > 0:
+            self._complete_empty(pop)  # a pop that waits behind this one may want the next task
+        return is_in_the_way
 
     def _complete_empty(self, pop: _Pop) -> None:
         pop.done(self._withdrawn(pop) or Popped(self._clock.wall_ms()))

@@ -9,12 +9,14 @@ from typing import Final
 
 import msgspec
 
+from broker.consume.subscriptions import AnyFilter, as_filters, is_tag_type
 from broker.context import BrokerContext
+from broker.pop.ack import Receipt
 from broker.pop.service import MESSAGES_REMOVED, TOO_MANY_POLLS, Popped, PoppedBatch, PopRequest
 from broker.remoting.responses import Client, DirectClient, failure_response, respond_later
-from broker.service import LOG_FAILURES, ErrorCode, Failure
+from broker.service import LOG_FAILURES, Callback, ErrorCode, Failure, ignore_result
 from broker.state.pop_leases import Owner, Receiver
-from broker.storage.records import decode_record, join_properties, properties_dict
+from broker.storage.records import decode_record, join_properties, properties_dict, properties_start
 from quorate.remoting.bodies import decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -35,6 +37,8 @@ class PopProcessor:
     def __init__(self, broker: BrokerContext) -> None:
         self._loop = broker.loop
         self._service = broker.pops
+        self._holds = broker.state.holds
+        self._dead_letters = broker.dead_letters
         self._presence = broker.owner_presence
         self._owners = broker.owners
         self._broker_name = broker.config.broker_name
@@ -66,7 +70,24 @@ class PopProcessor:
             self._presence.popped(token)
         revive_queue = ORDERED if pop.is_ordered else self._unordered_pops % REVIVE_QUEUES
         self._unordered_pops += not pop.is_ordered
-        self._service.receive(conn, pop, partial(self._respond, _envelope(request), conn, pop, revive_queue))
+        respond = partial(self._respond, _envelope(request), conn, pop, revive_queue)
+        if self._holds.is_work_queue(topic) and is_tag_type(pop.expression_type) and "takesRetries" not in ext:
+            respond = partial(self._without_other_tags, conn, pop, respond)
+        self._service.receive(conn, pop, respond)
+
+    def _without_other_tags(
+        self, conn: Client, pop: PopRequest, done: Callback[Popped], result: Popped | Failure
+    ) -> None:
+        """Make dead letters of the retried tasks that the client would acknowledge unseen, because of their tags."""
+        if isinstance(result, Popped):
+            wanted = AnyFilter(as_filters(pop.expression_type, pop.expression))
+            for key, messages, _times in (batch for batch in result.batches if batch.key.topic != pop.topic):
+                for offset, data in list(messages.items()):
+                    if not wanted.matches(bytes(data), properties_start(data, 0), len(data)):
+                        del messages[offset]
+                        self._dead_letters.move(conn, Receipt(key, offset, pop.is_ordered), ignore_result)
+            result.batches[:] = [batch for batch in result.batches if batch.messages]
+        done(result)
 
     def _respond(
         self, request: Command, conn: Client, pop: PopRequest, revive_queue: int, result: Popped | Failure

@@ -15,9 +15,10 @@ from broker.state.table import Operation
 if TYPE_CHECKING:
     from broker.state.offsets import OffsetTable
 
-NO_FILTER: Final = ("TAG", "*")
+Filters = list[list[str]]
+"""The [type, expression] of each filter that a group's members use at once. Empty if the group receives everything."""
 FILTERS_KEPT: Final = 8
-"""How many of a group's successive filters are remembered. The oldest then stands for the earlier ones too."""
+"""How many of a group's successive filters are remembered. What it passed before them counts as skipped."""
 
 
 class TaskReaders:
@@ -28,23 +29,23 @@ class TaskReaders:
         self.on_skipped: list[Callable[[str, int], None]] = []
         """Called as (topic, count) for the tasks that no group's filter has matched."""
         self._filters: dict[str, dict[str, list[list[Any]]]] = {}
-        """By topic and group, each [type, expression, {queue id: first offset}], oldest first."""
+        """By topic and group, each [filters, {queue id: first offset}], oldest first."""
         self._checked: dict[str, dict[int, int]] = {}
         self._complete: dict[str, list[str]] = {}
 
     def is_filtered(self, topic: str) -> bool:
         return bool(self._filters.get(topic))
 
-    def filter_of(self, group: str, topic: str) -> tuple[str, str]:
-        """Return the type and the expression of a group's latest filter."""
+    def filter_of(self, group: str, topic: str) -> Filters:
+        """Return a group's latest filters."""
         rows = self._filters.get(topic, {}).get(group)
-        return (rows[-1][0], rows[-1][1]) if rows else NO_FILTER
+        return rows[-1][0] if rows else []
 
-    def spans(self, group: str, topic: str, queue_id: int) -> Iterator[tuple[range, str, str]]:
-        """Yield each range of offsets that a group has passed, with the type and the expression of its filter there."""
+    def spans(self, group: str, topic: str, queue_id: int) -> Iterator[tuple[range, Filters]]:
+        """Yield each range of offsets that a group has passed, with its filters there."""
         end = self._offsets.query(group, topic, queue_id) or 0
-        for kind, expression, starts in reversed(self._filters.get(topic, {}).get(group, [[*NO_FILTER, {}]])):
-            yield range(start := min(end, starts.get(queue_id, 0)), end), kind, expression
+        for filters, starts in reversed(self._filters.get(topic, {}).get(group, [[[], {}]])):
+            yield range(start := min(end, starts.get(queue_id, 0)), end), filters
             end = start
 
     def checked_to(self, topic: str, queue_id: int) -> int:
@@ -58,7 +59,7 @@ class TaskReaders:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
 
-        - ["task_filter", group, topic, type, expression] sets a group's filter from its present offsets on.
+        - ["task_filter", group, topic, filters] sets a group's filters from its present offsets on.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
         - ["task_readers", topic, groups] names the groups that have missed nothing by joining late.
         """
@@ -70,11 +71,14 @@ class TaskReaders:
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
-    def _add_filter(self, _term: int, group: str, topic: str, kind: str, expression: str) -> None:
-        rows = self._filters.setdefault(topic, {}).setdefault(group, [[*NO_FILTER, {}]])
-        rows.append([kind, expression, self._offsets.of_topic(group, topic)])
+    def _add_filter(self, _term: int, group: str, topic: str, filters: Filters) -> None:
+        rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
+        starts = self._offsets.of_topic(group, topic)
+        if len(rows) > 1 and rows[-1][1] == starts:  # nothing was passed with these
+            rows.pop()
+        if rows[-1][0] != filters:
+            rows.append([filters, starts])
         del rows[:-FILTERS_KEPT]
-        rows[0][2] = {}
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)

@@ -191,7 +191,7 @@ class GroupAdmin(AdminRequests):
 
         - `max_reconsume_times` is the number of redeliveries before a message becomes a dead letter (default 16).
         - `retry_queues` is the number of queues in the group's retry topic (default 1). With 0, a message that a
-          consumer reports as failed becomes a dead letter at once.
+          consumer sends back becomes a dead letter at once. Ordered and gRPC consumers still retry.
         - `consume_enable=False` suspends consumption.
         - `orderly=True` makes gRPC consumers receive each queue's messages in order. Remoting consumers, such as this
           client, choose that for themselves when they subscribe.

@@ -67,7 +67,7 @@ class Owner:
         source.topic = topic
         source.pending.add(serial)
         try:
-            yield {"owner": self._token, "popSerial": serial, "clientID": self._client.client_id}
+            yield {"owner": self._token, "popSerial": serial, "clientID": self._client.client_id, "takesRetries": True}
         except BaseException as error:
             source.due_at = -math.inf  # the pop may have taken messages
             if isinstance(error, PullFailed):

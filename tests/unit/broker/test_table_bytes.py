@@ -97,7 +97,7 @@ async def play(folder: Path) -> Node:
     log("window", "G2", "Kept", 3, "writer", 4, window)
     log("subscribers_known", ["Kept"])
     log("raft_groups", ["broker-b"])
-    log("task_filter", "G1", "Kept", "TAG", "t")
+    log("task_filter", "G1", "Kept", [["TAG", "t"]])
     log("tasks_checked", "Kept", [[0, 2]], 1)
     log("task_readers", "Kept", ["G2"])
     log("topic_purge", "Kept", 5_000)

@@ -7,10 +7,12 @@ import quorate
 from broker.cluster.subscriptions import POLL_S
 from broker.consume.task_audit import INTERVAL_S
 from broker.retention.expired import SCAN_INTERVAL_S
+from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
+from quorate.pull import pull_from, subscription_of
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.trims import SHORT, log, pass_traffic
-from tests.support.client.jobs import WORK, declare, expire, finish_all, receive
+from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
@@ -98,8 +100,8 @@ async def test_only_the_tasks_that_every_group_has_skipped_are_counted_on_all_me
         assert await retention_findings(mq)
 
 
-async def test_a_skipped_task_is_counted_although_the_filter_changes_or_its_group_is_deleted(tmp_path):
-    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+async def test_a_skipped_task_waits_for_a_deleted_groups_successor_and_is_then_counted(tmp_path):
+    async with whole_cluster(tmp_path, group={**SHORT, "retention_hours": 0.05}) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g", "slow")
         await send_tagged(mq, "video", "mail")
         assert await finish_all(mq, "g", filter="mail", pop=True) == [b"mail"]
@@ -107,6 +109,8 @@ async def test_a_skipped_task_is_counted_although_the_filter_changes_or_its_grou
         assert await finish_all(mq, "g", pop=True) == [b"video"]
         await mq.admin.delete_group("slow")
         await pass_traffic(cluster.nodes["n0"])
+        assert await expired(mq) == {"g": 0}
+        await trio.sleep(180)
         assert await expired(mq) == {"g": 1}
 
 
@@ -209,3 +213,134 @@ async def test_a_retry_is_delivered_although_the_filter_has_changed(tmp_path, la
         await send_tagged(mq, "mail")
         await expire(mq, cluster, "g", 1)
         assert await finish_all(mq, "g", filter=later, pop=True) == [b"mail"]
+
+
+async def test_a_retry_that_a_stock_pop_client_would_drop_for_its_tag_becomes_a_dead_letter(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "mail", "video")
+        await expire(mq, cluster, "g", 2)
+        taken = await stock_pop(
+            mq._instance, cluster.address("n0"), "g", "jobs", "broker-a", subscription_of("jobs", "video", 0),
+            max_messages=32, invisible_ms=60_000, suspend_s=1, attempt_id=None,
+        )  # fmt: skip
+        await trio.sleep(1)
+        assert [each.message.body for each in taken] == [b"video"]
+        assert [each.body for each in await mq.admin.dead_letters("g")] == [b"mail"]
+
+
+@pytest.mark.parametrize("kind", [{"pop": True}, {"pop": True, "orderly": True}], ids=["pop", "ordered pop"])
+@pytest.mark.parametrize(
+    "new", ["mail || video", "video", quorate.Sql("kind = 'video'")], ids=["wider", "other", "sql"]
+)
+async def test_members_with_different_filters_leave_each_other_their_tasks(tmp_path, kind, new):
+    async def work(client, expression):
+        async with client.subscribe("jobs", group="g", filter=expression, **kind) as inbox:
+            async for message in inbox:
+                got.append(message.body)
+                await message.ack()
+
+    got = []
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g", queues=2)
+        async with quorate.connect(namesrv, env=mq._instance.env) as other, trio.open_nursery() as nursery:
+            for member in ((mq, "mail"), (other, new)):
+                nursery.start_soon(work, *member)
+                await trio.sleep(3)
+            for _ in range(5):
+                await send_tagged(mq, "video", "audio", "mail", "video", "mail")
+                await trio.sleep(1.3)
+            assert sorted(got) == [b"mail"] * 10 + [b"video"] * 10
+            assert await expired(mq) == {"g": 5}
+            nursery.cancel_scope.cancel()
+
+
+@KINDS
+async def test_a_task_whose_tag_only_shares_the_hash_of_the_filter_is_counted(tmp_path, kind):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "BB")
+        assert (await finish_all(mq, "g", filter="Aa", **kind), await expired(mq)) == ([], {"g": 1})
+
+
+async def test_a_task_that_a_followers_pull_skips_is_counted(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        await trio.sleep(1)
+        follower = cluster.address(min(set(cluster.nodes) - {await cluster.leader()}))
+        wanted = subscription_of("jobs", "mail", 0)
+        result = await pull_from(mq._instance, follower, "g", QUEUE, 0, wanted, max_messages=32, suspend_s=0)
+        await mq.pull_consumer("g").commit(QUEUE, result.next_offset)
+        assert ([each.body for each in result.messages], await expired(mq)) == ([b"mail"], {"g": 1})
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_one_of_two_filtered_groups_is_deleted_before_its_successor_starts(tmp_path, pop):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "mail", "old")
+        await send_tagged(mq, "video")
+        assert await finish_all(mq, "old", filter="video", pop=pop) == [b"video"]
+        await send_tagged(mq, "audio", "video", "mail")
+        await mq.admin.delete_group("old")
+        await send_tagged(mq, "video")
+        assert await finish_all(mq, "mail", filter="mail", pop=pop) == [b"mail"]
+        assert await expired(mq) == {"mail": 1}
+        assert await finish_all(mq, "new", filter="video", pop=pop) == [b"video"] * 2
+        assert await expired(mq) == {"mail": 1, "new": 0}
+
+
+async def test_the_dead_letters_of_a_renamed_group_are_held_and_can_reach_its_successor(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "old")
+        await reject(mq, "old")
+        await mq.admin.create_group("new", topics=["jobs"])
+        await mq.admin.delete_group("old")
+        await pass_traffic(cluster.nodes["n0"])
+        await mq.admin.create_group("old")
+        assert await mq.admin.resend_dead_letters("old") == 1
+        await mq.admin.delete_group("old")
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+@pytest.mark.parametrize("attributes", [WORK, HELD], ids=["work queue", "held"])
+@pytest.mark.parametrize("is_gained", [False, True], ids=["new subscriber", "new topic"])
+async def test_messages_wait_for_the_subscribers_of_a_raft_group_that_is_down(tmp_path, attributes, is_gained):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await declare(mq, 0, attributes, "workers")
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            if not is_gained:
+                await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+            await mq.admin.create_group("audit")
+            await trio.sleep(3 * POLL_S)
+            fields = {"consumerGroup": "audit", "topic": "jobs"}
+            await mq.admin.call(first.address("n0"), RequestCode.SUBSCRIBE_GROUP, fields)
+            await first.kill("n0")
+            await trio.sleep(200)
+            await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+            await trio.sleep(40)
+            await mq.send("jobs", "later", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+            assert await finish_all(mq, "workers") == [b"later"]
+            await trio.sleep(60)
+            if is_gained:
+                await pass_traffic(second.nodes["n0"])
+            with pytest.raises(quorate.QuorateError, match="Raft group broker-a is down"):  # as mqadmin asks
+                await mq.admin.call(second.address("n0"), RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "audit"})
+            await first.start("n0")
+            await trio.sleep(40)
+            assert await finish_all(mq, "audit") == [b"later"]
+
+
+async def test_a_stopped_subscriber_reads_an_ordinary_topic_that_a_raft_group_gains_meanwhile(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await declare(mq, 0, {}, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            await trio.sleep(3 * POLL_S)
+            await first.kill("n0")
+            await trio.sleep(200)
+            await mq.admin.create_topic("jobs", queues=1)
+            await mq.send("jobs", "later", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+            monkeypatch.setattr(second.nodes["n0"].group, "is_hot", lambda _position: False)
+            await first.start("n0")
+            await trio.sleep(40)
+            assert await finish_all(mq, "g") == [b"later"]

@@ -229,3 +229,13 @@ async def test_decompression_cannot_make_a_response_huge(
             (got,) = await rig.receive()
             assert (got.body, got.system_properties.delivery_attempt) == (TEXT + b"%d" % number, 1)
             await rig.ok("AckMessage", ack_request(got))
+
+
+async def test_a_tasks_retry_is_delivered_although_the_filter_has_changed(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_topic(attributes="+work.queue=true")
+        await rig.ok("SendMessage", send_request(body=b"mail", tag="mail"))
+        for expression in ("mail || video", "video"):
+            tags = pb.FilterExpression(type=pb.FilterType.TAG, expression=expression)
+            assert bodies(await rig.receive(filter_expression=tags)) == [b"mail"]
+            await trio.sleep(35)
