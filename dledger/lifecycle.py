@@ -29,6 +29,7 @@ from dledger.core.log import LogView
 from dledger.core.membership import Members
 from dledger.core.raft import Raft
 from dledger.core.types import HardState
+from dledger.disk_health import Usage
 from dledger.driver.batch import OpenBatch
 from dledger.driver.driver import Driver
 from dledger.driver.hard_state import NO_SPACE_RETRY_SECONDS
@@ -455,13 +456,14 @@ class LifeCycle:
     async def _fits(self, store: LogStore, client: FetchClient, offer: Manifest) -> bool:
         """Return whether deleting the local log makes room for a peer's. If not, tell the peers what is lacking."""
         run_in_thread, files, folder = self._env.run_in_thread, self._env.files, self._config.data_dir
-        free, _total = await run_in_thread(files.free_space, folder)
+        free, total = await run_in_thread(files.free_space, folder)
         lacks = offer.nbytes - free - await run_in_thread(staged_bytes, files, folder) - _old_bytes(store, offer)
         if lacks <= 0 and _old_bytes(store, offer):
             return True
-        # A copy includes the garbage that its source does not free.
-        holds = LIVE_SHARE_TIGHT * (offer.nbytes - len(offer.segments[-KEPT_CLOSED - 1 :]) * offer.segment_bytes)
-        client.report_shortage(Shortage(max(1, lacks), int(holds)))
+        holds = offer.nbytes - len(offer.segments[-KEPT_CLOSED - 1 :]) * offer.segment_bytes
+        room = int(LIVE_SHARE_TIGHT * (holds - max(0, lacks)))  # a copy includes the garbage that its source leaves
+        is_refusing = Usage(free, total).share >= self._config.disk_watermarks[2]
+        client.report_shortage(Shortage(holds - room, holds, is_refusing))
         return False
 
     async def _make_space(self, driver: Driver, client: FetchClient, offer: Manifest) -> None:
@@ -471,11 +473,21 @@ class LifeCycle:
         if await self._fits(driver.store, client, offer):
             self._give_up_log(driver, "the disk cannot hold both this node's log and the peer's")
 
-    def _adopt(self, driver: Driver, offer: Manifest) -> None:
-        """Follow a peer's trims, or else replace the log with the peer's if that is smaller."""
-        is_smaller = offer.segments and offer.nbytes + offer.segment_bytes < _old_bytes(driver.store, offer)
-        if not driver.retention.follow_trim(offer.retained_range[0]) and is_smaller:
+    def _adopt(self, driver: Driver, offers: dict[str, Manifest]) -> None:
+        """Follow the peers' trims. Or else replace the log with a peer's, if that is smaller, or fits and has more."""
+        offer, voters = min(offers.values(), key=lambda each: each.nbytes), driver.roster.members.voters
+        start, own = offer.retained_range[0], _old_bytes(driver.store, offer)
+        if driver.retention.follow_trim(start):
+            return
+        # A majority must keep its logs meanwhile. Of the members that may do the same, the lowest name goes first.
+        small = offer.nbytes + (KEPT_CLOSED + 1) * offer.segment_bytes
+        keeping = [name for name, each in offers.items() if each.nbytes <= small or name > self._config.node_id]
+        may_drop = len(set(keeping).intersection(voters)) > len(voters) // 2
+        room = -driver.disk.usage.excess(self._config.disk_watermarks[1]) + own * may_drop
+        if may_drop and driver.disk.is_under_pressure and offer.nbytes + offer.segment_bytes < own:
             self._give_up_log(driver, "the disk is full, and a peer's log is smaller")
+        elif driver.retention.lacks_messages and start < driver.store.begin_position and offer.nbytes <= room:
+            self._give_up_log(driver, "the disk has room again for what this node has deleted on its own")
 
     def _give_up_log(self, driver: Driver, reason: str) -> None:
         if isinstance(self._machine, Compacting):  # no other machine can start with a gap in its log
@@ -540,7 +552,7 @@ class LifeCycle:
             store,
             lambda: self._new_installer(log, client, lambda offer: self._make_space(driver, client, offer), store),
             lambda: driver.core.verified_index,
-            lambda offer: self._adopt(driver, offer),
+            lambda offers: self._adopt(driver, offers),
             client if self.counters["installs"] else None,
         )
         driver = Driver(

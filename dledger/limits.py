@@ -155,6 +155,7 @@ class Situation:
     def expired_before_ms(self, config: GroupConfig, *, is_manual: bool) -> int | None:
         """Return the store time before which messages are to be deleted, or None if it is not the time for that."""
         is_time = config.delete_hour in (-1, self.hour) or self.disk.share > config.disk_watermarks[0]
+        is_time = is_time or bool(self.peers)
         is_due = is_manual or (self.are_ages_certain and is_time)
         return int(self.now_ms - config.retention_hours * HOUR_MS) if is_due else None
 

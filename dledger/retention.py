@@ -12,7 +12,7 @@ Each checkpoint records the trimmed position, because replay skips the TRIM entr
 others, and `dledger.compaction` frees their space.
 
 A follower whose disk is nearly full tells the leader how many bytes it lacks, since the leader's disk may be larger. If
-it has no space to store the outcome, it adopts the leader's smaller log. Without a leader, it trims its own log. It
+it has no space to store the outcome, it adopts a peer's smaller log. As a last resort, it trims its own log. It
 records this on disk, and does not become leader until the group has trimmed as far.
 
 Near the log's size limit, or on a nearly full disk, a node saves a checkpoint each time a segment fills up. Deletions
@@ -54,7 +54,9 @@ SCAN_BYTES = 256 * 1024
 """How many bytes at the start of a segment are searched for its first message. That message's timestamp is used to
 compute segment ages."""
 ALONE_AFTER_SECONDS = 10.0
-"""How long a node must be without a leader, or without disk space, before it deletes old segments on its own."""
+"""How long a node must be without a leader before it deletes old segments on its own."""
+STUCK_SECONDS = 30.0
+"""The same for a full follower that has a leader, whose decisions normally arrive sooner."""
 PRESSURE_DECIDE_SECONDS = 2.0
 """The shorter interval between retention checks that applies while the disk is nearly full."""
 REFUSAL_SECONDS = 3 * PRESSURE_DECIDE_SECONDS
@@ -161,6 +163,7 @@ class Retention:
         self._peer_short_until = self._refusing_until = 0.0
         self._checkpoints = (0, 0)
         self._leaderless_since: float | None = env.clock.monotonic()
+        self._role_since = env.clock.monotonic()
         self._full_since: float | None = None
         self._applied_trims: tuple[tuple[int, int], ...] = ((0, 0),)
         """The recently applied TRIM entries, oldest first, as (entry index, log position trimmed to).
@@ -219,6 +222,11 @@ class Retention:
             self.is_unfit = True
 
     @property
+    def lacks_messages(self) -> bool:
+        """Whether this node has deleted on its own what the group still keeps."""
+        return self._local_trim is not None
+
+    @property
     def begin_position(self) -> int:
         """The position where the retained log starts. Older segments may still be on disk, waiting to be deleted."""
         return max(self._store.begin_position, self.trimmed_position)
@@ -272,14 +280,12 @@ class Retention:
         self._wake_up.notify()
 
     def role_changed(self, *, is_leader: bool, leader_known: bool) -> None:
-        self.is_leader = is_leader
+        self.is_leader, self._role_since = is_leader, self._env.clock.monotonic()
         if leader_known:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = self._env.clock.monotonic()
-        if is_leader and self._local_trim is not None:
-            self._decide_soon()
-        elif leader_known and self._local_trim is not None:
+        if leader_known and not is_leader and self._local_trim is not None:
             self.is_unfit = True  # as leader, it would delete what the others still have
 
     def checkpoint_saved(self, index: int) -> None:
@@ -425,11 +431,11 @@ class Retention:
             self._disk.full_peer = None
             await self._help_itself()
             await self._report_shortage()
-        elif self._local_trim is not None:
-            # This node leads, but its log begins later than the group has agreed.
-            self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
-        else:
+        elif self._local_trim is None:
             await self._decide_for_group(wanted, is_manual=is_manual)
+        elif self._env.clock.monotonic() >= self._role_since + ALONE_AFTER_SECONDS:
+            # This node's log begins later than the group has agreed, and no other member has taken over.
+            self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
 
     async def _make_room_to_delete(self) -> None:
         """Give up preallocated space if other files have left too little for the checkpoint or file that frees more."""
@@ -451,7 +457,7 @@ class Retention:
         if (peer := now.full_peer()) is not None:
             if self._disk.full_peer is None:
                 self._log.warning("the disk of a follower is nearly full: client messages are refused", peer=peer)
-            self._disk.full_peer, self._is_manual = peer, True
+            self._disk.full_peer = peer
             self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
         elif self._env.clock.monotonic() >= self._refusing_until:
             self._disk.full_peer = None
@@ -466,8 +472,21 @@ class Retention:
                 has_unneeded = await live.hide(plan.room)
                 now = evolve(now, floor=self._machine.trim_floor(), has_unneeded=has_unneeded)
                 plan = decide(config, now, is_manual=is_manual)
-        if plan is not None and plan.position > self.begin_position:
+        if plan is not None and plan.position > self.begin_position and await self._is_safe(live, plan):
             self._propose(plan)
+
+    async def _is_safe(self, live: LiveData | None, plan: Plan) -> bool:
+        """Return whether a trim is forced, or else still deletes nothing that is needed."""
+        if live is None or plan.is_forced:
+            return True
+        try:
+            await live.check_trim(plan.position)
+        except OSError as error:
+            if not live.is_transient(error):
+                raise
+            self._released = 0
+            return False
+        return plan.position <= self._machine.trim_floor()
 
     def _expire(self, live: LiveData, now: Situation, *, is_manual: bool) -> None:
         """Have the state machine hide the expired messages that no trim can reach."""
@@ -641,7 +660,7 @@ class Retention:
         return target, False
 
     async def _help_itself(self) -> None:
-        """Free space on a follower that has had no leader for a while, or no space to store the leader's decisions."""
+        """Free space on a follower that has had no leader or no space for a while, or fetch again what it gave up."""
         now, compactor = self._env.clock.monotonic(), self._compactor
         is_stuck = compactor is not None and compactor.is_stuck
         if not self._disk.is_full and not (is_stuck and self._disk.is_refusing):
@@ -649,8 +668,11 @@ class Retention:
         elif self._full_since is None:
             self._full_since = now
         if self._leaderless_since is None:
-            if self._full_since is not None and now - self._full_since >= ALONE_AFTER_SECONDS:
-                await self._catch_up.shrink()
+            since = self._role_since if self.lacks_messages else self._full_since
+            if since is not None and now - since >= ALONE_AFTER_SECONDS:
+                await self._catch_up.compare_with_peers()
+            if self._full_since is not None and now - self._full_since >= STUCK_SECONDS and not self._store.can_write:
+                await self._trim_locally(is_stuck=is_stuck)  # the leader may lack a quorum for its decision
             return
         if now - self._leaderless_since > ALONE_LEADS_AFTER_SECONDS:
             self.is_unfit = False

@@ -166,7 +166,7 @@ class ExpiredMessages:
                 self.of(group, topic)
 
     def _needed_deleted(self, delayed: Iterator[int | None]) -> None:
-        if self._is_in_log_order:
+        if self._is_in_log_order or self._state.raft.has_trimmed_alone:
             self._lost_to = self._state.queues.trimmed_to
             for _ in self._count_in_flight():
                 pass  # without a pause, because the next entry may remove them from the table

@@ -185,16 +185,20 @@ class TopicRetention:
     async def _raise(
         self, topics: Iterable[str], wanted: Callable[[str], Awaitable[Floors | None]], *, is_finished: bool = False
     ) -> bool:
-        """Raise the floors of `topics` towards `wanted(topic)`, and return whether that was committed."""
+        """Raise the floors of `topics` towards `wanted(topic)`, and return whether all of that was committed."""
         state, hider = self._state, self._hider
         found: list[tuple[str, TopicConfig | None, Operation]] = []
 
+        is_whole = True
+
         async def log() -> bool:
+            nonlocal is_whole
             ops = [
                 hider.lowered(op, self._starts(topic) if is_finished else hider.popped_meanwhile(op))
                 for topic, config, op in found
                 if state.topics.get(topic) is config and not state.topics.is_pending(topic)
             ]
+            is_whole &= len(ops) == len(found)
             found.clear()
             return await hider.log(ops)
 
@@ -206,7 +210,7 @@ class TopicRetention:
             pins = sum(len(op[4]) for _topic, _config, op in found if op[4:])
             if (len(found) >= TOPICS_PER_ENTRY or pins >= PINS_PER_ENTRY) and not await log():
                 return False
-        return await log()
+        return await log() and is_whole
 
     # ------------------------------------------------------------------------------------------------ finished messages
 
@@ -325,6 +329,12 @@ class TopicRetention:
                 await self._audit_tasks()
                 await _unless_transient(self._hide_finished(is_short=True), None)
         return self.may_compact
+
+    async def check_trim(self, position: int) -> None:
+        def may_expire(topic: str) -> bool:
+            return topic not in self._state.holds and topic not in SYSTEM_TOPICS and owner_of(topic) is None
+
+        await visible.check_trim(self._state.queues, position, may_expire)
 
     async def hide(self, room: int) -> bool:
         if self._cannot_compact:

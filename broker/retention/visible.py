@@ -20,7 +20,6 @@ import trio
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT_NUMBERS, UNIT_RANGE, numbers_of
-from dledger.core.types import BODY_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -34,6 +33,8 @@ RESAMPLED_AT: Final = 1 / 16
 """A queue's mean message size is measured again once this share of its messages has changed."""
 BLOCK_UNITS: Final = 4_096
 """An exact measurement remembers the size of each aligned block of this many messages, and so reads it only once."""
+CHECKED_BYTES: Final = 64 * 1024
+"""A measurement compares its largest entry with the log from this size on."""
 LISTED_RANGES: Final = 1_024
 LISTED_BYTES: Final = 1 << 20
 SKIPPED_AT_ONCE: Final = 200
@@ -75,13 +76,24 @@ def bytes_between(queues: QueueTable, queue: QueueState, low: int, high: int) ->
     return sum(sizes) * (high - low) // len(sizes) if sizes else 0
 
 
-def _checked_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
-    """Return the size of the messages at the offsets [low, high). Raises UnitsLost if their entries are implausible."""
-    units = queues.files.units(queue, low, high)
-    sizes = numbers_of(units)[_SIZE::UNIT_NUMBERS]
-    nbytes, span = sum(sizes), UNIT_RANGE.unpack(units[-UNIT_RANGE.size :])[0] - UNIT_RANGE.unpack_from(units)[0]
-    if nbytes - sizes[-1] > span or (nbytes > BODY_BYTES_MAX and max(sizes) > BODY_BYTES_MAX):
-        raise queues.files.reject(queue, low, high)
+async def _check_entry(queues: QueueTable, queue: QueueState, offset: int) -> None:
+    """Raise UnitsLost unless the entry at an offset, if that is visible, points to its message."""
+    if (log := queues.log) is None or offset not in range(*settled(queues, queue)):
+        return
+    position, size, _code = queues.files.unit(queue, offset)
+    head = await log.read_cold(position, _RECORD.size)
+    if head is None and position < log.committed_position and log.is_unreadable(position):
+        return  # the repair of that damage needs a listing
+    is_right = head is not None and _RECORD.unpack(head) == (size, position) and head[20:28] == offset.to_bytes(8)
+    if not is_right and offset in range(*settled(queues, queue)):
+        raise queues.files.reject(queue, offset, offset + 1)
+
+
+async def _checked_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
+    """Return the size of the messages at the offsets [low, high). Raises UnitsLost if a flipped bit inflates it."""
+    sizes = numbers_of(queues.files.units(queue, low, high))[_SIZE::UNIT_NUMBERS]
+    if (nbytes := sum(sizes)) >= CHECKED_BYTES and (largest := max(sizes)) >= CHECKED_BYTES:
+        await _check_entry(queues, queue, low + sizes.index(largest))
     return nbytes
 
 
@@ -97,7 +109,7 @@ async def exact_bytes(queues: QueueTable, queue: QueueState, low: int, high: int
         if is_whole and block in known:
             nbytes += known[block]
         else:
-            nbytes += (size := _checked_bytes(queues, queue, low, stop))
+            nbytes += (size := await _checked_bytes(queues, queue, low, stop))
             if is_whole:
                 known[block] = size
                 await trio.lowlevel.checkpoint()
@@ -175,23 +187,31 @@ def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Ite
 
 async def _check_omitted(queues: QueueTable, queue: QueueState, offsets: tuple[int, int]) -> None:
     """Raise UnitsLost unless the entries on both sides of a listing, which it omits, point to their messages."""
-    log, beside, max_offset = queues.log, [-1, _NO_END], queue.max_offset
-    for side, offset in enumerate(offsets):
-        if log is None or offset not in range(*settled(queues, queue)):
-            continue
-        position, size, _code = queues.files.unit(queue, offset)
-        beside[side] = position
-        if offset in queue.checked_offsets:
-            continue
-        head = await log.read_cold(position, _RECORD.size)
-        if head is None and log.is_unreadable(position):
-            continue  # the damage is repaired by way of this listing
-        is_right = head is not None and _RECORD.unpack(head) == (size, position) and head[20:28] == offset.to_bytes(8)
-        if not is_right and offset in range(*settled(queues, queue)):
-            raise queues.files.reject(queue, offset, offset + 1)
-    queue.checked_offsets = offsets
-    if log is not None and offsets[0] + 1 == offsets[1]:
-        queue.gap = beside[0], beside[1], max_offset
+    low, high = settled(queues, queue)
+    after, before = (
+        queues.files.unit(queue, offset)[0] if low <= offset < high else otherwise
+        for offset, otherwise in zip(offsets, (-1, _NO_END), strict=True)
+    )
+    for offset in dict.fromkeys(offsets):
+        if offset not in queue.checked_offsets:
+            await _check_entry(queues, queue, offset)
+    if (low, high) == settled(queues, queue):
+        queue.checked_offsets = tuple(offset for offset in offsets if offset < high)
+        queue.gap = (after, before, high) if offsets[0] + 1 == offsets[1] else queue.gap
+
+
+async def check_trim(queues: QueueTable, position: int, may_expire: Callable[[str], bool]) -> None:
+    """Raise UnitsLost unless each queue's entries on both sides of `position` are right, before a trim up to there.
+
+    That does not matter in a topic that `may_expire`, if the trim is meant to delete some of its messages.
+    """
+
+    async def check(queue: QueueState) -> None:
+        offset = offset_at(queues, queue, position)
+        if offset == queue.min_offset or not may_expire(queue.topic):
+            await _check_omitted(queues, queue, (offset - 1, offset))
+
+    await visit_queues(queues, check)
 
 
 async def list_ranges(

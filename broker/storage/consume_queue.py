@@ -287,7 +287,7 @@ class QueueTable:
         queue = self.get(topic, queue_id)
         if queue is None or max(from_offset, queue.min_offset) >= queue.max_offset:
             return None
-        return self.files.unit(queue, max(from_offset, queue.min_offset))[0]
+        return self.files.checked_position(queue, max(from_offset, queue.min_offset))
 
     def _read_ahead(self, queue: QueueState, start: int, end: int) -> bytes:
         """Read the index entries for the queue offsets [start, end) from disk or from the read-ahead cache."""
@@ -538,7 +538,10 @@ class QueueTable:
         low = max(queue.min_offset, min(high, self.floor(queue.topic, queue.queue_id)))
         try:
             if first_position:
-                low = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
+                found = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
+                if found > low:
+                    self.files.checked_position(queue, found - 1)
+                low = found
             queue.settled_to = first_position
         except OSError as error:
             if not is_transient(error):

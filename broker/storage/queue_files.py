@@ -141,6 +141,18 @@ class QueueFiles:
         in_files = self.read(queue, start, min(end, first)) if start < min(end, first) else b""
         return in_files + queue.tail[max(0, start - first) * UNIT_BYTES : max(0, end - first) * UNIT_BYTES]
 
+    def checked_position(self, queue: QueueState, offset: int) -> int:
+        """Return the log position at an existing offset, for a decision to delete.
+
+        Entries have no checksums, so this raises UnitsLost unless the position lies between those of its neighbours.
+        """
+        start, end = max(queue.min_offset, offset - 1), min(queue.max_offset, offset + 2)
+        positions: list[int] = [unit[0] for unit in UNIT.iter_unpack(self.units(queue, start, end))]
+        is_last_wrong = end == queue.tail_offset and positions[-1] != queue.last_position
+        if start < queue.tail_offset and (is_last_wrong or positions != sorted(positions)):
+            raise self.reject(queue, start, end)
+        return positions[offset - start]
+
     def read(self, queue: QueueState, start: int, end: int) -> bytes:
         """Read the ConsumeQueue entries for the queue offsets [start, end) from disk.
 

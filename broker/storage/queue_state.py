@@ -63,8 +63,8 @@ class QueueState:
         """
         self.start_position = 0
         """A log position before all of the queue's messages, and after those of a deleted topic of the same name."""
-        self.checked_offsets = -1, -1
-        """The entries that compaction last compared with their messages."""
+        self.checked_offsets: tuple[int, ...] = ()
+        """The entries that retention last compared with their messages."""
         self.gap = 0, 0, 0
         """Two positions between which compaction has found no message, and `max_offset` at that time."""
         self.block_bytes: dict[int, int] = {}

@@ -865,7 +865,7 @@ class Driver:
             self.lag.note(now, self.store.last_index)
             self.lag.note_peers(now, self._written_by_peers())
         is_ok = self.disk.health_change(is_unfit=self.retention.is_unfit)
-        has_space = self.disk.is_stable()
+        has_space = self.disk.is_stable() and not self.retention.lacks_messages
         if is_ok is not None or has_space != self.core.has_space:
             self._inbox.append(DiskState(now, self.disk.is_ok, has_space))
 

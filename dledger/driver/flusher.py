@@ -255,6 +255,7 @@ class LogFlusher:
                 self._disk.is_full = is_full
                 relief = "disk full: using the last segment" if store.disk_full else "disk has free space again"
                 self._log.warning("disk full" if is_full else relief)
+                self._segment_closed()  # retention must act before the last segment is used up
             if store.disk_full:
                 await self._clock.sleep(DISK_FULL_RETRY_SECONDS)
             else:

@@ -206,15 +206,15 @@ class Installer:
         self._offered = offered if is_whole else None
         return offered
 
-    async def smallest_offer(self) -> Manifest | None:
-        """Return the smallest complete list of files that a peer has, if any."""
-        offers = []
+    async def offers(self) -> dict[str, Manifest]:
+        """Return the list of files of each peer that serves, and has all of its files."""
+        offers = {}
         for source in self._client.sources():
             with suppress(_Failed):
-                if await self._ask_for_offer(source) is self._offered:
-                    offers.append(self._offered)
+                if (offer := await self._ask_for_offer(source)) is self._offered:
+                    offers[source] = offer
         self._release_leases()
-        return min(offers, key=lambda each: each.nbytes, default=None)
+        return offers
 
     async def _pull_from(self, source: str, wanted_index: int, is_needed: Callable[[], bool]) -> FetchedLog | None:
         env = self._env
@@ -438,11 +438,11 @@ class SegmentCatchUp:
         store: LogStore,
         make_installer: Callable[[], Installer],
         verified_index: Callable[[], int],
-        adopt: Callable[[Manifest], None],
+        adopt: Callable[[dict[str, Manifest]], None],
         installed_by: FetchClient | None = None,
     ) -> None:
         """`verified_index()` returns the index up to which the local log `store` is known to match the leader's log.
-        `adopt` is given a peer's list of files, after `shrink`.
+        `adopt` is given the peers' lists of files, by `compare_with_peers`.
 
         Pass a client as `installed_by` if this process has installed segments before.
         """
@@ -465,10 +465,10 @@ class SegmentCatchUp:
             await self._make_installer().discard()
         return True
 
-    async def shrink(self) -> None:
-        """Look for a peer's log that takes less space, on a node whose own disk is too full to get there."""
-        if (offer := await self._make_installer().smallest_offer()) is not None and not self._downloading.locked():
-            self._adopt(offer)
+    async def compare_with_peers(self) -> None:
+        """Show the peers' logs to `adopt`, on a node that replication cannot bring to their state."""
+        if (offers := await self._make_installer().offers()) and not self._downloading.locked():
+            self._adopt(offers)
 
     def need(self, first_index: int) -> None:
         """Start fetching the entries before `first_index` in the background, as whole segments.

@@ -1,6 +1,5 @@
 """No visible message is deleted for space that a member can free by itself, or for the way its files lie."""
 
-import errno
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -8,90 +7,31 @@ from pathlib import Path
 import pytest
 import trio
 
-import quorate
 from broker.retention import visible
 from dledger.store.format import RETAINED_FOLDER
-from dledger.store.incoming import INCOMING_FOLDER, IncomingLog
-from dledger.store.log_store import LogStore
-from dledger.store.retained import RetainedFiles, RetainedWriter
+from dledger.store.incoming import INCOMING_FOLDER
+from dledger.store.retained import RetainedFiles
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import NO_WINDOW, after_scans, compact, retained_files
+from tests.support.broker.small_disks import (
+    DELETING,
+    DISK_BYTES,
+    fill_to,
+    folder_of,
+    interleave,
+    leader_and_follower,
+    leave_behind,
+    small_disks,
+    used_bytes,
+)
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, log, store
-from tests.support.client.jobs import HELD, WORK, declare, finish_all
+from tests.support.client.jobs import HELD, WORK, declare
 from tests.support.client.whole_cluster import whole_cluster
-
-DISK_BYTES = 40 * SEGMENT_BYTES
-PART = SEGMENT_BYTES // 11
-"""Ten messages of this size fill a segment."""
-DELETING = {**SMALL, "delete_when_full": True}
-
-
-def used_bytes(folder):
-    paths = (
-        each for name in ("log", RETAINED_FOLDER, f"{INCOMING_FOLDER}/*") for each in Path(folder).glob(f"{name}/*")
-    )
-    return sum(each.stat().st_size for each in paths)
 
 
 @pytest.fixture
 def foreign(monkeypatch):
-    """Give each node a small disk. Return the bytes that other programs take there, by the node's Raft directory."""
-    taken = Counter()
-
-    def free(folder):
-        return DISK_BYTES - taken[folder] - used_bytes(folder)
-
-    def within_disk(owner, name, needs):
-        write = getattr(owner, name)
-
-        def checked(self, *arguments):
-            folder = getattr(self, "_folder", None) or str(Path(self.path).parents[1])
-            if free(folder) < needs:
-                raise OSError(errno.ENOSPC, "No space left on device")
-            return write(self, *arguments)
-
-        monkeypatch.setattr(owner, name, checked)
-
-    monkeypatch.setattr(RealFiles, "free_space", lambda _, at: (max(0, free(at)), DISK_BYTES))
-    within_disk(IncomingLog, "put", SEGMENT_BYTES)
-    within_disk(LogStore, "_create_spare", SEGMENT_BYTES)
-    within_disk(RetainedWriter, "finish", 1)
-    return taken
-
-
-def folder_of(node):
-    return node.config.group.data_dir
-
-
-def fill_to(foreign, node, share):
-    foreign[folder_of(node)] = int(DISK_BYTES * share) - used_bytes(folder_of(node))
-
-
-async def leader_and_follower(cluster):
-    leader = await cluster.leader()
-    return cluster.nodes[leader], next(name for name in cluster.nodes if name != leader)
-
-
-async def leave_behind(mq, cluster, name):
-    """Kill a follower, and pass garbage until the others have compacted all that it has."""
-    end = cluster.nodes[name].group.end_position
-    await cluster.kill(name)
-    await mq.admin.create_topic("garbage", queues=1)
-    for _ in range(20):
-        if all(node.group.log_position > end + SEGMENT_BYTES for node in cluster.nodes.values()):
-            return
-        await interleave(cluster.nodes[await cluster.leader()], 2, garbage=10)
-        await mq.admin.purge_topic("garbage")
-        await trio.sleep(6)
-    pytest.fail("the log was not compacted")
-
-
-async def interleave(node, segments, **counts):
-    """Fill segments with ten messages each, of which each topic gets its count."""
-    for _ in range(segments):
-        for topic, count in counts.items():
-            await store(node, topic, count, nbytes=PART)
-    await trio.sleep(1)  # followers receive in batches
+    return small_disks(monkeypatch)
 
 
 @pytest.mark.usefixtures("foreign")
@@ -178,69 +118,25 @@ async def test_adjacent_missing_files_are_repaired_into_files_of_the_usual_size(
         assert 0 < leader.state.queues.min_offset("jobs", 0) <= 8
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_by_default_a_full_disk_rejects_sends_until_the_backlog_is_consumed(tmp_path, foreign, role):
-    async with whole_cluster(tmp_path, 1 if role == "leader" else 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
-        leader = cluster.nodes[await cluster.leader()]
-        await declare(mq, 0, WORK, "g")
-        await mq.admin.create_topic("events", queues=1)
-        await interleave(leader, 1, events=10)
-        await interleave(leader, 18, jobs=10)
-        fill_to(foreign, next(each for each in cluster.nodes.values() if (each is leader) == (role == "leader")), 0.95)
-        await trio.sleep(40)
-        with pytest.raises(quorate.SendFailed, match=r"not finished yet: let the consumers catch up.*quorate doctor"):
-            await mq.send("jobs", "new")
-        assert leader.state.queues.min_offset("events", 0) > 0, "ordinary messages still make room"
-        assert len(await finish_all(mq, "g")) == 180
-        await trio.sleep(40)
-        assert (await mq.send("jobs", "new")).queue_offset == 180
-
-
-async def test_a_group_whose_disks_have_no_room_for_a_segment_still_elects_a_leader_and_is_drained(tmp_path, foreign):
-    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
-        leader = cluster.nodes[await cluster.leader()]
-        await declare(mq, 0, WORK, "g")
-        await interleave(leader, 20, jobs=10)
-        for node in cluster.nodes.values():
-            fill_to(foreign, node, 1)
-        await store(leader, "jobs", 1, nbytes=SEGMENT_BYTES // 2)
-        await after_scans(lambda: not any(node.group.is_ready_leader for node in cluster.nodes.values()))
-        await after_scans(lambda: any(node.group.is_ready_leader for node in cluster.nodes.values()))
-        assert len(await finish_all(mq, "g")) == 201
-        await trio.sleep(40)
-        assert (await mq.send("jobs", "new")).queue_offset == 201
-
-
-async def test_a_follower_with_a_full_disk_adopts_the_leaders_smaller_log(tmp_path, foreign):
-    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
-        leader, name = await leader_and_follower(cluster)
-        node = cluster.nodes[name]
-        await declare(mq, 1, HELD, "g")
-        await mq.admin.create_topic("garbage", queues=1, attributes=HELD)
-        await interleave(leader, 20, garbage=10)
-        fill_to(foreign, node, 1)
-        for _ in range(2):
-            await store(leader, "garbage", 1, nbytes=SEGMENT_BYTES * 3 // 4)
-        await mq.admin.purge_topic("garbage")
-        await after_scans(lambda: node.group.is_serving and node.group.statistics().disk_usage < 0.75)
-        await after_scans(lambda: node.state.applied_index == leader.state.applied_index)
-        assert node.state.queues.offsets_of("jobs", 0) == (0, 1)
-        await trio.sleep(10)
-        await mq.send("jobs", "new")
-
-
-async def test_a_member_with_too_small_a_disk_for_the_install_makes_ordinary_messages_expire(tmp_path, foreign):
+async def test_the_garbage_in_the_source_of_an_install_hides_nothing(tmp_path, foreign, monkeypatch):
     group = {**SMALL, "segments_behind_bytes": 2 * SEGMENT_BYTES}
     async with whole_cluster(tmp_path, 3, group=group, **NO_WINDOW) as (mq, _, cluster):
         leader, name = await leader_and_follower(cluster)
-        await declare(mq, 1, HELD, "g")
-        await mq.admin.create_topic("events", queues=1)
-        foreign[folder_of(cluster.nodes[name])] = DISK_BYTES * 6 // 10
+        small, free_space = folder_of(cluster.nodes[name]), RealFiles.free_space
+        monkeypatch.setattr(
+            RealFiles, "free_space", lambda files, at: free_space(files, at) if at == small else (1 << 40, 1 << 40)
+        )
+        for node in cluster.nodes.values():
+            foreign[folder_of(node)] = 0 if folder_of(node) == small else -(1 << 40)
+        for topic in ("events", "garbage"):
+            await mq.admin.create_topic(topic, queues=1)
+        await interleave(leader, 20, events=10)
         await cluster.kill(name)
-        await interleave(leader, 18, events=10)
+        await interleave(leader, 200, garbage=10)
+        await mq.admin.purge_topic("garbage")
         node = await cluster.start(name)
-        await after_scans(lambda: node.state.queues.max_offset("events", 0) == 180, limit=120)
-        assert node.state.queues.min_offset("jobs", 0) == 0 and 0 < node.state.queues.min_offset("events", 0) < 140
+        await after_scans(lambda: node.state.applied_index == leader.state.applied_index and node.group.is_serving)
+        assert node.state.queues.offsets_of("events", 0) == (0, 200)
 
 
 async def test_a_round_examines_each_retained_file_a_few_times(tmp_path, monkeypatch):

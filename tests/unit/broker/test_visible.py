@@ -78,6 +78,20 @@ async def test_a_message_that_is_pinned_during_a_listing_is_listed_once(tmp_path
     assert set(found).isdisjoint(ranges["A"][10:17])
 
 
+async def test_a_floor_that_rises_while_a_listing_reads_the_log_leaves_later_messages_in_later_listings(
+    tmp_path, monkeypatch
+):
+    node, ranges = filled(tmp_path, A=[1] * 4, B=[1] * 4)
+
+    async def rise(_queues, queue, _offset):
+        if queue.topic == "A" and not queue.min_offset:
+            hide(node, "A", 2)
+
+    monkeypatch.setattr(visible, "_check_entry", rise)
+    await listed(node, ranges["B"][0][0], ranges["A"][1][0])
+    assert set(ranges["A"][2:]) <= set(await listed(node, ranges["A"][1][0], node.group.end_position))
+
+
 async def test_a_topic_that_is_deleted_during_a_listing_does_not_end_it(tmp_path):
     node, ranges = filled(tmp_path, A=[1] * 30, B=[1] * 30)
     found = await listed(node, 0, node.group.end_position, lambda: log(node, ("topic_del", "A")))

@@ -561,14 +561,15 @@ async def test_a_local_trim_waits_before_it_starts() -> None:
     assert machine.trims == [] and not kept.is_unfit
 
 
-def test_a_node_that_trimmed_locally_plans_a_trim_as_soon_as_it_leads() -> None:
+@pytest.mark.parametrize(("led_s", "proposed"), [(5, []), (10, [SEGMENT])])
+async def test_a_leader_that_trimmed_locally_lets_others_take_over_before_it_trims_the_group(led_s, proposed) -> None:
     kept, _ = retention(Shelf(6), applied=12)
+    plans, kept._local_trim = [], SEGMENT
+    kept._propose = plans.append
     kept.role_changed(is_leader=True, leader_known=True)
-    kept._local_trim = SEGMENT
-    kept.role_changed(is_leader=False, leader_known=True)
-    assert not kept._is_due
-    kept.role_changed(is_leader=True, leader_known=True)
-    assert kept._is_due
+    kept._role_since -= led_s
+    await kept._decide()
+    assert [plan.position for plan in plans] == proposed and kept.lacks_messages
 
 
 async def test_a_local_trim_keeps_entries_that_no_checkpoint_covers() -> None:

@@ -1,0 +1,181 @@
+"""A full disk rejects sends instead of deleting needed messages, and its node recovers without an operator."""
+
+from contextlib import suppress
+
+import pytest
+import trio
+
+import quorate
+from dledger.errors import Overloaded
+from tests.support.broker.compaction import NO_WINDOW, after_scans
+from tests.support.broker.small_disks import (
+    DELETING,
+    DISK_BYTES,
+    PART,
+    fill_to,
+    folder_of,
+    interleave,
+    leader_and_follower,
+    small_disks,
+)
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
+from tests.support.client.jobs import HELD, WORK, declare, finish_all
+from tests.support.client.whole_cluster import whole_cluster
+
+
+@pytest.fixture
+def foreign(monkeypatch):
+    return small_disks(monkeypatch)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_by_default_a_full_disk_rejects_sends_until_the_backlog_is_consumed(tmp_path, foreign, role):
+    async with whole_cluster(tmp_path, 1 if role == "leader" else 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(leader, 1, events=10)
+        await interleave(leader, 18, jobs=10)
+        fill_to(foreign, next(each for each in cluster.nodes.values() if (each is leader) == (role == "leader")), 0.95)
+        await trio.sleep(40)
+        with pytest.raises(quorate.SendFailed, match=r"not finished yet: let the consumers catch up.*quorate doctor"):
+            await mq.send("jobs", "new")
+        assert leader.state.queues.min_offset("events", 0) > 0, "ordinary messages still make room"
+        assert len(await finish_all(mq, "g")) == 180
+        await trio.sleep(40)
+        assert (await mq.send("jobs", "new")).queue_offset == 180
+
+
+async def test_a_group_whose_disks_have_no_room_for_a_segment_still_elects_a_leader_and_is_drained(tmp_path, foreign):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        await declare(mq, 0, WORK, "g")
+        await interleave(leader, 20, jobs=10)
+        for node in cluster.nodes.values():
+            fill_to(foreign, node, 1)
+        await store(leader, "jobs", 1, nbytes=SEGMENT_BYTES // 2)
+        await after_scans(lambda: not any(node.group.is_ready_leader for node in cluster.nodes.values()))
+        await after_scans(lambda: any(node.group.is_ready_leader for node in cluster.nodes.values()))
+        assert len(await finish_all(mq, "g")) == 201
+        await trio.sleep(40)
+        assert (await mq.send("jobs", "new")).queue_offset == 201
+
+
+async def test_a_follower_with_a_full_disk_adopts_the_leaders_smaller_log(tmp_path, foreign):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        node = cluster.nodes[name]
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("garbage", queues=1, attributes=HELD)
+        await interleave(leader, 20, garbage=10)
+        fill_to(foreign, node, 1)
+        for _ in range(2):
+            await store(leader, "garbage", 1, nbytes=SEGMENT_BYTES * 3 // 4)
+        await mq.admin.purge_topic("garbage")
+        await after_scans(lambda: node.group.is_serving and node.group.statistics().disk_usage < 0.75)
+        await after_scans(lambda: node.state.applied_index == leader.state.applied_index)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 1)
+        await trio.sleep(10)
+        await mq.send("jobs", "new")
+
+
+async def test_a_member_with_too_small_a_disk_for_the_install_makes_ordinary_messages_expire(tmp_path, foreign):
+    group = {**SMALL, "segments_behind_bytes": 2 * SEGMENT_BYTES}
+    async with whole_cluster(tmp_path, 3, group=group, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("events", queues=1)
+        foreign[folder_of(cluster.nodes[name])] = DISK_BYTES * 6 // 10
+        await cluster.kill(name)
+        await interleave(leader, 18, events=10)
+        node = await cluster.start(name)
+        await after_scans(lambda: node.state.queues.max_offset("events", 0) == 180, limit=120)
+        assert node.state.queues.min_offset("jobs", 0) == 0 and 0 < node.state.queues.min_offset("events", 0) < 140
+
+
+@pytest.mark.parametrize("deletes", ["auto", False])
+async def test_sends_are_rejected_for_a_full_follower_that_waits_for_an_install(tmp_path, foreign, deletes):
+    group = {**SMALL, "segments_behind_bytes": 2 * SEGMENT_BYTES, "delete_when_full": deletes}
+    async with whole_cluster(tmp_path, 3, group=group, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        await declare(mq, 0, WORK, "g")
+        await interleave(leader, 5, jobs=10)
+        fill_to(foreign, cluster.nodes[name], 0.93)
+        await cluster.kill(name)
+        await interleave(leader, 15, jobs=10)
+        await cluster.start(name)
+        await after_scans(lambda: leader.group.statistics().disk_rejection)
+        with pytest.raises(quorate.SendFailed, match=f"the disk of {name} is nearly full"):
+            await mq.send("jobs", "new")
+
+
+def burst(node, topic):
+    """Append three segments at once, which uses up the preallocated ones before any node can react."""
+    with suppress(Overloaded):
+        for _ in range(30):
+            node.state.proposer.append(topic.encode(), 0, 0, 0, 0, bytes(8), 0, bytes(PART), b"")
+
+
+async def test_two_followers_that_can_store_no_decision_free_space_on_their_own(tmp_path, foreign):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(leader, 20, events=10)
+        for node in [each for each in cluster.nodes.values() if each is not leader]:
+            fill_to(foreign, node, 1)
+        burst(leader, "events")
+        await after_scans(lambda: leader.state.queues.max_offset("events", 0) == 230, limit=120)
+        await after_scans(lambda: all(node.group.statistics().disk_ok for node in cluster.nodes.values()))
+        await mq.send("events", "new")
+
+
+async def test_a_node_that_trimmed_alone_fetches_the_messages_again_once_it_has_room(tmp_path, foreign):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        node, others = cluster.nodes[name], [each for each in cluster.nodes if each != name]
+        await declare(mq, 0, {}, "g")
+        await interleave(leader, 20, jobs=10)
+        await cluster.kill(others.pop())
+        await cluster.kill(others.pop())
+        fill_to(foreign, node, 1)
+        node.group._driver.disk.uses_last_segment = node.group._driver.disk.is_full = True
+        await after_scans(lambda: node.group.first_position)
+        foreign.clear()
+        for other in set(cluster.configs) - {name}:
+            await cluster.start(other)
+        await after_scans(lambda: node.group.is_serving and node.state.queues.offsets_of("jobs", 0) == (0, 200))
+        await after_scans(lambda: node.group.statistics().disk_ok)
+
+
+async def test_a_node_that_trims_alone_counts_the_delayed_messages(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("events", queues=1, attributes=HELD)
+        for number in range(5):
+            await mq.send("jobs", str(number), delay=86_400)
+        await interleave(node, 20, events=10)
+        fill_to(foreign, node, 1)
+        burst(node, "events")
+        await after_scans(lambda: node.group.statistics().counters["trimmed_alone"])
+        await after_scans(lambda: node.broker.expired.of("g", "jobs") == 5)
+
+
+async def test_two_full_followers_replace_their_logs_one_after_the_other(tmp_path, foreign):
+    group = {**SMALL, "fetch_bytes_per_second": SEGMENT_BYTES}
+    async with whole_cluster(tmp_path, 3, group=group, **NO_WINDOW) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        followers = [node for node in cluster.nodes.values() if node is not leader]
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("garbage", queues=1, attributes=HELD)
+        await interleave(leader, 20, garbage=10)
+        for node in followers:
+            fill_to(foreign, node, 1)
+            foreign[folder_of(node)] += 2 * SEGMENT_BYTES  # so that no retained file fits either
+        await mq.admin.purge_topic("garbage")
+
+        def are_replaced():
+            assert any(node.group.is_serving for node in followers), "only the leader has the held message"
+            return all(node.group.counters["installs"] and node.group.is_serving for node in followers)
+
+        await after_scans(are_replaced, limit=120)
