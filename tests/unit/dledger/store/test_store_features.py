@@ -124,10 +124,10 @@ async def test_scrub_finds_damage_in_unread_entries(tmp_path: Path) -> None:
 
 async def test_entries_are_written_while_a_trim_waits_for_the_disk(tmp_path: Path) -> None:
     store = await fresh(test_env(tmp_path), tmp_path)
-    await append(store, ENTRIES[:-3])
+    await append(store, ENTRIES[:-4])
     await store.sync()
     there = store._env.run_in_thread
-    left = list(ENTRIES[-3:])
+    left = list(ENTRIES[-4:])
 
     async def run_in_thread(function: Callable[..., Any], *args: Any) -> Any:
         entry = left.pop(0)
