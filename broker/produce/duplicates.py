@@ -198,9 +198,9 @@ class Duplicates:
         if original.topic == _HALF and state.transactions.is_open(original.queue_offset):
             return False  # a purge spares it
         # A work queue also hides the tasks that are finished, and a system topic the messages that are delivered.
-        is_removed = (
-            state.is_hidden(original) and topic == original.topic and not state.holds.is_work_queue(topic.decode())
-        )
+        is_purged = state.tables.purged_before.is_fenced(topic, b"", original.store_timestamp)
+        may_be_finished = topic != original.topic or (state.holds.is_work_queue(topic.decode()) and not is_purged)
+        is_removed = state.is_hidden(original) and not may_be_finished
         return is_removed or state.tables.purges.is_fenced(topic, b"", position)
 
     def _may_be_rolled_back(self, original: Record) -> bool:

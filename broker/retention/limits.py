@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import trio
 
 from broker.jobs import TOO_MANY_READS
-from broker.peer_versions import COMPACTION_SINCE, FLOORS_SINCE, KEEP_NEEDED_SINCE, upgrade_problem
+from broker.peer_versions import COMPACTION_SINCE, FLOORS_SINCE, KEEP_NEEDED_SINCE, PURGED_BEFORE_SINCE, upgrade_problem
 from broker.retention import visible
 from broker.retention.dead_letters import ResentLetters
 from broker.retention.expired import PAUSE_PER_SCAN, SCAN_INTERVAL_S
@@ -428,7 +428,13 @@ class TopicRetention:
             done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
         else:
             floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}
-            self._log_purge(topic, floors, [], done)
+            # A repeated send must tell a purged task from a finished one, and the floors do not.
+            state, before_ms = self._state, min(before_ms, self._state.staging.last_store_ms + 1)
+            is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
+            is_logged = (
+                is_new and state.holds.is_work_queue(topic) and not state.raft.older_members(PURGED_BEFORE_SINCE)
+            )
+            self._log_purge(topic, floors, [("topic_purge_before", topic, before_ms)] if is_logged else [], done)
 
     def _purge_all(self, topic: str, done: Callback[int]) -> None:
         try:

@@ -115,6 +115,7 @@ class ReplicatedTables:
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
         self.task_readers = self.add("task_readers", TaskReaders(self.offsets))
         self.raft_groups = self.add("raft_groups", KnownRaftGroups())
+        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before"))
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

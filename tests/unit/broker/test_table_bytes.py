@@ -100,6 +100,7 @@ async def play(folder: Path) -> Node:
     log("task_filter", "G1", "Kept", [["TAG", "t"]])
     log("tasks_checked", "Kept", [[0, 2]], 1)
     log("task_readers", "Kept", ["G2"])
+    log("topic_purge_before", "Kept", START_MS)
     log("topic_purge", "Kept", 5_000)
     log("topic_put", TopicConfig(topic_name="Gone"))
     node.settle()
