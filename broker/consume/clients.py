@@ -138,14 +138,21 @@ class ConsumerGroup:
             del self.subscriptions[topic]
         return bool(gone)
 
+    def reported_by(self, conn: Caller, topic: str) -> Subscription | None:
+        """Return the subscription to `topic` that the member on `conn` last reported."""
+        member = self.members.get(conn)
+        return None if member is None else self.reported.get(member.client_id, {}).get(topic)
+
+    def newest_reported(self, topic: str) -> Subscription | None:
+        """Return the subscription of the member that has joined last, of those that subscribe to `topic`."""
+        return next(filter(None, (self.reported_by(conn, topic) for conn in reversed(self.members))), None)
+
     def version_known_of(self, conn: Caller, topic: str) -> int:
         """Return the version of the subscription to `topic` that the client on `conn` last reported.
 
         If that client has reported none, return the version of the group's subscription.
         """
-        member = self.members.get(conn)
-        own = self.reported.get(member.client_id, {}).get(topic) if member is not None else None
-        return (own or self.subscriptions[topic]).version
+        return (self.reported_by(conn, topic) or self.subscriptions[topic]).version
 
     def record(self, client_id: str, subscriptions: list[Subscription]) -> dict[str, Subscription]:
         """Record a client's subscriptions, and return its previous ones."""

@@ -19,6 +19,7 @@ from broker.service import BUSY, DISK_FULL, LOG_UNAVAILABLE, Callback, Caller, D
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
+from broker.state.topics import retry_topic
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate.remoting.bodies import TopicConfig
@@ -259,7 +260,7 @@ class OffsetService:
         offset = self._state.offsets.query(group, topic, queue_id)
         if offset is not None and offset >= 0:
             return offset
-        if topic in self._state.holds:
+        if topic in self._state.holds or (topic == retry_topic(group) and self._state.holds.is_holder(group)):
             return self._state.holds.start(group, topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")

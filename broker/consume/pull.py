@@ -213,7 +213,7 @@ class PullService:
             return None
         self._offsets.pulled[request.group, request.topic, request.queue_id] = request.offset
         filters, subscribers = None, self._groups.subscribers
-        if request.has_subscription and request.topic in self._state.holds:
+        if request.has_subscription and self._state.holds.is_work_queue(request.topic):
             used = as_filters(request.expression_type, request.expression)
             if subscribers.is_new_filter(request.group, request.topic, used):
                 subscribers.note_filter(request.group, request.topic, filters := used)
@@ -312,6 +312,8 @@ class PullService:
                 f"queueId[{request.queue_id}] is illegal, topic:[{request.topic}] "
                 f"topicConfig.readQueueNums:[{topic.read_queue_nums}] consumer:[{pull.caller.peer_text}]",
             )
+        if self._state.holds.is_work_queue(request.topic) and (failure := self._agree_on_filter(pull)) is not None:
+            return failure
         if not request.has_subscription:
             return self._use_subscription(pull, group)
         if request.expression != ALL and (problem := validate_filter(request.expression)) is not None:
@@ -321,6 +323,23 @@ class PullService:
         if not request.expression:
             return Failure(ErrorCode.INVALID_FILTER, "parse the consumer's subscription failed")
         return self._use_filter(pull, request.expression_type, request.expression)
+
+    def _agree_on_filter(self, pull: _Pull) -> Failure | None:
+        """Reject a member that would skip tasks by another filter than the newest member's, as during a deploy.
+
+        Any other member's pull gets that member's own filter, because clients drop what that does not match.
+        """
+        request, group = pull.request, self._groups.clients.consumer_group(pull.request.group)
+        if group is None or group.message_model == "BROADCASTING":
+            return None
+        own, newest = group.reported_by(pull.caller, request.topic), group.newest_reported(request.topic)
+        if own is not None and newest is not None and own.filters != newest.filters:
+            message = f"a newer member reads the work queue {request.topic} with another filter: give all the same"
+            return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
+        if not request.has_subscription and (used := own or newest) and used.version >= request.subscription_version:
+            request.has_subscription = True
+            request.expression_type, request.expression = used.expression_type, used.expression
+        return None
 
     def _use_subscription(self, pull: _Pull, config: SubscriptionGroupConfig) -> Failure | None:
         """Use the filter that the group sent in its heartbeats. Fails unless the group subscribes to the topic."""

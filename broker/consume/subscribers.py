@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.consume.offsets import is_new_queue
-from broker.consume.subscriptions import as_filters, is_tag_type
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import Done, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
@@ -75,10 +74,6 @@ class Subscribers:
         state, connected = self._state, self._clients.consumer_group(group)
         if state.is_ready_leader and connected is not None and connected.message_model != "BROADCASTING":
             for topic in connected.reported.get(client_id, ()):
-                # The pulls of a push consumer need not carry its filter.
-                if connected.consume_type == "CONSUME_PASSIVELY" and (used := connected.subscriptions.get(topic)):
-                    expression = used.expression if is_tag_type(used.expression_type) else used.valid_expression
-                    self.note_filter(group, topic, as_filters(used.expression_type, expression))
                 if topic not in state.holds or state.offsets.has_offsets(group, topic):
                     continue
                 if state.offsets.delta_size < ROWS_PER_ENTRY:

@@ -75,7 +75,7 @@ def as_filters(kind: str | None, expression: str | None) -> list[list[str]]:
     is_tags = is_tag_type(kind)
     if not expression or (is_tags and tag_hashes(expression) is None):
         return []
-    return [[TAG if is_tags else SQL92, expression]]
+    return [[TAG, "||".join(sorted(set(split_tags(expression))))] if is_tags else [SQL92, expression]]
 
 
 class AnyFilter(Filter):
@@ -108,6 +108,10 @@ class Subscription:
     """The group's newest SQL92 expression that compiles."""
     valid_version: int = 0
     """The version of `valid_expression`."""
+
+    @property
+    def filters(self) -> list[list[str]]:
+        return as_filters(self.expression_type, self.expression)
 
     @classmethod
     def of(

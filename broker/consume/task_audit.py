@@ -32,6 +32,12 @@ class TaskAudit:
         self._state = state
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
+        state.on_topics_changed.append(self._topics_changed)
+
+    def _topics_changed(self, names: list[str]) -> None:
+        """Correct the offsets of a topic that has become a work queue at once, before sends overtake them."""
+        for topic in filter(self._state.holds.is_work_queue, names if self._state.is_ready_leader else ()):
+            list(self._correct_offsets(topic))
 
     async def run(self) -> None:
         """Examine the work queues periodically, until cancelled."""
@@ -99,7 +105,8 @@ class TaskAudit:
         waits for that group's successor for `retention_hours`.
         """
         state, count = self._state, 0
-        spans = [each for group in state.offsets.groups_of(topic) for each in self._table.spans(group, topic, queue_id)]
+        groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
+        spans = [each for group in groups for each in self._table.spans(group, topic, queue_id)]
         unfiltered = [span for span, filters in spans if not filters]
         filtered = [(span, AnyFilter(filters)) for span, filters in spans if filters and span.stop > offsets.start]
         departed = [AnyFilter(self._table.filter_of(group, topic)) for group in state.holds.departed(topic)]

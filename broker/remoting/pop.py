@@ -16,7 +16,7 @@ from broker.pop.service import MESSAGES_REMOVED, TOO_MANY_POLLS, Popped, PoppedB
 from broker.remoting.responses import Client, DirectClient, failure_response, respond_later
 from broker.service import LOG_FAILURES, Callback, ErrorCode, Failure, ignore_result
 from broker.state.pop_leases import Owner, Receiver
-from broker.storage.records import decode_record, join_properties, properties_dict, properties_start
+from broker.storage.records import decode_record, join_properties, properties_dict
 from quorate.remoting.bodies import decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -30,6 +30,9 @@ REVIVE_QUEUES: Final = 8
 
 Quorate has no such queues, but POP responses must still contain a revive queue id.
 """
+JAVA_RETRIES: Final = 16
+JAVA_GIVES_UP_MS: Final = 4 * 3_600_000
+"""By default, Java's POP consumer acknowledges a failed message that has had this many retries and is this old."""
 _ACCEPTED: Final = (ErrorCode.TOO_MANY_POLLS, ErrorCode.OVERLOADED, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.INTERNAL)
 
 
@@ -37,7 +40,7 @@ class PopProcessor:
     def __init__(self, broker: BrokerContext) -> None:
         self._loop = broker.loop
         self._service = broker.pops
-        self._holds = broker.state.holds
+        self._state = broker.state
         self._dead_letters = broker.dead_letters
         self._presence = broker.owner_presence
         self._owners = broker.owners
@@ -71,19 +74,23 @@ class PopProcessor:
         revive_queue = ORDERED if pop.is_ordered else self._unordered_pops % REVIVE_QUEUES
         self._unordered_pops += not pop.is_ordered
         respond = partial(self._respond, _envelope(request), conn, pop, revive_queue)
-        if self._holds.is_work_queue(topic) and is_tag_type(pop.expression_type) and "takesRetries" not in ext:
-            respond = partial(self._without_other_tags, conn, pop, respond)
+        if topic in self._state.holds and "takesRetries" not in ext:
+            respond = partial(self._without_dropped, conn, pop, respond)
         self._service.receive(conn, pop, respond)
 
-    def _without_other_tags(
-        self, conn: Client, pop: PopRequest, done: Callback[Popped], result: Popped | Failure
-    ) -> None:
-        """Make dead letters of the retried tasks that the client would acknowledge unseen, because of their tags."""
-        if isinstance(result, Popped):
-            wanted = AnyFilter(as_filters(pop.expression_type, pop.expression))
+    def _without_dropped(self, conn: Client, pop: PopRequest, done: Callback[Popped], result: Popped | Failure) -> None:
+        """Make dead letters of the held retries that a stock client may acknowledge without having finished them.
+
+        It does so if it does not subscribe to their tags, or if their last attempt fails.
+        """
+        if isinstance(result, Popped) and (group := self._state.groups.find(pop.group)) is not None:
+            tags = AnyFilter(as_filters(None, pop.expression) if is_tag_type(pop.expression_type) else [])
+            last = max(JAVA_RETRIES, group.retry_max_times, pop.retry_limit or 0)
+            old_ms = self._state.env.clock.wall_ms() - JAVA_GIVES_UP_MS
             for key, messages, _times in (batch for batch in result.batches if batch.key.topic != pop.topic):
-                for offset, data in list(messages.items()):
-                    if not wanted.matches(bytes(data), properties_start(data, 0), len(data)):
+                for offset, record in [(offset, decode_record(data)) for offset, data in messages.items()]:
+                    is_last = record.reconsume_times >= last and record.born_timestamp < old_ms
+                    if is_last or not tags.matches(record.properties, 0, len(record.properties)):
                         del messages[offset]
                         self._dead_letters.move(conn, Receipt(key, offset, pop.is_ordered), ignore_result)
             result.batches[:] = [batch for batch in result.batches if batch.messages]

@@ -338,8 +338,8 @@ def _print_loss(loss: Mapping[str, Any]) -> None:
     rows = [(row["topic"], number(row["offsets"]), number(row["lag"])) for row in loss["topics"]]
     if "keeps_progress" in loss:
         waiting = total_of([loss["retries"], *(row["lag"] for row in loss["topics"])])
-        click.echo(f"its work queues keep {number(waiting)} unfinished messages for their next group")
-        click.echo(f"to drop them: {command('topic', 'purge', loss['topics'][0]['topic'])}")
+        click.echo(f"its work queues keep {number(waiting)} unfinished messages for their other or next groups")
+        click.echo(f"if no other group needs any task there: {command('topic', 'purge', loss['topics'][0]['topic'])}")
     else:
         headings = ("topic", "offsets lost", "unconsumed messages")
         click.echo(table(headings, rows) if rows else "the group has no offsets")

@@ -6,6 +6,7 @@ import trio
 import quorate
 from broker.cluster.subscriptions import POLL_S
 from broker.consume.task_audit import INTERVAL_S
+from broker.remoting import pop as remoting_pop
 from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
@@ -22,6 +23,22 @@ KINDS = pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}]
 async def send_tagged(mq, *tags):
     for tag in tags:
         await mq.send("jobs", tag, tag=tag, properties={"kind": tag})
+
+
+async def work(mq, expression, kind, got):
+    async with mq.subscribe("jobs", group="g", filter=expression, **kind) as inbox:
+        async for message in inbox:
+            got.append(message.body)
+            await message.ack()
+
+
+async def pop_as_stock_client(mq, cluster, tags):
+    taken = await stock_pop(
+        mq._instance, cluster.address("n0"), "g", "jobs", "broker-a", subscription_of("jobs", tags, 0),
+        max_messages=32, invisible_ms=60_000, suspend_s=1, attempt_id=None,
+    )  # fmt: skip
+    await trio.sleep(1)
+    return [each.message.body for each in taken]
 
 
 async def expired(mq):
@@ -143,8 +160,8 @@ async def test_an_offset_that_was_stored_beyond_the_end_skips_no_task(tmp_path, 
         await declare(mq, 2, {}, "g")
         await log(cluster.nodes["n0"], "offsets", [["g", "jobs", 0, 3]])
         await mq.admin.create_topic("jobs", attributes=WORK)
-        await trio.sleep(2 * SCAN_INTERVAL_S)
         await mq.send("jobs", "2")
+        await trio.sleep(2 * SCAN_INTERVAL_S)
         assert sorted(await finish_all(mq, "g", **kind)) == [b"0", b"1", b"2"]
 
 
@@ -207,9 +224,10 @@ async def test_nothing_about_filters_or_raft_groups_is_logged_while_a_member_is_
 
 
 @pytest.mark.parametrize("later", ["video", quorate.Sql("kind = 'video'")], ids=["tags", "sql"])
-async def test_a_retry_is_delivered_although_the_filter_has_changed(tmp_path, later):
+@pytest.mark.parametrize("attributes", [WORK, HELD], ids=["work queue", "held"])
+async def test_a_retry_is_delivered_although_the_filter_has_changed(tmp_path, later, attributes):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
-        await declare(mq, 0, WORK, "g")
+        await declare(mq, 0, attributes, "g")
         await send_tagged(mq, "mail")
         await expire(mq, cluster, "g", 1)
         assert await finish_all(mq, "g", filter=later, pop=True) == [b"mail"]
@@ -220,12 +238,7 @@ async def test_a_retry_that_a_stock_pop_client_would_drop_for_its_tag_becomes_a_
         await declare(mq, 0, WORK, "g")
         await send_tagged(mq, "mail", "video")
         await expire(mq, cluster, "g", 2)
-        taken = await stock_pop(
-            mq._instance, cluster.address("n0"), "g", "jobs", "broker-a", subscription_of("jobs", "video", 0),
-            max_messages=32, invisible_ms=60_000, suspend_s=1, attempt_id=None,
-        )  # fmt: skip
-        await trio.sleep(1)
-        assert [each.message.body for each in taken] == [b"video"]
+        assert await pop_as_stock_client(mq, cluster, "video") == [b"video"]
         assert [each.body for each in await mq.admin.dead_letters("g")] == [b"mail"]
 
 
@@ -234,18 +247,12 @@ async def test_a_retry_that_a_stock_pop_client_would_drop_for_its_tag_becomes_a_
     "new", ["mail || video", "video", quorate.Sql("kind = 'video'")], ids=["wider", "other", "sql"]
 )
 async def test_members_with_different_filters_leave_each_other_their_tasks(tmp_path, kind, new):
-    async def work(client, expression):
-        async with client.subscribe("jobs", group="g", filter=expression, **kind) as inbox:
-            async for message in inbox:
-                got.append(message.body)
-                await message.ack()
-
     got = []
     async with whole_cluster(tmp_path) as (mq, namesrv, _):
         await declare(mq, 0, WORK, "g", queues=2)
         async with quorate.connect(namesrv, env=mq._instance.env) as other, trio.open_nursery() as nursery:
             for member in ((mq, "mail"), (other, new)):
-                nursery.start_soon(work, *member)
+                nursery.start_soon(work, *member, kind, got)
                 await trio.sleep(3)
             for _ in range(5):
                 await send_tagged(mq, "video", "audio", "mail", "video", "mail")
@@ -344,3 +351,77 @@ async def test_a_stopped_subscriber_reads_an_ordinary_topic_that_a_raft_group_ga
             await first.start("n0")
             await trio.sleep(40)
             assert await finish_all(mq, "g") == [b"later"]
+
+
+@pytest.mark.parametrize("kind", [{}, {"order_by": "key"}], ids=["pull", "by key"])
+@pytest.mark.parametrize("stays", ["mail", "mail || video"], ids=["rolled back", "completed"])
+async def test_a_member_with_a_former_filter_pulls_nothing_during_a_deploy(tmp_path, kind, stays):
+    got, scopes = [], {"mail": trio.CancelScope(), "mail || video": trio.CancelScope()}
+
+    async def member(expression):
+        with scopes[expression]:
+            async with quorate.connect(namesrv, env=mq._instance.env) as client:
+                await work(client, expression, kind, got)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), trio.open_nursery() as nursery:
+        await declare(mq, 0, WORK, "g", queues=2)
+        for expression in scopes:
+            nursery.start_soon(member, expression)
+            await trio.sleep(5)
+        for number, tag in enumerate(["video", "video", "mail", "mail"] * 3):
+            await mq.send("jobs", tag, tag=tag, queue=quorate.MessageQueue("jobs", "broker-a", number % 2))
+        assert (await expired(mq), len(got)) == ({"g": 0}, 6)
+        next(scope for expression, scope in scopes.items() if expression != stays).cancel()
+        await trio.sleep(30)
+        assert (await expired(mq), len(got)) == (({"g": 3}, 9) if stays == "mail" else ({"g": 0}, 12))
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["recent", "old"])
+async def test_an_attempt_whose_failure_java_would_acknowledge_becomes_a_dead_letter(tmp_path, monkeypatch, is_old):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        for _ in range(remoting_pop.JAVA_RETRIES):
+            await expire(mq, cluster, "g", 1)
+        if is_old:
+            monkeypatch.setattr(remoting_pop, "JAVA_GIVES_UP_MS", 1_000)
+        taken = await pop_as_stock_client(mq, cluster, "*")
+        assert (len(taken), len(await mq.admin.dead_letters("g"))) == (not is_old, is_old)
+
+
+async def test_a_group_that_has_never_run_is_not_known_to_receive_a_deleted_groups_tasks(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "mail", "old")
+        await trio.sleep(INTERVAL_S)
+        await send_tagged(mq, "video")
+        async with mq.subscribe("jobs", group="old", filter="video", pop=True) as inbox:
+            await (await receive(inbox)).nak(delay=30)
+        await mq.admin.delete_group("old", clean_offsets=False)
+        await trio.sleep(60)
+        assert await finish_all(mq, "mail", filter="mail") == []
+        assert await expired(mq) == {"mail": 0}
+        assert await finish_all(mq, "video", filter="video") == [b"video"]
+
+
+async def test_a_holder_starts_at_the_first_message_of_its_retry_topic(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK)
+        await mq.admin.create_group("g", retry_queues=0)
+        await reject(mq, "g")
+        await mq.admin.resend_dead_letters("g")
+        monkeypatch.setattr(cluster.nodes["n0"].group, "is_hot", lambda _position: False)
+        assert await mq.pull_consumer("g").query(quorate.MessageQueue("%RETRY%g", "broker-a", 0)) == 0
+
+
+async def test_a_repeated_task_is_stored_again_after_a_partial_purge_unless_it_was_finished(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "purged", message_id="purged")
+        await trio.sleep(2)
+        await mq.send("jobs", "finished", message_id="finished")
+        assert await mq.admin.purge_topic("jobs", before=mq.clock.wall_ms() - 1_000) == 1
+        assert await finish_all(mq, "g") == [b"finished"]
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        for name in ("purged", "finished") * 2:
+            await mq.send("jobs", name, message_id=name)
+        assert await finish_all(mq, "g") == [b"purged"]
