@@ -16,26 +16,23 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 
 import trio
 from attrs import evolve, frozen
 
-from dledger.compaction import LIVE_SHARE_TIGHT
 from dledger.config import GroupConfig
 from dledger.core.errors import LocalError
 from dledger.core.log import LogView
 from dledger.core.membership import Members
 from dledger.core.raft import Raft
 from dledger.core.types import HardState
-from dledger.disk_health import Usage
 from dledger.driver.batch import OpenBatch
 from dledger.driver.driver import Driver
 from dledger.driver.hard_state import NO_SPACE_RETRY_SECONDS
 from dledger.driver.roster import known_members
 from dledger.errors import CoreStopped, FormatError, LedgerError, LogDamaged, NoSpace, Reopen
-from dledger.limits import KEPT_CLOSED, Shortage
+from dledger.install_space import InstallSpace
 from dledger.machine import Compacting, StateMachine
 from dledger.recovery.fetch import FetchClient, FetchEndpoint, FetchServer, LogSource
 from dledger.recovery.gaps import fill_gaps
@@ -47,7 +44,6 @@ from dledger.store.checkpoint import read_checkpoint
 from dledger.store.failure import has_failed, is_cache_kept
 from dledger.store.faults import EntryDamaged, refuse_faults
 from dledger.store.format import FORMAT_FILE, Format, check_format, read_format
-from dledger.store.incoming import INCOMING_FOLDER, staged_bytes
 from dledger.store.log_store import LogStore, format_folder, is_blank
 from dledger.store.manifest import Manifest
 from dledger.store.meta import MetaFile, boot_tag
@@ -426,73 +422,19 @@ class LifeCycle:
         self._state = "installing"
         # This node may have acknowledged entries that the segments do not hold.
         await log.meta.save_recovering(True)
-        self._installer = self._new_installer(log, client, partial(self._drop_old_log, log.store, client))
+        self._installer = self._new_installer(log, client, self._new_space(log, client).drop_old_log)
         self._pulled = await self._installer.pull(lambda: 1, lambda: not phase.is_loss_accepted)
         self._installer = None
         self._state = "repairing"
         return self._pulled is not None
 
-    async def _drop_old_log(self, store: LogStore, client: FetchClient, offer: Manifest) -> None:
-        """Delete the local log, because a peer's log would not fit beside it. Raises StoreFailed.
-
-        What lies before the peer's segments goes first, and the rest only if that was not enough. If the install does
-        not finish, the gap counts as damage, or the tables as lost, so the next start fetches them again.
-        """
-        start, end = offer.retained_range
-        if await store.make_room():
-            return
-        if not store.retained.nbytes and not any(each.base < end for each in store.closed_segments()[:-1]):
-            if not await self._fits(store, client, offer) or not isinstance(self._machine, Compacting):
-                return
-            end = offer.segments[-1].base
-        # The download may rely on the retained files, and the base record needs a little space.
-        await self._env.run_in_thread(self._env.files.remove_tree, f"{self._config.data_dir}/{INCOMING_FOLDER}")
-        await store.replace(store.begin_position, min(end, store.first_position), None)
-        with suppress(LogDamaged):
-            await store.trim(start)
-            if start < end:
-                await store.replace(store.begin_position, end, None)
-
-    async def _fits(self, store: LogStore, client: FetchClient, offer: Manifest) -> bool:
-        """Return whether deleting the local log makes room for a peer's. If not, tell the peers what is lacking."""
-        run_in_thread, files, folder = self._env.run_in_thread, self._env.files, self._config.data_dir
-        free, total = await run_in_thread(files.free_space, folder)
-        lacks = offer.nbytes - free - await run_in_thread(staged_bytes, files, folder) - _old_bytes(store, offer)
-        if lacks <= 0 and _old_bytes(store, offer):
-            return True
-        holds = offer.nbytes - len(offer.segments[-KEPT_CLOSED - 1 :]) * offer.segment_bytes
-        room = int(LIVE_SHARE_TIGHT * (holds - max(0, lacks)))  # a copy includes the garbage that its source leaves
-        is_refusing = Usage(free, total).share >= self._config.disk_watermarks[2]
-        client.report_shortage(Shortage(holds - room, holds, is_refusing))
-        return False
-
-    async def _make_space(self, driver: Driver, client: FetchClient, offer: Manifest) -> None:
-        """Free disk space for a peer's log while this node serves."""
-        if driver.retention.follow_trim(offer.retained_range[0]):
-            return
-        if await self._fits(driver.store, client, offer):
-            self._give_up_log(driver, "the disk cannot hold both this node's log and the peer's")
-
-    def _adopt(self, driver: Driver, offers: dict[str, Manifest]) -> None:
-        """Follow the peers' trims. Or else replace the log with a peer's, if that is smaller, or fits and has more."""
-        offer, voters = min(offers.values(), key=lambda each: each.nbytes), driver.roster.members.voters
-        start, own = offer.retained_range[0], _old_bytes(driver.store, offer)
-        if driver.retention.follow_trim(start):
-            return
-        # A majority must keep its logs meanwhile. Of the members that may do the same, the lowest name goes first.
-        small = offer.nbytes + (KEPT_CLOSED + 1) * offer.segment_bytes
-        keeping = [name for name, each in offers.items() if each.nbytes <= small or name > self._config.node_id]
-        may_drop = len(set(keeping).intersection(voters)) > len(voters) // 2
-        room = -driver.disk.usage.excess(self._config.disk_watermarks[1]) + own * may_drop
-        if may_drop and driver.disk.is_under_pressure and offer.nbytes + offer.segment_bytes < own:
-            self._give_up_log(driver, "the disk is full, and a peer's log is smaller")
-        elif driver.retention.lacks_messages and start < driver.store.begin_position and offer.nbytes <= room:
-            self._give_up_log(driver, "the disk has room again for what this node has deleted on its own")
-
-    def _give_up_log(self, driver: Driver, reason: str) -> None:
-        if isinstance(self._machine, Compacting):  # no other machine can start with a gap in its log
+    def _new_space(self, log: OpenLog, client: FetchClient) -> InstallSpace:
+        def give_up_log(driver: Driver, reason: str) -> None:
             self._lacks_tables = True
             driver.reopen(reason)
+
+        allowed = give_up_log if isinstance(self._machine, Compacting) else None
+        return InstallSpace(self._env, self._config, log.store, log.identity.segment_bytes, client, allowed)
 
     def _new_installer(
         self,
@@ -548,11 +490,12 @@ class LifeCycle:
             lambda peer: driver.core.is_waiting_for(peer),
             on_damage=lambda error: driver.damaged(error),
         )
+        space = self._new_space(log, client)
         catch_up = SegmentCatchUp(
             store,
-            lambda: self._new_installer(log, client, lambda offer: self._make_space(driver, client, offer), store),
+            lambda: self._new_installer(log, client, partial(space.make_space, driver), store),
             lambda: driver.core.verified_index,
-            lambda offers: self._adopt(driver, offers),
+            lambda offers: space.adopt(driver, offers),
             client if self.counters["installs"] else None,
         )
         driver = Driver(
@@ -683,11 +626,6 @@ class LifeCycle:
     async def _stop_driver(self, driver: Driver) -> None:
         await self._stop_wanted.wait()
         driver.stop()
-
-
-def _old_bytes(store: LogStore, offer: Manifest) -> int:
-    """Return the bytes that `_drop_old_log` can free."""
-    return store.retained.nbytes + len(store.closed_segments()[:-1]) * offer.segment_bytes
 
 
 def identify(env: Env, config: GroupConfig, log: Logger) -> Format:

@@ -25,7 +25,6 @@ import struct
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import Literal
-from zlib import crc32
 
 from attrs import evolve
 
@@ -40,10 +39,11 @@ from dledger.limits import AHEAD, HOUR_MS, KEPT_CLOSED, Closed, Plan, Shortage, 
 from dledger.machine import Compacting, EntryView, LiveData, StateMachine
 from dledger.recovery.install import SegmentCatchUp
 from dledger.store.log_store import RESERVES_PER_SEGMENT, LogStore
+from dledger.store.lone_trim import drop_lone_trim, read_lone_trim, write_lone_trim
 from dledger.store.manifest import SegmentSpan
 from dledger.store.rows import DISK_FULL
 from dledger.wake_up import WakeUp
-from quorate.runtime.env import Env, Files
+from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
 DECIDE_SECONDS = 10.0
@@ -66,11 +66,6 @@ ALONE_LEADS_AFTER_SECONDS = 30.0
 this limit, a group in which every node deleted segments on its own would never elect a leader."""
 FLAG_FORCED = 1
 _BODY = struct.Struct("<QB")
-
-LONE_TRIM_FILE = "trimmed-alone"
-_MAGIC = 0x51524C54
-_VERSION = 1
-_RECORD = struct.Struct("<IIQI")
 
 
 def encode_trim(position: int, *, is_forced: bool) -> bytes:
@@ -724,44 +719,3 @@ class Retention:
                 raise StoreFailed(f"recording a trim in {folder} failed: {error}") from error
             return  # retried after the deletion has freed space
         self._saved_local_trim = owed
-
-
-def write_lone_trim(files: Files, folder: str, position: int) -> None:
-    """Record on disk that this node is deleting its log before `position`, without the leader's approval.
-
-    Blocks. Raises OSError. The file is replaced atomically, and is little endian: magic u32 | version u32 | position
-    u64 | crc u32.
-    """
-    covered = _RECORD.pack(_MAGIC, _VERSION, position, 0)[:-4]
-    files.write_atomic(f"{folder}/{LONE_TRIM_FILE}", covered + crc32(covered).to_bytes(4, "little"))
-
-
-def read_lone_trim(files: Files, folder: str, first_position: int) -> int | None:
-    """Return the position up to which this node trimmed its log without the leader's approval, or None if no such trim
-    is recorded on disk.
-
-    The result is at most `first_position`, the current start of the log. If the file is unreadable, the result is
-    `first_position`.
-    """
-    path = f"{folder}/{LONE_TRIM_FILE}"
-    if not files.exists(path):
-        return None
-    try:
-        data = files.read_bytes(path)
-    except OSError:
-        return first_position
-    if len(data) != _RECORD.size:
-        return first_position
-    magic, version, position, crc = _RECORD.unpack(data)
-    if magic != _MAGIC or version != _VERSION or crc != crc32(data[:-4]):
-        return first_position
-    return min(int(position), first_position)
-
-
-def drop_lone_trim(files: Files, folder: str) -> None:
-    """Delete the file that records that this node trimmed its log on its own, without the leader. Blocks. Raises
-    OSError."""
-    path = f"{folder}/{LONE_TRIM_FILE}"
-    if files.exists(path):
-        files.unlink(path)
-        files.sync_dir(folder)

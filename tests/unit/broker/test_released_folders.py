@@ -11,6 +11,8 @@ import pytest
 
 import quorate
 from quorate._admin.search import MessageSearch
+from quorate.cluster.doctor import check_group
+from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.remoting.codes import TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored
@@ -270,6 +272,23 @@ async def test_retained_files_pins_departures_and_windows_open(tmp_path: Path, n
         await consume(mq, "events", "keyed", ["events 0", "events 2"], order_by="key")
         await consume(mq, "jobs", "working", ["jobs 1", "jobs 4"], pop=True)
         await consume(mq, "left", "next", ["left 1", "left 4"], pop=True)
+
+
+@pytest.mark.parametrize(
+    ("release", "setting", "effective"),
+    [("v7", "auto", True), ("v7", "unneeded", "unneeded"), (None, "auto", "unneeded"), (None, True, True)],
+)
+async def test_only_a_new_raft_group_keeps_needed_messages_by_default(tmp_path: Path, release, setting, effective):
+    if release is not None:
+        unpack(FORMATS / release / "node-stopped.tar.xz", tmp_path)
+    async with whole_cluster(tmp_path, group={"delete_when_full": setting}) as (mq, _, cluster):
+        await mq.send("orders", "new")
+        await cluster.nodes["n0"].state.checkpoint()
+        await restart(cluster)
+        node = NodeView(cluster.address("n0"), "broker-a", await mq.admin.raft.describe(cluster.address("n0")))
+        steps = [each.next_step for each in check_group(GroupView("broker-a", (node,)), None)]
+        is_advised = any('delete_when_full = "unneeded"' in step for step in steps)
+        assert (node.raft.delete_when_full, is_advised) == (effective, setting == "auto" and effective is True)
 
 
 async def test_a_repeat_of_a_delayed_message_of_release_0_6_is_recognised(tmp_path: Path) -> None:

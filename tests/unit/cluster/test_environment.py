@@ -33,12 +33,19 @@ def test_variables_of_each_type_override_the_file_in_every_group() -> None:
     assert found == [("sync", 1.5, 10**9, (0.5, 0.6, 0.7))] * 2
 
 
+@pytest.mark.parametrize(("text", "value"), [("false", False), ("true", True), ("unneeded", "unneeded")])
+def test_a_setting_may_be_a_boolean_or_a_word(text: str, value: object) -> None:
+    config = parse(default_text(), "cluster.toml", {"QUORATE__GROUP__DELETE_WHEN_FULL": text})
+    assert config.groups[0].delete_when_full == value
+
+
 @pytest.mark.parametrize(
     ("name", "value", "message"),
     [
         ("QUORATE__GROUP__FLUSCH", "sync", "did you mean QUORATE__GROUP__FLUSH?"),
         ("QUORATE__GROUP__NAME", "a", "put the setting into cluster.toml"),
         ("QUORATE__CLUSTER__SECRET", " ", "is empty"),
+        ("QUORATE__GROUP__DELETE_WHEN_FULL", "1", '1 is not one of "auto", "unneeded", true, false'),
         ("QUORATE__GROUP__WARM", "yes", '"yes" is not true or false'),
         ("QUORATE__GROUP__HEARTBEAT_MS", "100\nwarm = true", "is not a whole number"),
         ("QUORATE__GROUP__HEARTBEAT_MS", "1", "is not between 10 and 60000"),

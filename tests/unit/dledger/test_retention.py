@@ -18,16 +18,9 @@ from dledger.disk_health import Usage
 from dledger.errors import LedgerError, NotLeader
 from dledger.limits import Closed, Plan, Shortage, Situation, decide
 from dledger.recovery.fetch import FetchClient
-from dledger.retention import (
-    LONE_TRIM_FILE,
-    decode_trim,
-    drop_lone_trim,
-    encode_trim,
-    read_lone_trim,
-    trim_base,
-    write_lone_trim,
-)
+from dledger.retention import decode_trim, encode_trim, trim_base
 from dledger.store.checkpoint import read_checkpoint
+from dledger.store.lone_trim import LONE_TRIM_FILE, drop_lone_trim, read_lone_trim, write_lone_trim
 from dledger.transport.peers import Peers
 from quorate.runtime.files import RealFile, RealFiles
 from tests.support.dledger.retention import HOUR_MS, SEGMENT, cluster, decided, fill

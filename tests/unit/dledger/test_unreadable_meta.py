@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dledger.errors import MetaDamaged
-from dledger.retention import read_lone_trim, write_lone_trim
 from dledger.store.format import Format
+from dledger.store.lone_trim import read_lone_trim, write_lone_trim
 from dledger.store.meta import SLOT_DISTANCE, SLOTS, MetaFile, format_meta
 from quorate.runtime.env import Buffer
 from quorate.runtime.files import RealFile, RealFiles
