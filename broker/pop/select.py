@@ -306,7 +306,7 @@ class Selector:
         selection.next_offset = scan.next_offset
         for message in scan.found:
             size, offset, position = _OFFSETS.unpack_from(message)
-            if selection.own and not selection.own.matches(bytes(message), properties_start(message, 0), size):
+            if selection.own and not selection.own.matches(data := bytes(message), properties_start(data, 0), size):
                 selection.next_offset, selection.is_stopped = offset, True
                 return
             selection.messages.append((offset, position, size))
