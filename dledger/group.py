@@ -634,7 +634,7 @@ class RaftGroup:
     @property
     def has_trimmed_alone(self) -> bool:
         """Whether a full disk has made this node delete old data that the group still keeps."""
-        return self._driver is not None and self._driver.retention.is_unfit
+        return self._driver is not None and self._driver.retention.lacks_messages
 
     def manifest(self) -> Manifest | None:
         """Return the list of full segments for a backup to copy, or None while the log is being recovered or

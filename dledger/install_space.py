@@ -87,12 +87,13 @@ class InstallSpace:
         start, own = offer.retained_range[0], self._old_bytes
         if driver.retention.follow_trim(start) or self._give_up_log is None:
             return
-        # A majority must keep its logs meanwhile. Of the members that may do the same, the lowest name goes first.
+        # A majority must serve and keep its logs. Of the members that may do the same, the lowest name goes first.
         small = offer.nbytes + (KEPT_CLOSED + 1) * offer.segment_bytes
         keeping = [name for name, each in offers.items() if each.nbytes <= small or name > self._config.node_id]
-        may_drop = len(set(keeping).intersection(voters)) > len(voters) // 2
-        room = -driver.disk.usage.excess(self._config.disk_watermarks[1]) + own * may_drop
-        if may_drop and driver.disk.is_under_pressure and offer.nbytes + offer.segment_bytes < own:
+        if len(set(keeping).intersection(voters)) <= len(voters) // 2:
+            return
+        room = own - driver.disk.usage.excess(self._config.disk_watermarks[1])
+        if driver.disk.is_under_pressure and offer.nbytes + offer.segment_bytes < own:
             self._give_up_log(driver, "the disk is full, and a peer's log is smaller")
         elif driver.retention.lacks_messages and start < self._store.begin_position and offer.nbytes <= room:
             self._give_up_log(driver, "the disk has room again for what this node has deleted on its own")

@@ -481,7 +481,8 @@ class LifeCycle:
             store,
             committed=lambda: driver.applier.applied_index,
             is_sure=lambda: not (driver.core.recovering or driver.core.is_new),
-            has_trimmed_alone=lambda: driver.retention.is_unfit,
+            # A leader's trim can be committed only if a member that lags may copy its log.
+            has_trimmed_alone=lambda: driver.retention.lacks_messages and not driver.core.is_leader,
         )
         server = FetchServer(
             env,

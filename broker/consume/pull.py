@@ -419,6 +419,8 @@ class PullService:
             pull.done(self._empty(pull, PullStatus.MOVED, "NO_MESSAGE_IN_QUEUE", 0))
         elif (moved := self._state.tables.moves.translate(topic, queue_id, offset)) != offset:
             pull.done(self._empty(pull, PullStatus.RETRY, "NO_MATCHED_MESSAGE", max(moved, low)))
+        elif offset < low and self._raft.has_trimmed_alone:  # the other members may have those messages
+            pull.done(LOG_UNAVAILABLE)
         elif offset < low:
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_TOO_SMALL", low))
         else:

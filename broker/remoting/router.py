@@ -308,7 +308,7 @@ class Router:
             if route.lead is not ASSUMED and (for_leader or route.node is ANY):
                 self._confirm(route, request, frame, conn)
                 return
-        elif for_leader or (route.log is LOG and not self._raft.is_serving):
+        elif for_leader or (route.log is LOG and (not self._raft.is_serving or self._raft.has_trimmed_alone)):
             self._forwarder.submit(self._operation(route, request, frame, conn))
             return
         self._serve(route, request, frame, conn)

@@ -54,6 +54,8 @@ CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
 TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
+HIDING_ROUNDS: Final = 16
+"""Messages in flight stay although a floor was to pass them, so hiding a number of bytes can take several rounds."""
 _TICK_S: Final = 1.0
 _LOG: Final = ""
 """Stands for the topics without a retention time of their own."""
@@ -348,20 +350,32 @@ class TopicRetention:
         await state.holds.refresh()
         limit, before = state.raft.trim_limit(), self._hidings
         for is_long_lived in (False, True):
-            hidings, limits = self._hidings, dict["QueueState", int]()
-            if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, limit])) - room) <= 0:
-                return True
+            limits: dict[QueueState, int] = {}
             for topic in state.queues.topics():
                 if (topic in state.holds.long_lived) == is_long_lived:
                     limits |= await hider.unneeded(topic, await hider.before(topic, limit))
-            floors, _nbytes = await visible.oldest(state.queues, limits, nbytes, limit)
-
-            async def wanted(topic: str, floors: Floors = floors) -> Floors:
-                return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
-
-            if self._hidings != hidings or not await self._raise(dict.fromkeys(each.topic for each in floors), wanted):
+            if not await self._hide_within(limits, room, limit):
                 return True
         return self._hidings != before or not state.is_ready_leader
+
+    async def _hide_within(self, limits: Floors, room: int, end: int) -> bool:
+        """Raise floors until `room` bytes are visible before `end`. Return whether even `limits` leave more."""
+        state, floors, staying = self._state, dict["QueueState", int](), 0
+
+        async def wanted(topic: str) -> Floors:
+            return {queue: floors[queue] for queue in self._hider.ends(topic) if queue in floors}
+
+        for _ in range(HIDING_ROUNDS):
+            hidings = self._hidings
+            if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, end])) - room) <= 0:
+                return False
+            if floors == limits:
+                return True
+            floors, _nbytes = await visible.oldest(state.queues, limits, nbytes + staying, end)
+            if self._hidings != hidings or not await self._raise(dict.fromkeys(each.topic for each in floors), wanted):
+                return False
+            staying = await visible.bytes_within(state.queues, {}, floors)
+        return False
 
     # ------------------------------------------------------------------------------------------------------ compaction
 

@@ -270,7 +270,7 @@ async def check_ranges(queues: QueueTable, ranges: Sequence[Range]) -> None:
         raise UnitsLost(f"the entry for position {wrong[0]}")
 
 
-async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> tuple[Floors, int]:
+async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> tuple[dict[QueueState, int], int]:
     """Return the floors, at most `limits`, that hide the oldest `nbytes` of their queues, and the bytes that they hide.
 
     The messages lie before the position `end`. Raises OSError.

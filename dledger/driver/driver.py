@@ -156,7 +156,7 @@ class Driver:
         self.disk = DiskMonitor(env, config, log)
         self._catch_up_lease = CatchUpLease(self.core, store, log)
         self.retention = self._new_retention(segment_bytes, leased_position, catch_up, fetch)
-        self.retention.restored(replay.trimmed_position, replay.checkpoints)
+        self.retention.restored(replay.trimmed_position, replay.checkpoints, may_trim_more=bool(replay.trims))
         self.applier = self._new_applier(replay)
         self._flusher = self._new_flusher()
         self._steady = SteadyFollower(self.core, store, self._flusher, self.peers, self._monotonic, note_last)
@@ -610,6 +610,8 @@ class Driver:
             self.schedule_iteration()
         self.leadership.applied(applier.applied_index)
         if not self.is_ready and self.role is Role.LEADER and 0 < self.core.noop_index <= applier.applied_index:
+            if self.retention.lacks_messages:  # it would move consumers over them, so it first hands over or trims
+                return
             self.is_ready = True
             self._machine.role_changed(self.role, self.term, self.leader_id, True)
 

@@ -129,24 +129,6 @@ async def test_two_followers_that_can_store_no_decision_free_space_on_their_own(
         await mq.send("events", "new")
 
 
-async def test_a_node_that_trimmed_alone_fetches_the_messages_again_once_it_has_room(tmp_path, foreign):
-    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
-        leader, name = await leader_and_follower(cluster)
-        node, others = cluster.nodes[name], [each for each in cluster.nodes if each != name]
-        await declare(mq, 0, {}, "g")
-        await interleave(leader, 20, jobs=10)
-        await cluster.kill(others.pop())
-        await cluster.kill(others.pop())
-        fill_to(foreign, node, 1)
-        node.group._driver.disk.uses_last_segment = node.group._driver.disk.is_full = True
-        await after_scans(lambda: node.group.first_position)
-        foreign.clear()
-        for other in set(cluster.configs) - {name}:
-            await cluster.start(other)
-        await after_scans(lambda: node.group.is_serving and node.state.queues.offsets_of("jobs", 0) == (0, 200))
-        await after_scans(lambda: node.group.statistics().disk_ok)
-
-
 async def test_a_node_that_trims_alone_counts_the_delayed_messages(tmp_path, foreign):
     async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
         node = cluster.nodes["n0"]

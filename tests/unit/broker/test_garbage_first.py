@@ -12,7 +12,7 @@ from dledger.store.format import RETAINED_FOLDER
 from dledger.store.incoming import INCOMING_FOLDER
 from dledger.store.retained import RetainedFiles
 from quorate.runtime.files import RealFiles
-from tests.support.broker.compaction import NO_WINDOW, after_scans, compact, retained_files
+from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans, compact, retained_files
 from tests.support.broker.small_disks import (
     DELETING,
     DISK_BYTES,
@@ -93,6 +93,23 @@ async def test_only_what_the_disk_lacks_is_hidden_behind_a_dense_backlog(tmp_pat
         fill_to(foreign, node, 0.85 + 1 / 40)
         await trio.sleep(60)
         assert node.state.queues.min_offset("jobs", 0) == 0 and node.state.queues.min_offset("events", 0) <= 12
+        assert node.group.statistics().disk_usage <= 0.85
+
+
+@pytest.mark.parametrize("running", [1, 30])
+async def test_ordinary_messages_go_before_running_tasks_and_long_lived_messages(tmp_path, foreign, running):
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("audit", queues=1, attributes=KEPT)
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, running, jobs=1)
+        await log(node, "pop", [["g", "jobs", 0, running, 0, 1, 3_600_000, (1 << running) - 1]])
+        await interleave(node, 2, audit=10)
+        await interleave(node, 15, events=10)
+        fill_to(foreign, node, 0.88)
+        await trio.sleep(60)
+        assert node.state.queues.min_offset("audit", 0) == 0 and not node.broker.expired.of("g", "jobs")
         assert node.group.statistics().disk_usage <= 0.85
 
 
