@@ -172,13 +172,15 @@ class Holds:
     def leaves_tasks(self, group: str, topic: str) -> bool:
         """Return whether a group's unfinished tasks return to a work queue when the group is deleted.
 
-        They do unless another subscriber is known to receive them itself. One that has yet to read may have a filter.
+        They do unless another subscriber is known to receive them itself. Where groups have filters, one
+        that has yet to read may have one too.
         """
         groups, offsets = self._tables.groups, self._tables.offsets
         if not self.is_work_queue(topic) or groups.get_pending(group) is None:
             return self.is_last_of_work_queue(group, topic)
-        others = (each for each in self._tables.task_readers.complete(topic) if each != group)
-        return not any(groups.get_pending(each) and any(offsets.of_topic(each, topic).values()) for each in others)
+        readers = self._tables.task_readers
+        others = (each for each in readers.complete(topic) if each != group and groups.get_pending(each))
+        return not any(not readers.is_filtered(topic) or any(offsets.of_topic(each, topic).values()) for each in others)
 
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
