@@ -154,6 +154,7 @@ class RetryMigration:
             records += [data] if data else []
             nbytes += len(data)
             offset += 1
+        lacks_retry_topic = state.topics.get_pending(retry_topic(group)) is None
         # A pop, a reset or a deletion may have run while messages were read from the disk.
         if (
             offset == start
@@ -161,11 +162,13 @@ class RetryMigration:
             or self._next_offset(queue) != start
             or state.topics.get_pending(topic) is not config
             or state.groups.get_pending(group) is not settings
-            or (settings is not None and state.topics.get_pending(retry_topic(group)) is None)
+            or (lacks_retry_topic and settings is not None and settings.retry_queue_nums > 0)
             or state.groups.is_being_deleted(group)
         ):
             return False
         needed: dict[str, TopicConfig] = {}
+        if lacks_retry_topic and settings is not None:  # a group without retry queues gets none when a member joins
+            needed[retry_topic(group)] = one_queue_topic(retry_topic(group))
         copy_of = self._for_pops if topic == retry_topic(group) else self._for_pull_consumers
         copy_of = self._for_next_group if settings is None else copy_of
         messages = [message for data in records if (message := copy_of(group, topic, data, needed)) is not None]

@@ -425,3 +425,12 @@ async def test_a_repeated_task_is_stored_again_after_a_partial_purge_unless_it_w
         for name in ("purged", "finished") * 2:
             await mq.send("jobs", name, message_id=name)
         assert await finish_all(mq, "g") == [b"purged"]
+
+
+async def test_an_abandoned_pop_reaches_pull_consumers_in_a_group_without_retry_queues(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK)
+        await mq.admin.create_group("g", retry_queues=0, topics=["jobs"])
+        await expire(mq, cluster, "g", 1)
+        async with mq.subscribe("jobs", group="g") as inbox:
+            assert (await receive(inbox, within_s=60)).body == b"0"
