@@ -131,7 +131,7 @@ class Leadership:
             self.check_disk_usage,
             peers.older_members,
         )
-        batch.commit_index = applier.commit_index
+        batch.commit_index, batch.check_copy = applier.commit_index, self._check_copy
 
     # Requests of `RaftGroup`. Each `done` is called once: with None on success, else with the reason.
 
@@ -350,6 +350,11 @@ class Leadership:
     def check_disk_usage(self) -> DiskFull | None:
         """Return an error if the disk is too full for new client messages. Consumers can still drain it."""
         return None if (rejection := self._disk.rejection) is None else DiskNearlyFull(rejection)
+
+    def _check_copy(self, position: int) -> None:
+        """Keep the last segment that fits on the disk for the entries that free space. Raises DiskFull."""
+        if self._disk.is_refusing and not self._store.has_segment_after(position, self._disk.usage.free):
+            raise DiskFull("the disk is full")
 
     def _open_batch(self) -> None:
         """Start accepting client proposals, if all of these conditions hold:

@@ -381,6 +381,13 @@ class LogStore(LogReader):
         """Whether the entries so far have fitted into the existing segments."""
         return not self._is_write_full and self.position_end <= (self._spare or self._segments[-1]).end
 
+    def has_segment_after(self, position: int, free_bytes: int) -> bool:
+        """Return whether the segment after the one at `position` exists, or can be created with that much space."""
+        if self._spare is None:
+            return not self.needs_spare
+        can_create = free_bytes >= self._segment_bytes + self.kept_free()
+        return position < (self._spare.end if can_create else self._spare.base)
+
     @property
     def needs_spare(self) -> bool:
         """Whether `prepare_spare` has space to allocate."""

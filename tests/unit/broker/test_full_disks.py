@@ -1,5 +1,6 @@
 """A full disk rejects sends instead of deleting needed messages, and its node recovers without an operator."""
 
+import random
 from contextlib import suppress
 
 import pytest
@@ -19,7 +20,7 @@ from tests.support.broker.small_disks import (
     small_disks,
 )
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
-from tests.support.client.jobs import HELD, WORK, declare, finish_all
+from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -161,3 +162,18 @@ async def test_two_full_followers_replace_their_logs_one_after_the_other(tmp_pat
             return all(node.group.counters["installs"] and node.group.is_serving for node in followers)
 
         await after_scans(are_replaced, limit=120)
+
+
+async def test_delayed_messages_that_come_due_leave_room_to_consume_them(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node, rng = cluster.nodes["n0"], random.Random(0)
+        await declare(mq, 0, WORK, "g")
+        await interleave(node, 5, jobs=10)
+        for _ in range(20):
+            await mq.send("jobs", rng.randbytes(SEGMENT_BYTES * 4 // 10), delay=31)
+        fill_to(foreign, node, 0.89)
+        await trio.sleep(60)
+        assert node.group.is_ready_leader and node.state.queues.max_offset("jobs", 0) < 70
+        async with mq.subscribe("jobs", group="g") as inbox:
+            for _ in range(70):
+                await (await receive(inbox, within_s=60)).ack()
