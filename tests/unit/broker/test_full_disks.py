@@ -173,7 +173,7 @@ async def test_delayed_messages_that_come_due_leave_room_to_consume_them(tmp_pat
             await mq.send("jobs", rng.randbytes(SEGMENT_BYTES * 4 // 10), delay=31)
         fill_to(foreign, node, 0.89)
         await trio.sleep(60)
-        assert node.group.is_ready_leader and node.state.queues.max_offset("jobs", 0) < 70
+        assert node.group.is_ready_leader and node.group.statistics().counters["elections_won"] == 1
         async with mq.subscribe("jobs", group="g") as inbox:
             for _ in range(70):
                 await (await receive(inbox, within_s=60)).ack()
