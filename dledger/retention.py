@@ -202,20 +202,18 @@ class Retention:
             counters=self.counters,
         )
 
-    def restored(
-        self, trimmed_position: int, checkpoints: tuple[int, int] = (0, 0), *, may_trim_more: bool = True
-    ) -> None:
+    def restored(self, trimmed_position: int, checkpoints: tuple[int, int], *, announced: int) -> None:
         """Initialize after log replay. The Raft group has agreed to delete the log before `trimmed_position`.
 
-        If this node's log begins later, it is marked as ineligible for leadership. Unless the node has recorded the
-        cause, that needs certainty: `may_trim_more` means that the log has TRIM entries that are yet to be applied.
+        If this node has deleted its own log beyond that, it is marked as ineligible for leadership. So it is if its log
+        begins after `announced`, which counts uncommitted TRIM entries too, as in a copy of such a node's log.
         """
         self._applied_trims, self._checkpoints = ((0, trimmed_position),), checkpoints
         self.trimmed_position = trimmed_position
         owed = self._saved_local_trim = read_lone_trim(
             self._env.files, self._config.data_dir, self._store.begin_position
         )
-        if not may_trim_more:  # the log may be a copy of one that was trimmed alone
+        if self._store.begin_position > announced:
             owed = self._store.begin_position
         if owed is not None and owed > trimmed_position:
             self._local_trim = owed

@@ -144,8 +144,15 @@ class ConsumerGroup:
         return None if member is None else self.reported.get(member.client_id, {}).get(topic)
 
     def newest_reported(self, topic: str) -> Subscription | None:
-        """Return the subscription of the member that has joined last, of those that subscribe to `topic`."""
-        return next(filter(None, (self.reported_by(conn, topic) for conn in reversed(self.members))), None)
+        """Return the subscription to `topic` of the member that has last joined or changed its filters."""
+        return next(
+            (own[topic] for name, own in reversed(self.reported.items()) if topic in own and self.find(name)), None
+        )
+
+    def has_former_filter(self, conn: Caller, topic: str) -> bool:
+        """Return whether the member on `conn` shares a topic with a newer one that has another filter."""
+        own = None if self.message_model == "BROADCASTING" else self.reported_by(conn, topic)
+        return own is not None and own.filters != (self.newest_reported(topic) or own).filters
 
     def version_known_of(self, conn: Caller, topic: str) -> int:
         """Return the version of the subscription to `topic` that the client on `conn` last reported.
@@ -162,7 +169,10 @@ class ConsumerGroup:
             for name in self.reported.keys() - connected:
                 self.nbytes -= len(name) + bytes_of(self.reported.pop(name).values())
         self.nbytes += 0 if client_id in self.reported else len(client_id)
-        self.reported[client_id] = own = {subscription.topic: subscription for subscription in subscriptions}
+        own = {subscription.topic: subscription for subscription in subscriptions}
+        if any(topic in before and before[topic].expression != each.expression for topic, each in own.items()):
+            del self.reported[client_id]  # see `newest_reported`
+        self.reported[client_id] = own
         self.nbytes += bytes_of(own.values()) - bytes_of(before.values())
         return before
 

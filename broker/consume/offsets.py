@@ -202,12 +202,15 @@ class OffsetService:
         """
         state = self._state
         outcome: bool | Failure
+        members = self._clients.consumer_group(group) if state.holds.is_work_queue(topic) else None
         if state.groups.get_pending(group) is None:
             outcome = Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")
         elif state.topics.get_pending(topic) is None:
             outcome = Failure(ErrorCode.TOPIC_NOT_FOUND, f"Topic {topic} not exist!")
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
+        elif members is not None and members.has_former_filter(caller, topic):  # it has skipped the newer one's tasks
+            outcome = Failure(ErrorCode.SUBSCRIPTION_OUTDATED, f"a newer member reads {topic} with another filter")
         else:
             outcome = self.update(group, topic, queue_id, offset)
         if done is None:

@@ -76,6 +76,8 @@ class PullRequest(Struct, gc=False):
     expression_type: str | None = None
     subscription_version: int = 0
     is_lite: bool = False
+    has_reported_filter: bool = False
+    """Whether `expression` was taken from a heartbeat, which a later one may replace while the pull waits."""
 
 
 class PullStatus(IntEnum):
@@ -332,12 +334,14 @@ class PullService:
         request, group = pull.request, self._groups.clients.consumer_group(pull.request.group)
         if group is None or group.message_model == "BROADCASTING":
             return None
-        own, newest = group.reported_by(pull.caller, request.topic), group.newest_reported(request.topic)
-        if own is not None and newest is not None and own.filters != newest.filters:
+        if group.has_former_filter(pull.caller, request.topic):
             message = f"a newer member reads the work queue {request.topic} with another filter: give all the same"
             return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
-        if not request.has_subscription and (used := own or newest) and used.version >= request.subscription_version:
-            request.has_subscription = True
+        used = group.reported_by(pull.caller, request.topic) or group.newest_reported(request.topic)
+        if used and request.has_reported_filter and used.expression != request.expression:
+            return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, "the consumer's subscription not latest")
+        if used and not request.has_subscription and used.version >= request.subscription_version:
+            request.has_subscription = request.has_reported_filter = True
             request.expression_type, request.expression = used.expression_type, used.expression
         return None
 

@@ -14,7 +14,7 @@ from broker.consume.subscriptions import AnyFilter
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.state.proposer import is_committed
 from broker.storage.queue_repair import is_transient
-from broker.storage.records import properties_start, store_timestamp_of
+from broker.storage.records import properties_start
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 INTERVAL_S: Final = 10.0
+SUCCESSOR_WAIT_MS: Final = 600_000
+"""A waiting task keeps the finished ones behind it, which a new group repeats, so the wait is short."""
 COMPARISONS_AT_ONCE: Final = 1_024
 
 
@@ -102,16 +104,16 @@ class TaskAudit:
         """Count the tasks that no group has received, and return that with the offset at which the count has stopped.
 
         It stops at a task that cannot be read now. It also stops at one that a deleted group would have received, which
-        waits for that group's successor for `retention_hours`.
+        waits for that group's successor for a while.
         """
         state, count = self._state, 0
         groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
         spans = [each for group in groups for each in self._table.spans(group, topic, queue_id)]
         unfiltered = [span for span, filters in spans if not filters]
         filtered = [(span, AnyFilter(filters)) for span, filters in spans if filters and span.stop > offsets.start]
-        departed = [AnyFilter(self._table.filter_of(group, topic)) for group in state.holds.departed(topic)]
         now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None) or 0
-        kept_from_ms = now_ms - state.config.group.retention_hours * 3_600_000
+        is_awaited = now_ms < self._table.deleted_ms.get(topic, 0) + SUCCESSOR_WAIT_MS
+        departed = [AnyFilter(self._table.filter_of(each, topic)) for each in state.holds.departed(topic) if is_awaited]
         step = max(1, COMPARISONS_AT_ONCE // (1 + len(unfiltered) + sum(each.size for _span, each in filtered)))
         for offset in offsets:
             if not offset % step:
@@ -122,7 +124,7 @@ class TaskAudit:
                 return count, offset
             properties = data, properties_start(data, 0), len(data)
             if not any(offset in span and each.matches(*properties) for span, each in filtered):
-                if store_timestamp_of(data) >= kept_from_ms and any(each.matches(*properties) for each in departed):
+                if any(each.matches(*properties) for each in departed):
                     return count, offset
                 count += 1
         return count, offsets.stop

@@ -322,7 +322,9 @@ class PopService:
         """Let a pop skip only the tasks that no recent pop of its group wants, as while a deploy changes the filter."""
         request, subscribers = pop.request, self._groups.subscribers
         key, own = (request.group, request.topic), as_filters(request.expression_type, request.expression)
-        recent = self._filters.setdefault(key, {})
+        if (recent := self._filters.get(key)) is None:  # the members may have shared the tasks under another leader
+            logged = self._state.tables.task_readers.filter_of(*key)
+            recent = self._filters[key] = {tuple(each): self._clock.monotonic() for each in logged if len(logged) > 1}
         recent.pop(used := tuple(*own), None)
         recent[used] = self._clock.monotonic()
         if len(recent) > FILTERS_AT_ONCE:
@@ -416,6 +418,8 @@ class PopService:
             pop.done(failure)
         elif selection is not None and selection.messages:
             self._log(pop, [selection])
+        elif needed.selection.is_stopped:  # another attempt would read the same task again
+            self._complete_empty(pop)
         elif not (self._state.is_ready_leader and self._attempt(pop)):
             self._wait(pop)
 

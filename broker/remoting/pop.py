@@ -85,13 +85,18 @@ class PopProcessor:
         """
         if isinstance(result, Popped) and (group := self._state.groups.find(pop.group)) is not None:
             tags = AnyFilter(as_filters(None, pop.expression) if is_tag_type(pop.expression_type) else [])
+            is_shared = self._state.holds.is_work_queue(pop.topic)
+            others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))
             last = max(JAVA_RETRIES, group.retry_max_times, pop.retry_limit or 0)
             old_ms = self._state.env.clock.wall_ms() - JAVA_GIVES_UP_MS
             for key, messages, _times in (batch for batch in result.batches if batch.key.topic != pop.topic):
                 for offset, record in [(offset, decode_record(data)) for offset, data in messages.items()]:
                     is_last = record.reconsume_times >= last and record.born_timestamp < old_ms
-                    if is_last or not tags.matches(record.properties, 0, len(record.properties)):
+                    properties = record.properties, 0, len(record.properties)
+                    if is_last or not tags.matches(*properties):
                         del messages[offset]
+                        if not is_last and is_shared and others.matches(*properties):
+                            continue  # it returns after its invisible time, for the member that wants it
                         self._dead_letters.move(conn, Receipt(key, offset, pop.is_ordered), ignore_result)
             result.batches[:] = [batch for batch in result.batches if batch.messages]
         done(result)

@@ -32,6 +32,8 @@ class TaskReaders:
         """By topic and group, each [filters, {queue id: first offset}], oldest first."""
         self._checked: dict[str, dict[int, int]] = {}
         self._complete: dict[str, list[str]] = {}
+        self.deleted_ms: dict[str, int] = {}
+        """By topic, when a group that has left its offsets there was last deleted."""
 
     def is_filtered(self, topic: str) -> bool:
         return bool(self._filters.get(topic))
@@ -85,17 +87,18 @@ class TaskReaders:
         for listener in self.on_skipped:
             listener(topic, count)
 
-    def _group_deleted(self, _term: int, group: str, clean: bool, _wall_ms: int) -> None:
+    def _group_deleted(self, _term: int, group: str, clean: bool, wall_ms: int) -> None:
+        self.deleted_ms |= dict.fromkeys(self._offsets.topics_of(group), wall_ms)
         self._complete = {topic: [each for each in row if each != group] for topic, row in self._complete.items()}
         for filters in self._filters.values() if clean else ():
             filters.pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
-        for table in (self._filters, self._checked, self._complete):
+        for table in (self._filters, self._checked, self._complete, self.deleted_ms):
             table.pop(topic, None)
 
     def snapshot(self) -> list[Any]:
-        return deepcopy([self._filters, self._checked, self._complete])
+        return deepcopy([self._filters, self._checked, self._complete, self.deleted_ms])
 
     def restore(self, snapshot: list[Any] | None) -> None:
-        self._filters, self._checked, self._complete = deepcopy(snapshot) or ({}, {}, {})
+        self._filters, self._checked, self._complete, self.deleted_ms = deepcopy(snapshot) or ({}, {}, {}, {})

@@ -175,7 +175,7 @@ class OpenBatch:
         nearly_full = self._check_disk_usage()
         if nearly_full is not None and not is_copy:
             raise nearly_full
-        if nearly_full is not None:
+        if is_copy:
             self.check_copy(position)
         self._position = position
         self._end = position + HEADER_BYTES

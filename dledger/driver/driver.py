@@ -156,7 +156,7 @@ class Driver:
         self.disk = DiskMonitor(env, config, log)
         self._catch_up_lease = CatchUpLease(self.core, store, log)
         self.retention = self._new_retention(segment_bytes, leased_position, catch_up, fetch)
-        self.retention.restored(replay.trimmed_position, replay.checkpoints, may_trim_more=bool(replay.trims))
+        self.retention.restored(replay.trimmed_position, replay.checkpoints, announced=replay.announced_position)
         self.applier = self._new_applier(replay)
         self._flusher = self._new_flusher()
         self._steady = SteadyFollower(self.core, store, self._flusher, self.peers, self._monotonic, note_last)

@@ -353,7 +353,7 @@ class Leadership:
 
     def _check_copy(self, position: int) -> None:
         """Keep the last segment that fits on the disk for the entries that free space. Raises DiskFull."""
-        if self._disk.is_refusing and not self._store.has_segment_after(position, self._disk.usage.free):
+        if self._disk.is_under_pressure and not self._store.has_segment_after(position, self._disk.usage.free):
             raise DiskFull("the disk is full")
 
     def _open_batch(self) -> None:

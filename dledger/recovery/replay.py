@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 
 import trio
 
@@ -66,6 +67,15 @@ class Replay:
             except ValueError:
                 return  # a malformed TRIM is ignored, as in `Applier`
             self.trim(base)
+
+    @property
+    def announced_position(self) -> int:
+        """The position up to which the log is trimmed if all of the replayed entries are committed."""
+        position = self.trimmed_position
+        for entry in self.trims:
+            with suppress(ValueError):
+                position = max(position, trim_base(entry, self._segment_bytes))
+        return position
 
     def trim(self, position: int) -> None:
         """Tell the state machine that the log before `position` is being deleted, unless it has been told already."""

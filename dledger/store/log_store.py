@@ -383,10 +383,10 @@ class LogStore(LogReader):
 
     def has_segment_after(self, position: int, free_bytes: int) -> bool:
         """Return whether the segment after the one at `position` exists, or can be created with that much space."""
-        if self._spare is None:
-            return not self.needs_spare
-        can_create = free_bytes >= self._segment_bytes + self.kept_free()
-        return position < (self._spare.end if can_create else self._spare.base)
+        if self._spare is None and not self.needs_spare:
+            return True  # most of the first segment is still unused
+        creatable = max(0, free_bytes - self.kept_free()) // self._segment_bytes
+        return position < (self._spare or self._segments[-1]).base + creatable * self._segment_bytes
 
     @property
     def needs_spare(self) -> bool:

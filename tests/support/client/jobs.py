@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import trio
+
 import quorate
 from broker.cluster.subscriptions import PAUSE_S
+from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._consume.pop import pop
 from quorate.pull import subscription_of
 from tests.support.broker.node_rig import Cluster
@@ -70,3 +73,20 @@ async def reject(mq: quorate.Client, group: str, count: int = 1) -> None:
     async with mq.subscribe("jobs", group=group, start="first", pop=True) as inbox:
         for _ in range(count):
             (await receive(inbox)).reject()
+
+
+async def expired(mq):
+    await trio.sleep(3 * SCAN_INTERVAL_S)
+    return {each.group: each.expired for each in await mq.admin.groups()}
+
+
+async def send_tagged(mq, *tags):
+    for tag in tags:
+        await mq.send("jobs", tag, tag=tag, properties={"kind": tag})
+
+
+async def work(mq, expression, kind, got):
+    async with mq.subscribe("jobs", group="g", filter=expression, **kind) as inbox:
+        async for message in inbox:
+            got.append(message.body)
+            await message.ack()

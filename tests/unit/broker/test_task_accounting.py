@@ -13,23 +13,22 @@ from quorate.cluster.checkup import retention_findings
 from quorate.pull import pull_from, subscription_of
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.trims import SHORT, log, pass_traffic
-from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject
+from tests.support.client.jobs import (
+    HELD,
+    WORK,
+    declare,
+    expire,
+    expired,
+    finish_all,
+    receive,
+    reject,
+    send_tagged,
+    work,
+)
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
 KINDS = pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}], ids=["pull", "pop", "by key"])
-
-
-async def send_tagged(mq, *tags):
-    for tag in tags:
-        await mq.send("jobs", tag, tag=tag, properties={"kind": tag})
-
-
-async def work(mq, expression, kind, got):
-    async with mq.subscribe("jobs", group="g", filter=expression, **kind) as inbox:
-        async for message in inbox:
-            got.append(message.body)
-            await message.ack()
 
 
 async def pop_as_stock_client(mq, cluster, tags):
@@ -39,11 +38,6 @@ async def pop_as_stock_client(mq, cluster, tags):
     )  # fmt: skip
     await trio.sleep(1)
     return [each.message.body for each in taken]
-
-
-async def expired(mq):
-    await trio.sleep(3 * SCAN_INTERVAL_S)
-    return {each.group: each.expired for each in await mq.admin.groups()}
 
 
 @pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
@@ -118,7 +112,7 @@ async def test_only_the_tasks_that_every_group_has_skipped_are_counted_on_all_me
 
 
 async def test_a_skipped_task_waits_for_a_deleted_groups_successor_and_is_then_counted(tmp_path):
-    async with whole_cluster(tmp_path, group={**SHORT, "retention_hours": 0.05}) as (mq, _, cluster):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g", "slow")
         await send_tagged(mq, "video", "mail")
         assert await finish_all(mq, "g", filter="mail", pop=True) == [b"mail"]
@@ -127,8 +121,13 @@ async def test_a_skipped_task_waits_for_a_deleted_groups_successor_and_is_then_c
         await mq.admin.delete_group("slow")
         await pass_traffic(cluster.nodes["n0"])
         assert await expired(mq) == {"g": 0}
-        await trio.sleep(180)
+        await trio.sleep(600)
         assert await expired(mq) == {"g": 1}
+        await send_tagged(mq, "video", "mail")
+        assert await finish_all(mq, "g", filter="mail", pop=True) == [b"mail"]
+        await trio.sleep(30)
+        await mq.admin.delete_group("g")
+        assert await finish_all(mq, "next", filter="mail", pop=True) == [], "later tasks wait for nobody"
 
 
 async def test_the_next_group_gets_what_a_deleted_group_has_just_skipped(tmp_path):
@@ -233,13 +232,15 @@ async def test_a_retry_is_delivered_although_the_filter_has_changed(tmp_path, la
         assert await finish_all(mq, "g", filter=later, pop=True) == [b"mail"]
 
 
-async def test_a_retry_that_a_stock_pop_client_would_drop_for_its_tag_becomes_a_dead_letter(tmp_path):
+@pytest.mark.parametrize(("wait_s", "dead"), [(0, []), (65, [b"mail"])], ids=["another member wants it", "none does"])
+async def test_a_retry_that_a_stock_pop_client_would_drop_for_its_tag_is_kept(tmp_path, wait_s, dead):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g")
         await send_tagged(mq, "mail", "video")
         await expire(mq, cluster, "g", 2)
+        await trio.sleep(wait_s)
         assert await pop_as_stock_client(mq, cluster, "video") == [b"video"]
-        assert [each.body for each in await mq.admin.dead_letters("g")] == [b"mail"]
+        assert [each.body for each in await mq.admin.dead_letters("g")] == dead
 
 
 @pytest.mark.parametrize("kind", [{"pop": True}, {"pop": True, "orderly": True}], ids=["pop", "ordered pop"])
