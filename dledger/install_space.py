@@ -81,15 +81,17 @@ class InstallSpace:
         if await self._fits(offer) and self._give_up_log is not None:
             self._give_up_log(driver, "the disk cannot hold both this node's log and the peer's")
 
-    def adopt(self, driver: Driver, offers: dict[str, Manifest]) -> None:
+    def adopt(self, driver: Driver, offers: dict[str, Manifest | None]) -> None:
         """Follow the peers' trims. Or else replace the log with a peer's, if that is smaller, or fits and has more."""
-        offer, voters = min(offers.values(), key=lambda each: each.nbytes), driver.roster.members.voters
+        offer, voters = min(filter(None, offers.values()), key=lambda each: each.nbytes), driver.roster.members.voters
         start, own = offer.retained_range[0], self._old_bytes
         if driver.retention.follow_trim(start) or self._give_up_log is None:
             return
         # A majority must serve and keep its logs. Of the members that may do the same, the lowest name goes first.
         small = offer.nbytes + (KEPT_CLOSED + 1) * offer.segment_bytes
-        keeping = [name for name, each in offers.items() if each.nbytes <= small or name > self._config.node_id]
+        keeping = [
+            name for name, each in offers.items() if (each and each.nbytes <= small) or name > self._config.node_id
+        ]
         if len(set(keeping).intersection(voters)) <= len(voters) // 2:
             return
         room = own - driver.disk.usage.excess(self._config.disk_watermarks[1])

@@ -294,6 +294,7 @@ class LifeCycle:
         except OSError as error:
             if error.errno not in DISK_FULL:
                 raise
+            self._failed_installs += 1  # the peers' log may have shrunk since this download began
             self._log.error("no disk space to install segments", error=str(error))
             return
         self._failed_installs = 0

@@ -252,7 +252,7 @@ class Retention:
         end = self._store.position_end
         base = min(position, end - end % self._segment_bytes)
         if base > self.trimmed_position:
-            self._record_trim(self._applied(), base)
+            self._local_trim, self.is_unfit = base, True  # that peer may be a leader that has trimmed alone
             self._advance_trim(base)
         return self.limit(self._removable()[0]) > self._store.begin_position
 

@@ -418,6 +418,8 @@ class Raft:
             self._timer.arm(now)
             return
         if not self.is_disk_ok or self._would_begin_second_log(self.log.last_index):
+            if not ticket and self.leader is not None:  # a full node makes room only while it knows no leader
+                self._follow(now, Cause.LEADER_SILENT, self.term, None)
             self._timer.arm(now)
             return
         self.role = ROLE_TRANSITIONS[self.role][cause]

@@ -19,14 +19,13 @@ from __future__ import annotations
 import errno
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
 from zlib import crc32
 
 import trio
 from attrs import evolve, frozen
 
 from dledger.errors import LogDamaged
-from dledger.recovery.fetch import CHUNK_BYTES_MAX, PER_PEER_MAX, FetchClient, FetchResponse
+from dledger.recovery.fetch import CHUNK_BYTES_MAX, PER_PEER_MAX, TRIMMED_ALONE, FetchClient, FetchResponse
 from dledger.store.checkpoint import Checkpoint, unpack_checkpoint
 from dledger.store.incoming import (
     INCOMING_FOLDER,
@@ -206,13 +205,16 @@ class Installer:
         self._offered = offered if is_whole else None
         return offered
 
-    async def offers(self) -> dict[str, Manifest]:
-        """Return the list of files of each peer that serves, and has all of its files."""
-        offers = {}
+    async def offers(self) -> dict[str, Manifest | None]:
+        """Return the list of files of each peer that serves and has all of its files, or None if it trimmed alone."""
+        offers: dict[str, Manifest | None] = {}
         for source in self._client.sources():
-            with suppress(_Failed):
+            try:
                 if (offer := await self._ask_for_offer(source)) is self._offered:
                     offers[source] = offer
+            except _Failed as error:
+                if str(error).endswith(TRIMMED_ALONE):
+                    offers[source] = None
         self._release_leases()
         return offers
 
@@ -438,7 +440,7 @@ class SegmentCatchUp:
         store: LogStore,
         make_installer: Callable[[], Installer],
         verified_index: Callable[[], int],
-        adopt: Callable[[dict[str, Manifest]], None],
+        adopt: Callable[[dict[str, Manifest | None]], None],
         installed_by: FetchClient | None = None,
     ) -> None:
         """`verified_index()` returns the index up to which the local log `store` is known to match the leader's log.
@@ -467,7 +469,8 @@ class SegmentCatchUp:
 
     async def compare_with_peers(self) -> None:
         """Show the peers' logs to `adopt`, on a node that replication cannot bring to their state."""
-        if (offers := await self._make_installer().offers()) and not self._downloading.locked():
+        offers = await self._make_installer().offers()
+        if any(offers.values()) and not self._downloading.locked():
             self._adopt(offers)
 
     def need(self, first_index: int) -> None:

@@ -6,18 +6,23 @@ import trio
 import quorate
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
-from tests.support.broker.trims import SMALL
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
 from tests.support.client.jobs import WORK, declare, finish_all
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+from tests.support.virtual import VirtualMachine
 
 
-async def trim_alone(foreign, node):
-    """Fill the disk of a node without a leader, as if its last segment were used up too, until it trims."""
-    disk = node.group._driver.disk
-    fill_to(foreign, node, 1)
-    disk.uses_last_segment = disk.is_full = True
-    await after_scans(lambda: node.group.first_position)
-    disk.uses_last_segment = disk.is_full = False
+async def trim_alone(foreign, *nodes):
+    """Fill the disks of nodes without a leader, as if their last segments were used up too, until they trim."""
+    disks = [node.group._driver.disk for node in nodes]
+    before = [node.group.first_position for node in nodes]
+    for node, disk in zip(nodes, disks, strict=True):
+        fill_to(foreign, node, 1)
+        disk.uses_last_segment = disk.is_full = True
+    await after_scans(lambda: all(node.group.first_position > at for node, at in zip(nodes, before, strict=True)))
+    for disk in disks:
+        disk.uses_last_segment = disk.is_full = False
 
 
 async def test_it_moves_no_consumer_and_fetches_the_messages_again_once_it_has_room(tmp_path, monkeypatch):
@@ -58,3 +63,105 @@ async def test_tasks_are_delivered_or_counted_if_it_is_elected(tmp_path, monkeyp
         finished = len(await finish_all(mq, "g", pop=True))
         await trio.sleep(12)
         assert finished + cluster.nodes[await cluster.leader()].broker.expired.of("g", "jobs") >= 121
+
+
+async def test_a_copy_of_its_log_that_ends_with_an_ordinary_trim_does_not_drop_tasks(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, other = (each for each in cluster.nodes if each != first)
+        node, leader = cluster.nodes[name], cluster.nodes[first]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await cluster.kill(other)
+        await interleave(leader, 2, events=10)
+        await interleave(leader, 12, jobs=10)
+        await trio.sleep(12)
+        leader.group.trim_to(SEGMENT_BYTES, is_forced=False)
+        await after_scans(lambda: node.group.first_position)
+        await cluster.kill(first)
+        await trim_alone(foreign, node)
+        await trio.sleep(32)
+        copy = await cluster.start(other)
+        await after_scans(lambda: copy.group.is_ready_leader or node.group.is_ready_leader, limit=40)
+        await cluster.start(first)
+        await trio.sleep(15)
+        finished = len(await finish_all(mq, "g", pop=True))
+        await trio.sleep(12)
+        assert finished + max(each.broker.expired.of("g", "jobs") for each in cluster.nodes.values()) >= 120
+
+
+async def test_two_followers_fetch_what_they_trimmed_once_they_have_room(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        followers = [node for name, node in cluster.nodes.items() if name != first]
+        await declare(mq, 0, WORK, "g")
+        await interleave(cluster.nodes[first], 12, jobs=10)
+        await trio.sleep(12)
+        for node in followers:
+            node.group._driver.disk.is_full = True
+        await trio.sleep(1)
+        await cluster.kill(first)
+        await trim_alone(foreign, *followers)
+        foreign.clear()
+        await cluster.start(first)
+        await after_scans(
+            lambda: all(
+                each.group.is_serving and each.state.queues.offsets_of("jobs", 0) == (0, 120) for each in followers
+            ),
+            limit=120,
+        )
+
+
+async def test_a_member_that_follows_its_trim_does_not_take_it_for_the_groups(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    slow_installs = {**DELETING, "fetch_bytes_per_second": 16384}
+    async with whole_cluster(tmp_path, 3, group=slow_installs, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, other = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, WORK, "g")
+        await interleave(cluster.nodes[first], 5, jobs=10)
+        fill_to(foreign, cluster.nodes[other], 0.80)  # below the second watermark, but no room for a second log
+        await cluster.kill(other)
+        await interleave(cluster.nodes[first], 15, jobs=10)
+        await trio.sleep(12)
+        await cluster.kill(first)
+        await trim_alone(foreign, cluster.nodes[name])
+        await trio.sleep(32)
+        lagging = await cluster.start(other)
+        await wait_until(lambda: lagging.state.queues.trimmed_to, limit=30, every=0.02)
+        await cluster.kill(name)
+        foreign.clear()
+        await cluster.start(first)
+        await trio.sleep(10)
+        await cluster.start(name)
+        await trio.sleep(120)
+        if not lagging.group.is_ready_leader:
+            await cluster.nodes[await cluster.leader()].group.transfer_and_wait(other)
+        await trio.sleep(35)
+        assert len(await finish_all(mq, "g", pop=True)) == 200
+
+
+async def test_two_full_followers_elect_a_leader_when_the_leaders_host_stops_responding(tmp_path, monkeypatch):
+    foreign, dial = small_disks(monkeypatch), VirtualMachine.dial
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        leader, followers = cluster.nodes[first], [node for name, node in cluster.nodes.items() if name != first]
+
+        async def time_out(self, host, port, *, timeout=3.0):
+            if port == leader.config.group.peers[first][1]:
+                await trio.sleep(timeout)
+                raise TimeoutError("timed out")
+            return await dial(self, host, port, timeout=timeout)
+
+        await declare(mq, 0, WORK, "g")
+        await interleave(leader, 8, jobs=10)
+        for node in followers:
+            fill_to(foreign, node, 1)
+        await store(leader, "jobs", 1, nbytes=SEGMENT_BYTES // 2)
+        await after_scans(lambda: all(node.group._driver.disk.is_full for node in followers))
+        await trio.sleep(2)
+        monkeypatch.setattr(VirtualMachine, "dial", time_out)
+        await cluster.kill(first)
+        await after_scans(lambda: any(node.group.is_ready_leader for node in followers), limit=120)
