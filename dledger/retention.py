@@ -251,7 +251,7 @@ class Retention:
         """Trim this node's log before `position`, where a peer's log begins. Return whether that frees space soon."""
         end = self._store.position_end
         base = min(position, end - end % self._segment_bytes)
-        if base > self.trimmed_position:
+        if base > self.begin_position:
             self._local_trim, self.is_unfit = base, True  # that peer may be a leader that has trimmed alone
             self._advance_trim(base)
         return self.limit(self._removable()[0]) > self._store.begin_position
