@@ -129,7 +129,7 @@ def pop_response_dropped(patch: Any) -> None:
 
 def unreadable_topic_popped(patch: Any) -> None:
     """Injected bug: A waiting pop ignores that its topic has become unreadable."""
-    reword(patch, PopService, "_retry", ("return is_readable", "return config is not None"))
+    reword(patch, PopService, "_retry", ("if is_readable and", "if config is not None and"))
 
 
 def purge_overtaken(patch: Any) -> None:

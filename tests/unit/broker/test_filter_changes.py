@@ -96,7 +96,7 @@ async def test_a_waiting_stock_pull_ends_when_its_member_changes_its_filter(tmp_
                 "subscriptionDataSet": [data],
             }
             body = json.dumps({"clientID": "java", "consumerDataSet": [consumer], "producerDataSet": []})
-            assert (await call(RequestCode.HEART_BEAT, {}, body.encode())).code == 0
+            assert (await call(RequestCode.HEART_BEAT, {}, body.encode())).code == ResponseCode.SUCCESS
 
         async def pull(number, version, wait_ms):
             results[number] = await call(

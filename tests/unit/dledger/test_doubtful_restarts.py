@@ -107,10 +107,14 @@ async def test_acknowledged_entries_that_turn_out_damaged_before_their_sync_are_
         await wait_until(lambda: not node.running.statistics().recovering, what="the leader's confirmation")
 
 
-@pytest.mark.parametrize(("do_they_fit", "are_they_useful"), [(False, True), (True, True), (True, False)])
+@pytest.mark.parametrize(
+    ("failure", "are_they_useful"),
+    [(LogDamaged("they do not fit"), True), (OSError(errno.ENOSPC, "full"), True), (None, True), (None, False)],
+)
 async def test_the_durable_mark_is_kept_unless_fetched_segments_replace_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, do_they_fit: bool, are_they_useful: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: Exception | None, are_they_useful: bool
 ) -> None:
+    do_they_fit = failure is None
     marks: list[int] = []
     save_mark = MetaFile.save_mark
 
@@ -120,8 +124,8 @@ async def test_the_durable_mark_is_kept_unless_fetched_segments_replace_the_log(
 
     async def finish(*_: object) -> None:
         await trio.lowlevel.checkpoint()
-        if not do_they_fit:
-            raise LogDamaged("they do not fit")
+        if failure is not None:
+            raise failure
 
     monkeypatch.setattr(lifecycle, "finish_install", finish)
     monkeypatch.setattr(lifecycle, "is_useful", lambda store, pulled: are_they_useful)
