@@ -39,7 +39,6 @@ from chaos.workloads.mixed import GROUPS
 from chaos.workloads.mixed_members import TOPIC as MIXED_TOPIC
 from chaos.workloads.workload import RaftGroups
 from dledger.core.types import Role
-from dledger.group import RaftGroup
 from dledger.limits import KEPT_CLOSED
 
 POLL_SECONDS: Final = 0.1
@@ -58,9 +57,9 @@ def names_of(plan: FullPlan) -> Names:
     return Names(topic=topic, remade=remade, group="readers".ljust(plan.group_letters, "_"))
 
 
-def _trimmed_to(group: RaftGroup) -> int:
+def _trimmed_to(node: BrokerNode) -> int:
     """Return the byte position at which the Raft log will begin once retention has deleted the expired segments."""
-    return max(group.first_position, group.statistics().trimmed_position)
+    return max(node.group.first_position, node.state.queues.trimmed_to)
 
 
 def _spared_bytes(node: BrokerNode) -> int:
@@ -70,9 +69,10 @@ def _spared_bytes(node: BrokerNode) -> int:
     return group.end_position - max(recent, group.log_position) if is_spared else 0
 
 
-def _stored_bytes(group: RaftGroup) -> int:
+def _stored_bytes(node: BrokerNode) -> int:
     """Return the size of the retained files and of the segments that are not trimmed."""
-    return group.end_position - max(group.log_position, _trimmed_to(group)) + group.statistics().retained_bytes
+    group = node.group
+    return group.end_position - max(group.log_position, _trimmed_to(node)) + group.statistics().retained_bytes
 
 
 class ClusterSystem(ServerSystem):
@@ -172,7 +172,7 @@ class ClusterSystem(ServerSystem):
         return all(node.state.config.broker_name in listed for node in self._leaders())
 
     def _excess_bytes(self) -> int:
-        sizes = [_stored_bytes(node.group) - _spared_bytes(node) for node in self._leaders()]
+        sizes = [_stored_bytes(node) - _spared_bytes(node) for node in self._leaders()]
         limit = self._plan.retention_bytes
         return max(self._visible.excess_bytes(), max(sizes, default=0) - limit if limit else 0)
 
@@ -306,7 +306,7 @@ class ClusterSystem(ServerSystem):
         kept_from = self._limited_to
         for name in self.running():
             with suppress(ProcessDead):  # the machine's next process has not opened its log yet
-                kept_from = max(kept_from, _trimmed_to(self.nodes[name].group))
+                kept_from = max(kept_from, _trimmed_to(self.nodes[name]))
         return kept_from
 
     def _note_lagging_nodes(self) -> None:
@@ -371,7 +371,7 @@ class ClusterSystem(ServerSystem):
         messages are not reported either, because their copies in the retry or dead-letter topic may be gone.
         """
         oracle = self.oracle
-        kept_from = max(self._limited_to, _trimmed_to(self.nodes[leader].group))
+        kept_from = max(self._limited_to, _trimmed_to(self.nodes[leader]))
         missing: list[int] = []
         for number, copies in oracle.copies.items():
             is_remade = copies[0].is_remade
@@ -479,7 +479,7 @@ class ClusterSystem(ServerSystem):
     def _check_messages(self, name: str, *, is_remade: bool) -> None:
         oracle = self.oracle
         topic = self.names.remade if is_remade else self.names.topic
-        queues, kept_from = self.nodes[name].state.queues, max(self._limited_to, _trimmed_to(self.nodes[name].group))
+        queues, kept_from = self.nodes[name].state.queues, max(self._limited_to, _trimmed_to(self.nodes[name]))
         shown = self._places(name, topic)
         by_message: dict[int, list[Place]] = defaultdict(list)
         for place, number in shown.items():

@@ -67,7 +67,7 @@ class Operators:
         seconds, queues = rng.choice(GONE_SECONDS) * rng.random(), rng.randint(1, QUEUES_MAX)
         self._note(f"deleting a topic, to recreate it after {seconds:.2f} s with {queues} queues")
         await admin.delete_topic(self._names.remade)
-        await trio.sleep(seconds)
+        await trio.sleep(seconds)  # part of the fault: clients use the missing topic meanwhile
         await admin.create_topic(self._names.remade, queues=queues)
 
     async def _resize(self, admin: Admin, rng: Random) -> None:
@@ -90,6 +90,7 @@ class Operators:
         if not self._has_changed:
             return
         if self._is_unsure:
+            # An unanswered request may still shrink a topic, and no client can observe that it is lost.
             await trio.sleep(LATE_SECONDS)
         group = SubscriptionGroupConfig(group_name=self._names.group, retry_queue_nums=QUEUES_MAX)
         await self._retry(lambda: admin.create_group(group))
@@ -105,4 +106,4 @@ class Operators:
                 return await change()
             except QuorateError as error:
                 self._note(f"retrying: {error}")
-                await trio.sleep(PAUSE_SECONDS)
+                await trio.sleep(PAUSE_SECONDS)  # a request can fail without taking any virtual time

@@ -142,6 +142,7 @@ class ReadChecker:
             if (problem := gap_in(way, self._queue, left, range(offset, end), got)) is not None:
                 self._world.fail(problem)
             if not got and end == offset:
+                # Poll as a client does: waiting for the repair would leave the reads during it unchecked.
                 await trio.sleep(PAUSE_SECONDS)
             offset, self._unread[way] = end, [each for each in left if each not in got]
         del self._unread[way]

@@ -37,6 +37,8 @@ class VirtualTime(trio.abc.Clock):
         """Whether the simulation's main function has ended. From then on, trio is only cleaning up."""
         self._reads = 0
         self._on_spin = on_spin
+        self._sleeper: trio.lowlevel.Task | None = None
+        self._alarm = math.inf
 
     def start_clock(self) -> None:
         """Do nothing, since virtual time starts at 0."""
@@ -50,12 +52,35 @@ class VirtualTime(trio.abc.Clock):
     def deadline_to_sleep_time(self, deadline: float) -> float:
         if self.is_over:
             return 0.0
+        deadline = min(deadline, self._alarm)
         if deadline == math.inf:
             raise RuntimeError("every task waits without a deadline: the simulation is deadlocked")
         if deadline > self.now:
             self.now = deadline
             self._reads = 0
+        self.wake_by(self._alarm)
         return 0.0
+
+    async def wait_for_alarm(self, when: float) -> None:
+        """Sleep until the future time `when`, or an earlier one that `wake_by` sets. Only one task may do so.
+
+        This happens for every packet, and a cancel scope with a deadline would cost several times as much.
+        """
+        assert self._sleeper is None
+        self._sleeper, self._alarm = trio.lowlevel.current_task(), when
+        await trio.lowlevel.wait_task_rescheduled(self._clear_alarm)
+
+    def wake_by(self, when: float) -> None:
+        if self._sleeper is None:
+            return
+        self._alarm = min(self._alarm, when)
+        if when <= self.now:
+            trio.lowlevel.reschedule(self._sleeper)
+            self._clear_alarm()
+
+    def _clear_alarm(self, _raise_cancel: object = None) -> trio.lowlevel.Abort:
+        self._sleeper, self._alarm = None, math.inf
+        return trio.lowlevel.Abort.SUCCEEDED
 
 
 class EventQueue:
@@ -65,15 +90,13 @@ class EventQueue:
         self._time = time
         self._due: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
-        self._scope = trio.CancelScope()
 
     def call_at(self, when: float, act: Callable[[], None]) -> None:
         """Schedule the callback `act` for the virtual time `when`. Callbacks with equal times run in the order of
         scheduling."""
         self._count += 1
         heappush(self._due, (when, self._count, act))
-        if when < self._scope.deadline:
-            self._scope.deadline = when
+        self._time.wake_by(when)
 
     def call_after(self, seconds: float, act: Callable[[], None]) -> None:
         self.call_at(self._time.now + seconds, act)
@@ -84,8 +107,7 @@ class EventQueue:
         while True:
             while due and due[0][0] <= self._time.now:
                 heappop(due)[2]()
-            with trio.CancelScope(deadline=due[0][0] if due else math.inf) as self._scope:
-                await trio.sleep_forever()
+            await self._time.wait_for_alarm(due[0][0] if due else math.inf)
 
 
 class _Timed(AbstractContextManager[trio.CancelScope]):
