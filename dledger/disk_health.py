@@ -6,6 +6,8 @@ leader step down within about two seconds. The node may lead again once the disk
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from attrs import frozen
 
 from dledger.config import GroupConfig
@@ -80,8 +82,9 @@ class Hysteresis:
 class DiskMonitor:
     """Tracks pending disk operations and disk usage. Call `health_change` a few times a second; it is cheap."""
 
-    def __init__(self, env: Env, config: GroupConfig, log: Logger) -> None:
+    def __init__(self, env: Env, config: GroupConfig, log: Logger, last_base: Callable[[], int] = int) -> None:
         self._env = env
+        self._last_base = last_base
         self._config = config
         self._log = log
         self._monotonic = env.clock.monotonic
@@ -95,6 +98,8 @@ class DiskMonitor:
         self.uses_last_segment = False
         """Whether the node may lead although it has no next segment, so that consumers can drain full disks."""
         self.usage = Usage()
+        self._measured_base = 0
+        """The start of the newest segment that `usage` includes."""
         self.is_refusing = False
         """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
         self.full_peer: str | None = None
@@ -160,13 +165,21 @@ class DiskMonitor:
             return f"the disk is {self.usage.share:.0%} full, and {self.advice}"
         return self.full_peer and f"the disk of {self.full_peer} is nearly full, and {self.advice}"
 
+    def last_fitting_base(self, segment_bytes: int, kept_free: int) -> int:
+        """Return the start of the last segment that fits on the disk. That is kept for the entries that free space."""
+        creatable = max(0, self.usage.free - kept_free) // segment_bytes
+        # Nothing frees space before the disk is under pressure, so messages must be able to fill it that far.
+        least = self._last_base() + (0 if self.is_under_pressure else segment_bytes)
+        return max(least, self._measured_base + creatable * segment_bytes)
+
     async def refresh_usage(self) -> None:
+        base = self._last_base()
         try:
             free, total = await self._env.run_in_thread(self._env.files.free_space, self._config.data_dir)
         except OSError as error:
             self._log.warning("cannot read the disk usage", error=str(error))
             return
-        self.usage = Usage(free, total)
+        self.usage, self._measured_base = Usage(free, total), base
         is_refusing = self.usage.share >= self._config.disk_watermarks[2] or self.uses_last_segment
         if is_refusing != self.is_refusing:
             self.is_refusing = is_refusing

@@ -57,7 +57,7 @@ class OpenBatch:
         "_schedule_iteration",
         "_segment_bytes",
         "before_append",
-        "check_copy",
+        "check_space",
         "commit_index",
         "is_empty",
         "leader_id",
@@ -76,7 +76,7 @@ class OpenBatch:
         self._older_members: Callable[[int], object] | None = None
         self._check_capacity: Callable[[], Overloaded | None] = _no_reason
         self._check_disk_usage: Callable[[], Overloaded | None] = _no_reason
-        self.check_copy: Callable[[int], None] = lambda _position: None
+        self.check_space: Callable[[int], None] = lambda _position: None
         """Raises Overloaded if a nearly full disk has no room even for copies of records at a position."""
         self._schedule_iteration: Callable[[], object] = _no_reason
         self.before_append: Callable[[], object] = _no_reason
@@ -156,7 +156,7 @@ class OpenBatch:
         `add_record` before any await.
 
         Raises NotLeader, Overloaded or TooLarge, in which case the record is not stored. A nearly full disk rejects
-        new records first: until `check_copy` fails, it accepts one that `is_copy`, and those that `propose` appends.
+        new records first: until `check_space` fails, it accepts one that `is_copy`, and those that `propose` appends.
         """
         if self._parts:
             end = self._end
@@ -175,8 +175,7 @@ class OpenBatch:
         nearly_full = self._check_disk_usage()
         if nearly_full is not None and not is_copy:
             raise nearly_full
-        if is_copy:
-            self.check_copy(position)
+        self.check_space(position)
         self._position = position
         self._end = position + HEADER_BYTES
         segment_end = position - position % self._segment_bytes + self._segment_bytes
@@ -282,7 +281,7 @@ class OpenBatch:
         self.seal()
         position = self._next_position(sum(map(len, records)) + len(ops))
         if records:
-            self.check_copy(position)
+            self.check_space(position)
         self._frame(position, len(records), [*records, ops], staged)
         if not self._is_being_taken:
             self._schedule_iteration()

@@ -153,7 +153,7 @@ class Driver:
             self.peers.set_members(self.roster.addresses_of(self.roster.members))
         self.metrics = GroupMetrics()
         self.counters = self.metrics.counters
-        self.disk = DiskMonitor(env, config, log)
+        self.disk = DiskMonitor(env, config, log, lambda: store.last_base)
         self._catch_up_lease = CatchUpLease(self.core, store, log)
         self.retention = self._new_retention(segment_bytes, leased_position, catch_up, fetch)
         self.retention.restored(replay.trimmed_position, replay.checkpoints, announced=replay.announced_position)
@@ -860,6 +860,7 @@ class Driver:
         self._housekeeping_from = now + HOUSEKEEPING_SECONDS / 2
         self.applier.orphan_before(now - self._config.orphan_after_ms / 1000)
         self._health.watch_replication(now)
+        self.leadership.update_space()
         if now >= self._samples_from:
             self._samples_from = now + HOUSEKEEPING_SECONDS
             self.saturation.update(now)

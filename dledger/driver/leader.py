@@ -17,6 +17,7 @@ from dledger.core.errors import LocalError
 from dledger.core.events import IterationEnd, Propose, Transfer
 from dledger.core.membership import Change
 from dledger.core.progress import Progress
+from dledger.core.quorum import majority
 from dledger.core.raft import Raft
 from dledger.core.transitions import PeerState
 from dledger.core.types import HEADER_BYTES, Entry, EntryType, frame_entry, next_position
@@ -121,6 +122,8 @@ class Leadership:
         self._commit_update_wake_up = WakeUp()
         self._is_commit_update_due = False
         self._has_ended = False
+        self._space_end = 0
+        """The position up to which this node and a majority of the voters have space for messages."""
         self.noop_term = 0
         """The term for which this new leader must still propose its initial no-op entry, or 0 if none is due."""
         batch.bind(
@@ -131,7 +134,7 @@ class Leadership:
             self.check_disk_usage,
             peers.older_members,
         )
-        batch.commit_index, batch.check_copy = applier.commit_index, self._check_copy
+        batch.commit_index, batch.check_space = applier.commit_index, self._check_space
 
     # Requests of `RaftGroup`. Each `done` is called once: with None on success, else with the reason.
 
@@ -351,10 +354,21 @@ class Leadership:
         """Return an error if the disk is too full for new client messages. Consumers can still drain it."""
         return None if (rejection := self._disk.rejection) is None else DiskNearlyFull(rejection)
 
-    def _check_copy(self, position: int) -> None:
-        """Keep the last segment that fits on the disk for the entries that free space. Raises DiskFull."""
-        if self._disk.is_under_pressure and not self._store.has_segment_after(position, self._disk.usage.free):
-            raise DiskFull("the disk is full")
+    def update_space(self) -> None:
+        """Tell the peers how far this node has space for messages, and take their reports into account."""
+        own = self._disk.last_fitting_base(self._core.config.segment_bytes, self._store.kept_free())
+        if self._disk.usage.total:  # a starting node has not measured its disk yet
+            self._peers.announce_space(own, is_urgent=self._disk.is_under_pressure)
+        voters = self._core.membership.voting_peers
+        ends = sorted(self._peers.space_ends(voters), reverse=True)
+        self._space_end = min([own, *ends[: majority(len(voters) + 1) - 1]])
+
+    def _check_space(self, position: int) -> None:
+        """Raise DiskFull for messages that no majority can store: they would block the entries that free space."""
+        if position >= self._space_end:
+            self.update_space()
+            if position >= self._space_end:
+                raise DiskNearlyFull(f"too few members have disk space for another segment, and {self._disk.advice}")
 
     def _open_batch(self) -> None:
         """Start accepting client proposals, if all of these conditions hold:

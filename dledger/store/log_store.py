@@ -381,12 +381,11 @@ class LogStore(LogReader):
         """Whether the entries so far have fitted into the existing segments."""
         return not self._is_write_full and self.position_end <= (self._spare or self._segments[-1]).end
 
-    def has_segment_after(self, position: int, free_bytes: int) -> bool:
-        """Return whether the segment after the one at `position` exists, or can be created with that much space."""
-        if self._spare is None and not self.needs_spare:
-            return True  # most of the first segment is still unused
-        creatable = max(0, free_bytes - self.kept_free()) // self._segment_bytes
-        return position < (self._spare or self._segments[-1]).base + creatable * self._segment_bytes
+    @property
+    def last_base(self) -> int:
+        """The start of the newest segment. While most of the first one is unused, that is the start of the second."""
+        active = self._segments[-1]
+        return active.base if self._spare is None and self.needs_spare else active.end
 
     @property
     def needs_spare(self) -> bool:

@@ -26,6 +26,7 @@ from dledger.transport.wire import (
     KIND_PONG,
     KIND_TRIM_WANTED,
     LARGE_BYTES,
+    NUMBER_MAX,
     PROTOCOL_VERSION,
     RETAINED_SINCE,
     SHORTAGE_VERSION,
@@ -40,6 +41,7 @@ from dledger.transport.wire import (
     decode_ping,
     decode_pong,
     decode_raft,
+    decode_space_end,
     decode_trim_wanted,
     encode,
     encode_fetch,
@@ -86,6 +88,8 @@ class Link:
         self.dropped = 0
         self.report: tuple[float, Health] | None = None
         """When the peer last reported its health on this connection, and what it reported."""
+        self.space_end = NUMBER_MAX
+        """The position up to which the peer has disk space for messages, if it has reported one."""
         self.early: Sequence[Received] = ()
         """Messages that were received together with the last handshake message. They are delivered before anything else
         is read."""
@@ -363,6 +367,7 @@ class LinkReader:
                 link.send_control(KIND_PONG, self._ages.own_ms())
                 if (health := decode_ping(received)) is not None:
                     link.report = link.last_received, health
+                link.space_end = decode_space_end(received)
             elif kind == KIND_PONG and (time_ms := decode_pong(received)) is not None:
                 self._ages.heard(peer, time_ms)
             elif kind == KIND_TRIM_WANTED:

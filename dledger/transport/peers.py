@@ -8,7 +8,7 @@ A second connection to each peer carries only probes (`probes.py`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -34,6 +34,7 @@ from dledger.transport.wire import (
     KIND_WELCOME,
     LARGE_ENTRIES_VERSION,
     NONCE_BYTES,
+    NUMBER_MAX,
     OLDER_BYTES_LESS,
     PROTOCOL_VERSION,
     PROTOCOL_VERSION_MIN,
@@ -137,6 +138,7 @@ class Peers:
         self.ages = LogAges(env.clock, log, config.node_id)
         self.health = Health()
         """This member's health, which every ping reports."""
+        self._space_end = NUMBER_MAX
         self.probers: dict[str, Prober] = {}
         self._echoed: dict[str, Stream] = {}
         self.set_members(dict(config.peers))
@@ -145,6 +147,18 @@ class Peers:
         """Return the health of each peer that has recently reported it."""
         since = self._monotonic() - SILENT_SECONDS_MAX
         return {peer: link.report[1] for peer, link in self._accepted.items() if link.report and link.report[0] > since}
+
+    def announce_space(self, end: int, *, is_urgent: bool) -> None:
+        """Report in every ping that this member has disk space for messages up to the position `end`."""
+        before, self._space_end = self._space_end, end
+        if is_urgent and end != before:
+            for link in list(self._dialled.values()):
+                self._ping(link)
+
+    def space_ends(self, peers: Iterable[str]) -> list[int]:
+        """Return what those of `peers` that still respond have passed to `announce_space`."""
+        since = self._monotonic() - 2 * PING_AFTER_SECONDS
+        return [self._accepted[peer].space_end for peer in peers if self.heard_at(peer) > since]
 
     def is_connected(self, peer: str) -> bool:
         return peer in self._dialled
@@ -602,6 +616,10 @@ class Peers:
                     link.close()
                     nursery.cancel_scope.cancel()
 
+    def _ping(self, link: Link) -> None:
+        report = (msgspec.to_builtins(self.health), self._space_end) if link.version >= HEALTH_VERSION else ()
+        link.send_control(KIND_PING, *report)
+
     async def _watch(self) -> None:
         """Close the connections that have gone silent, for example because the peer lost power. Pings outgoing
         connections to check that they are alive, and to learn the peer's time."""
@@ -611,10 +629,8 @@ class Peers:
             for link in list(self._dialled.values()):
                 if now - link.last_received > SILENT_SECONDS_MAX:
                     link.close()
-                elif link.version >= HEALTH_VERSION:
-                    link.send_control(KIND_PING, msgspec.to_builtins(self.health))
                 else:
-                    link.send_control(KIND_PING)
+                    self._ping(link)
             for link in list(self._accepted.values()):
                 if now - link.last_received > 2 * SILENT_SECONDS_MAX:
                     link.close()

@@ -18,7 +18,8 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 4 to 6: no new messages.
 - 7: a Ping carries its sender's `Health`. A Proof with the raw bytes `FOR_PROBES` opens a connection for `probes.py`.
   Adds the fetches of retained data.
-- 8: TrimWanted carries a `Shortage` instead of a position.
+- 8: TrimWanted carries a `Shortage` instead of a position. A Ping also tells up to which position its sender has disk
+  space, which version 7 ignores.
 
 In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
 
@@ -523,6 +524,12 @@ def decode_ping(received: Received) -> Health | None:
         return msgspec.convert(received.fields[0], Health) if received.fields else None
     except msgspec.ValidationError:
         return None
+
+
+def decode_space_end(received: Received) -> int:
+    """Return the position up to which a Ping's sender has disk space, or NUMBER_MAX if the Ping does not tell."""
+    end = received.fields[1] if received.fields[1:] else None
+    return end if type(end) is int else NUMBER_MAX
 
 
 def decode_fetch(received: Received) -> Fetch:
