@@ -151,6 +151,10 @@ class LiveData(Protocol):
         """Whether the group was formed with the default that a filling disk deletes no needed message."""
 
     @property
+    def lone_trim(self) -> int:
+        """The furthest position to which this node has trimmed without the group. Checkpoints preserve it."""
+
+    @property
     def applied_index(self) -> int:
         """The index that a checkpoint would cover now."""
 

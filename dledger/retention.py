@@ -218,6 +218,8 @@ class Retention:
         if owed is not None and owed > trimmed_position:
             self._local_trim = owed
             self.is_unfit = True
+        if self._compactor is not None and (hidden_to := self._compactor.live.lone_trim) > self.begin_position:
+            self._trim_alone(hidden_to)  # the files are still there, but the checkpoint no longer has their messages
 
     @property
     def lacks_messages(self) -> bool:
@@ -252,9 +254,12 @@ class Retention:
         end = self._store.position_end
         base = min(position, end - end % self._segment_bytes)
         if base > self.begin_position:
-            self._local_trim, self.is_unfit = base, True  # that peer may be a leader that has trimmed alone
-            self._advance_trim(base)
+            self._trim_alone(base)  # that peer may be a leader that has trimmed alone
         return self.limit(self._removable()[0]) > self._store.begin_position
+
+    def _trim_alone(self, base: int) -> None:
+        self._local_trim, self.is_unfit = base, True
+        self._advance_trim(base)
 
     def _record_trim(self, index: int, base: int) -> None:
         known = self._applied_trims
@@ -445,7 +450,7 @@ class Retention:
     async def _decide_for_group(self, wanted: dict[str, Shortage], *, is_manual: bool) -> None:
         config, live = self._config, None if self._compactor is None else self._compactor.live
         now = await self._situation(wanted)
-        if live is not None and any(now.rooms(config)):
+        if live is not None and (any(now.rooms(config)) or self._wanted_position):
             if not await live.hide_finished():
                 return
             now = await self._situation(wanted)
@@ -459,7 +464,8 @@ class Retention:
             self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
         elif self._env.clock.monotonic() >= self._refusing_until:
             self._disk.full_peer = None
-        released, self._wanted_position = max(self._released, self._wanted_position), 0
+        has_garbage = now.holds - now.visible_bytes >= self._segment_bytes  # which that follower then frees too
+        released, self._wanted_position = max(self._released, 0 if has_garbage else self._wanted_position), 0
         now = evolve(now, floor=self._machine.trim_floor(), released=released, has_unneeded=live is not None)
         plan = decide(config, now, is_manual=is_manual)
         if live is None:
@@ -701,9 +707,8 @@ class Retention:
             self._machine.checkpoint_soon()
             return
         self._log.warning("trimmed without the group: the disk is nearly full", position=base, usage=now.disk.share)
-        self._local_trim, self.is_unfit = base, True
         self.counters["trimmed_alone"] += 1
-        self._advance_trim(base)
+        self._trim_alone(base)
 
     async def _persist_local_trim(self) -> None:
         """Save to a file how much of the log this node has deleted without a decision from the leader, so that a

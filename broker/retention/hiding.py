@@ -20,6 +20,7 @@ from broker.state.pop_batches import offsets_of
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import owner_of
 from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
+from broker.storage.records import UNIT_RANGE
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
 
 if TYPE_CHECKING:
@@ -130,6 +131,15 @@ class Hider:
         if not is_raised and old == {(queue_id, offset) for queue_id, offset, _unit in pins}:
             return []
         return [floor_operation(topic, rows, is_purge=is_finished and is_raised, pins=pins)]
+
+    async def reachable(self, topic: str, position: int) -> tuple[Floors, list[tuple[int, int]]]:
+        """Return how far a topic's floors can rise before `position`, and the (position, size) of the new pins."""
+        floors = await self.unneeded(topic, await self.before(topic, position))
+        queues = {queue.queue_id: queue for queue in floors}
+        for _name, _topic, rows, _is_finished, *pins in await self.operations(topic, floors, is_finished=False):
+            new = (unit for at, offset, unit in chain(*pins) if at in queues and offset >= queues[at].min_offset)
+            return {queues[at]: to for at, to in rows if at in queues}, list(map(UNIT_RANGE.unpack, new))
+        return {}, []
 
     def _pin(self, topic: str, floors: dict[int, int], in_flight: Mapping[int, set[int]]) -> list[list[Any]]:
         """Return the pins for the messages `in_flight`, and lower `floors` where pins are useless or too many."""

@@ -54,8 +54,6 @@ CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
 TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
-HIDING_ROUNDS: Final = 16
-"""Messages in flight stay although a floor was to pass them, so hiding a number of bytes can take several rounds."""
 _TICK_S: Final = 1.0
 _LOG: Final = ""
 """Stands for the topics without a retention time of their own."""
@@ -93,12 +91,14 @@ class TopicRetention:
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
+        self._is_new_group = False
         state.on_role.append(self._role_changed)
 
     def _role_changed(self, _role: object, _term: int, _leader_id: str | None, is_ready: bool) -> None:
         """Record in a new Raft group's first entry that it has the current default of `delete_when_full`."""
         state = self._state
         if is_ready and not state.applied_index and not state.raft.older_members(KEEP_NEEDED_SINCE):
+            self._is_new_group = True
             state.proposer.propose_op(("keep_needed",), ignore_result)
 
     async def run(self) -> None:
@@ -143,6 +143,8 @@ class TopicRetention:
         if state.raft.is_serving:
             await holds.refresh()
         if state.is_ready_leader and not state.raft.older_members(FLOORS_SINCE):
+            if self._is_new_group and not self.keeps_needed and not state.raft.older_members(KEEP_NEEDED_SINCE):
+                await self._hider.log([("keep_needed",)])  # the first proposal was rejected
             is_enabled = await self._enable()
             await self._hide_finished()
             await self._apply_topic_limits()
@@ -285,7 +287,7 @@ class TopicRetention:
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
         hidings = self._hidings
         if (excess := await visible.bytes_within(state.queues, {}, ends) - limit) > 0:
-            over, _nbytes = await visible.oldest(state.queues, ends, excess, state.committed_position)
+            over = await visible.oldest(state.queues, ends, excess, state.committed_position)
             if self._hidings == hidings:
                 floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
         return floors
@@ -346,36 +348,33 @@ class TopicRetention:
 
     async def _hide_oldest(self, room: int) -> bool:
         """Hide the messages that only the log's limits keep, and then the long-lived ones."""
-        state, hider = self._state, self._hider
+        state = self._state
         await state.holds.refresh()
         limit, before = state.raft.trim_limit(), self._hidings
         for is_long_lived in (False, True):
-            limits: dict[QueueState, int] = {}
-            for topic in state.queues.topics():
-                if (topic in state.holds.long_lived) == is_long_lived:
-                    limits |= await hider.unneeded(topic, await hider.before(topic, limit))
-            if not await self._hide_within(limits, room, limit):
+            topics = [topic for topic in state.queues.topics() if (topic in state.holds.long_lived) == is_long_lived]
+            if not await self._hide_within(topics, room, limit):
                 return True
         return self._hidings != before or not state.is_ready_leader
 
-    async def _hide_within(self, limits: Floors, room: int, end: int) -> bool:
-        """Raise floors until `room` bytes are visible before `end`. Return whether even `limits` leave more."""
-        state, floors, staying = self._state, dict["QueueState", int](), 0
+    async def _hide_within(self, topics: Iterable[str], room: int, end: int) -> bool:
+        """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
+        state, hider, hidings = self._state, self._hider, self._hidings
+        limits: dict[QueueState, int] = {}
+        staying: list[tuple[int, int]] = []
+        for topic in topics:
+            reachable, pinned = await hider.reachable(topic, end)
+            limits |= reachable
+            staying += pinned
+        if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, end])) - room) <= 0:
+            return False
+        floors = await visible.oldest(state.queues, limits, nbytes, end, staying)
 
         async def wanted(topic: str) -> Floors:
-            return {queue: floors[queue] for queue in self._hider.ends(topic) if queue in floors}
+            return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
-        for _ in range(HIDING_ROUNDS):
-            hidings = self._hidings
-            if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, end])) - room) <= 0:
-                return False
-            if floors == limits:
-                return True
-            floors, _nbytes = await visible.oldest(state.queues, limits, nbytes + staying, end)
-            if self._hidings != hidings or not await self._raise(dict.fromkeys(each.topic for each in floors), wanted):
-                return False
-            staying = await visible.bytes_within(state.queues, {}, floors)
-        return False
+        is_done = self._hidings == hidings and await self._raise(dict.fromkeys(each.topic for each in floors), wanted)
+        return is_done and floors == limits
 
     # ------------------------------------------------------------------------------------------------------ compaction
 
@@ -390,6 +389,10 @@ class TopicRetention:
     @property
     def keeps_needed(self) -> bool:
         return self._state.tables.keep_needed.is_set
+
+    @property
+    def lone_trim(self) -> int:
+        return self._state.checkpoints.lone_trim
 
     @property
     def applied_index(self) -> int:

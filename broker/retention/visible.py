@@ -270,22 +270,28 @@ async def check_ranges(queues: QueueTable, ranges: Sequence[Range]) -> None:
         raise UnitsLost(f"the entry for position {wrong[0]}")
 
 
-async def oldest(queues: QueueTable, limits: Floors, nbytes: int, end: int) -> tuple[dict[QueueState, int], int]:
-    """Return the floors, at most `limits`, that hide the oldest `nbytes` of their queues, and the bytes that they hide.
+async def oldest(
+    queues: QueueTable, limits: Floors, nbytes: int, end: int, staying: Sequence[tuple[int, int]] = ()
+) -> Floors:
+    """Return the floors, at most `limits`, that hide the oldest `nbytes` of their queues. Raises OSError.
 
-    The messages lie before the position `end`. Raises OSError.
+    The messages lie before the position `end`. Those whose (position, size) is in `staying` would be pinned.
     """
+
+    def needed(before: int) -> int:
+        return nbytes + sum(size for position, size in staying if position < before)
+
     lows = {queue: min(limit, settled(queues, queue)[0]) for queue, limit in limits.items()}
     highs, start, hidden, doubtful = dict(limits), 0, 0, await bytes_within(queues, lows, limits)
-    while start + 1 < end and hidden + doubtful > nbytes:
+    while start + 1 < end and hidden + doubtful > needed(end):
         middle, floors = (start + end) // 2, dict(lows)
         for queue in (each for each in lows if lows[each] < highs[each]):
             floors[queue] = min(highs[queue], offset_at(queues, queue, middle, lows[queue], highs[queue]))
             await trio.lowlevel.checkpoint()
         older = doubtful if floors == highs else await bytes_within(queues, lows, floors)
-        if hidden + older >= nbytes:
+        if hidden + older >= needed(middle):
             end, highs, doubtful = middle, floors, older
         else:
             doubtful = await bytes_within(queues, floors, highs) if older else doubtful
             start, lows, hidden = middle, floors, hidden + older
-    return highs, hidden + doubtful
+    return highs

@@ -167,6 +167,8 @@ class Checkpoints:
         self._staging = staging
         self._log = log
         self._raft = raft
+        self.lone_trim = 0
+        """See `dledger.machine.LiveData.lone_trim`."""
         self.runs = 0
         """Number of times the tables have been loaded. A checkpoint in progress is abandoned if this changes."""
         self.covered_index = 0
@@ -211,7 +213,7 @@ class Checkpoints:
     def _queue_extras(self) -> dict[str, Any]:
         """Return the optional checkpoint fields about the queues, omitting any that is empty or zero."""
         queues = self._indexes.queues
-        found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to}
+        found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to, "lone_trim": self.lone_trim}
         found["queue_starts"] = queues.start_positions() if self._tables.pins.is_enabled else []
         return {name: value for name, value in found.items() if value}
 
@@ -226,6 +228,7 @@ class Checkpoints:
             raise CheckpointUnusable(f"checkpoint has a table in an unexpected format: {error}") from error
         self._staging.last_store_ms = contents.get("last_store_ms", 0)
         self._tables.put_messages = contents.get("put_messages", 0)
+        self.lone_trim = contents.get("lone_trim", 0)
 
     def _load_files(self, contents: dict[str, Any]) -> None:
         """Restore the ConsumeQueues, the key index and the deduplication keys from the files that a checkpoint lists.
@@ -339,6 +342,7 @@ class Checkpoints:
     def reset(self) -> None:
         """Invalidate any checkpoint in progress. Call this before reloading the tables."""
         self.runs += 1
+        self.lone_trim = 0
         self.covered_index = self.saved_index = 0
         self._rebuild_bounds = None
         self._visible_from = {}

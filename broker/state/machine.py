@@ -378,6 +378,8 @@ class BrokerState:
         is_further = self.raft.is_serving and first_position > self.queues.trimmed_to
         is_loss = is_further and first_position > self.trim_floor()
         counts = [listener(first_position) for listener in self.on_loss] if is_loss else []
+        if is_further and self.raft.has_trimmed_alone:
+            self.checkpoints.lone_trim = first_position
         self.indexes.trim(first_position)
         self._callback_boundary.call_each(counts)
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 import quorate
+from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import (
@@ -178,3 +179,34 @@ async def test_delayed_messages_that_come_due_leave_room_to_consume_them(tmp_pat
         async with mq.subscribe("jobs", group="g") as inbox:
             for _ in range(70):
                 await (await receive(inbox, within_s=120)).ack()
+
+
+@pytest.mark.parametrize("is_one_down", [False, True])
+async def test_a_leader_with_a_larger_disk_appends_only_what_a_majority_can_store(tmp_path, foreign, is_one_down):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        await declare(mq, 0, WORK, "g")
+        await interleave(leader, 12, jobs=10)
+        if is_one_down:
+            await cluster.kill(name)
+        followers = [node for node in cluster.nodes.values() if node is not leader]
+        for node in followers:
+            fill_to(foreign, node, 0.84)
+        await after_scans(lambda: leader.group._driver.leadership._space_end < 24 * SEGMENT_BYTES)
+        for _ in range(4):
+            burst(leader, "jobs")
+        accepted = leader.state.queues.get("jobs", 0).next_offset
+        await after_scans(lambda: leader.state.queues.max_offset("jobs", 0) == accepted)
+        assert 120 < len(await finish_all(mq, "g")) == accepted < 240
+        await after_scans(lambda: all(node.group.statistics().disk_usage < 0.8 for node in followers))
+        await after_scans(lambda: not leader.group.statistics().disk_rejection)
+        assert (await mq.send("jobs", "new")).queue_offset == accepted
+
+
+async def test_a_new_group_keeps_needed_messages_although_its_first_proposal_was_rejected(tmp_path, monkeypatch):
+    rejections = [Overloaded("busy")]
+    monkeypatch.setattr(Leadership, "check_capacity", lambda _: rejections.pop() if rejections else None)
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await after_scans(lambda: cluster.nodes["n0"].state.tables.keep_needed.is_set)
+        assert not rejections

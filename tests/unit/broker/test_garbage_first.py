@@ -182,3 +182,36 @@ async def test_compaction_reads_a_queue_only_for_the_segments_that_have_its_mess
         monkeypatch.setattr(visible, "offset_at", lambda *each: searches.update([each[1].topic]) or offset_at(*each))
         await compact(mq, node)
         assert len(retained_files(node)) >= 20 and searches["jobs"] < 200 * 30
+
+
+@pytest.mark.parametrize("finished", [0, 1])
+async def test_a_small_shortage_hides_one_message_behind_many_running_tasks(tmp_path, foreign, finished):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 3, jobs=10)
+        await interleave(node, 1, events=2, jobs=1)
+        await log(node, "pop", [["g", "jobs", 0, 30 + finished, 0, 1, 3_600_000, (1 << 30) - 1]])
+        await interleave(node, 6, events=10)
+        live = node.state.live
+        await after_scans(lambda: live.may_compact)
+        (nbytes,) = await live.live_bytes([0, node.group.trim_limit()])
+        assert await live.hide(nbytes - 1)
+        assert [node.state.queues.min_offset(topic, 0) for topic in ("jobs", "events")] == [0, 1]
+
+
+async def test_garbage_is_freed_before_the_position_of_a_follower_of_0_6_is_trimmed(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "garbage"):
+            await mq.admin.create_topic(topic, queues=1)
+        await interleave(node, 12, events=7, garbage=3)
+        await mq.admin.purge_topic("garbage")
+        await after_scans(lambda: node.state.live.may_compact)
+        retention = node.group._driver.retention
+        retention.wanted_by("n1", 2 * SEGMENT_BYTES)
+        await after_scans(lambda: node.group.log_position >= node.group.trim_limit())
+        assert node.state.queues.min_offset("events", 0) == 0
+        retention.wanted_by("n1", 2 * SEGMENT_BYTES)
+        await after_scans(lambda: node.state.queues.min_offset("events", 0) > 0)

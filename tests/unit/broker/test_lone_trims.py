@@ -4,6 +4,7 @@ import pytest
 import trio
 
 import quorate
+from dledger.store.log_store import LogStore
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
@@ -13,14 +14,14 @@ from tests.support.env import wait_until
 from tests.support.virtual import VirtualMachine
 
 
-async def trim_alone(foreign, *nodes):
+async def trim_alone(foreign, *nodes, start=lambda node: node.group.first_position):
     """Fill the disks of nodes without a leader, as if their last segments were used up too, until they trim."""
     disks = [node.group._driver.disk for node in nodes]
-    before = [node.group.first_position for node in nodes]
+    before = [start(node) for node in nodes]
     for node, disk in zip(nodes, disks, strict=True):
         fill_to(foreign, node, 1)
         disk.uses_last_segment = disk.is_full = True
-    await after_scans(lambda: all(node.group.first_position > at for node, at in zip(nodes, before, strict=True)))
+    await after_scans(lambda: all(start(node) > at for node, at in zip(nodes, before, strict=True)))
     for disk in disks:
         disk.uses_last_segment = disk.is_full = False
 
@@ -165,3 +166,24 @@ async def test_two_full_followers_elect_a_leader_when_the_leaders_host_stops_res
         monkeypatch.setattr(VirtualMachine, "dial", time_out)
         await cluster.kill(first)
         await after_scans(lambda: any(node.group.is_ready_leader for node in followers), limit=120)
+
+
+async def test_it_remembers_its_trim_if_it_is_killed_before_the_files_are_deleted(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        node, others = cluster.nodes[name], [each for each in cluster.nodes if each != name]
+        await declare(mq, 0, WORK, "g")
+        await interleave(leader, 20, jobs=10)
+        for other in others:
+            await cluster.kill(other)
+        with monkeypatch.context() as stalled:
+            stalled.setattr(LogStore, "trim", lambda *_: trio.Event().wait())
+            await trim_alone(foreign, node, start=lambda node: node.state.queues.trimmed_to)
+            await node.state.checkpoints.save()
+            await cluster.kill(name)
+        foreign.clear()
+        node = await cluster.start(name)
+        for other in others:
+            await cluster.start(other)
+        await after_scans(lambda: node.group.is_serving and node.state.queues.offsets_of("jobs", 0) == (0, 200))

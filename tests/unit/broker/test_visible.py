@@ -121,7 +121,7 @@ async def test_the_oldest_bytes_are_taken_in_log_order_up_to_each_queues_limit(t
 
     limits = dict(zip(queues, limits, strict=True))
     found = await visible.oldest(node.state.queues, limits, size_before(wanted), node.group.end_position)
-    assert found == (dict(zip(queues, floors, strict=True)), size_before(floors))
+    assert found == dict(zip(queues, floors, strict=True))
 
 
 # Pins.
