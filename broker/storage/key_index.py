@@ -31,6 +31,7 @@ import trio
 from attrs import frozen
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken, sync_or_stop
+from quorate._native import crc32
 from quorate.runtime.env import File, Files
 from quorate.runtime.fd_cache import UNREADABLE
 from quorate.runtime.files import sync_dirs, thread_lock
@@ -137,10 +138,10 @@ def _candidates(hashes: Set[int], column: array[int]) -> Set[int]:
 
 def encode_segment(rows: Rows) -> bytes:
     """Encode `rows` as the content of a key index file. Does no I/O."""
-    columns = b"".join((rows.hashes.tobytes(), rows.positions.tobytes(), rows.seconds.tobytes()))
+    columns = b"".join((rows.hashes, rows.positions, rows.seconds))
     positions, seconds = rows.positions, rows.seconds
     bounds = seconds[0], seconds[-1], positions[0], positions[-1]  # both columns are non-decreasing
-    head = _HEADER.pack(_MAGIC, _VERSION, len(rows.hashes), zlib.crc32(columns), *bounds)
+    head = _HEADER.pack(_MAGIC, _VERSION, len(rows.hashes), crc32(columns), *bounds)
     return head + columns
 
 
@@ -236,17 +237,10 @@ class KeyIndex:
             self._seal()
 
     def _seal(self) -> None:
-        rows = self._active
-        if len(rows.hashes) <= 65_536:
-            self._sealed.append(rows)
-            self._active = Rows()
-        else:
-            head, rest = Rows(), Rows()
-            head.hashes, rest.hashes = rows.hashes[:65_536], rows.hashes[65_536:]
-            head.positions, rest.positions = rows.positions[:65_536], rows.positions[65_536:]
-            head.seconds, rest.seconds = rows.seconds[:65_536], rows.seconds[65_536:]
-            self._sealed.append(head)
-            self._active = rest
+        rows, self._active = self._active, Rows()
+        self._active.extend(rows, 65_536)
+        del rows.hashes[65_536:], rows.positions[65_536:], rows.seconds[65_536:]
+        self._sealed.append(rows)
         while len(self._sealed) > SEALED_IN_MEMORY_LIMIT:
             try:
                 self._add(self._write(self._sealed[0]))

@@ -20,6 +20,8 @@ from quorate.runtime.env import Clock, Env
 from quorate.runtime.logs import Logger
 
 REPLAY_BYTES = 1024 * 1024
+RETAINED_BYTES = 256 * 1024
+"""Retained data is shown in parts of about this size, which spreads the cost of a call and keeps each call short."""
 
 
 class TablesLost(LogDamaged):
@@ -85,11 +87,19 @@ class Replay:
 
 
 def _retained_data(store: LogStore) -> Iterator[bytes]:
-    """Yield the ranges of the retained files, joined block by block. Blocks. Raises OSError."""
+    """Yield the ranges of the retained files, joined into parts. Blocks. Raises OSError."""
     for start, end, file in store.retained.spans(store.begin_position, store.first_position):
         if file.is_lost:
             raise RetainedDamaged(file.path)
-        yield from (block.joined(start, end) for block in map(file.block, file.numbers_between(start, end)) if block)
+        waiting: list[memoryview] = []
+        nbytes = 0
+        for block in filter(None, map(file.block, file.numbers_between(start, end))):
+            waiting.append(block.joined(start, end))
+            nbytes += len(waiting[-1])
+            if nbytes >= RETAINED_BYTES:
+                yield b"".join(waiting)
+                waiting, nbytes = [], 0
+        yield b"".join(waiting)
 
 
 async def _restore_compacted(clock: Clock, machine: Compacting, store: LogStore, blob: bytes | None) -> int:
@@ -104,11 +114,12 @@ async def _restore_compacted(clock: Clock, machine: Compacting, store: LogStore,
         for data in _retained_data(store):
             if clock.monotonic() > slice_end:
                 await trio.lowlevel.checkpoint()
-                slice_end = clock.monotonic() + APPLY_SECONDS_MAX
+                slice_end = clock.monotonic() + APPLY_SECONDS_MAX / 2  # the last part may take as long again
             machine.show_retained(data)
     except RetainedDamaged as error:
         raise LogDamaged(f"the indexes must be rebuilt, and the retained file {error.filename} is damaged") from error
     machine.show_retained(None)
+    await trio.lowlevel.checkpoint()  # the replay of the log begins a time slice of its own
     return covered
 
 

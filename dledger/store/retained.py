@@ -74,10 +74,12 @@ class Block:
     def __iter__(self) -> Iterator[Range]:
         return zip(self.positions, (self._data[start:end] for start, end in pairwise(self._offsets)), strict=True)
 
-    def joined(self, start: int, end: int) -> bytes:
+    def joined(self, start: int, end: int) -> memoryview:
         """Return the bytes of the ranges that begin in [start, end), without their gaps."""
-        first, last = (self._offsets[bisect_left(self.positions, each)] for each in (start, end))
-        return bytes(self._data[first:last])
+        positions, offsets = self.positions, self._offsets
+        if start <= positions[0] and positions[-1] < end:
+            return self._data
+        return self._data[offsets[bisect_left(positions, start)] : offsets[bisect_left(positions, end)]]
 
     def read(self, position: int, nbytes: int) -> memoryview:
         """Return up to `nbytes` from `position` on. The result ends early at a gap, and at the end of the block."""

@@ -3,13 +3,14 @@
 A backup is a directory with `backup.json` (its description), `manifest` (the list of segments), `log/` (the segments,
 without trailing zeros), `retained/` (the retained files, if any) and `checkpoint` (the state machine's tables).
 `backup.json` is written last, so it marks the backup as complete. A restore verifies the checkpoint and all checksums
-before it installs anything. Files are read whole, so one at a time is in memory.
+before it installs anything. At most one file at a time is in memory.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Protocol
@@ -22,13 +23,21 @@ from dledger.errors import FormatError, LedgerError, LogDamaged
 from dledger.store.base import BASE_FILES
 from dledger.store.checkpoint import CHECKPOINT_FILES, unpack_checkpoint
 from dledger.store.format import CHECKPOINT_FILE, LOG_FOLDER, RETAINED_FOLDER, Format
-from dledger.store.incoming import IncomingLog, complete_install, decode_manifest, encode_manifest, retained_problem
+from dledger.store.incoming import (
+    INCOMING_FOLDER,
+    IncomingLog,
+    complete_install,
+    decode_manifest,
+    encode_manifest,
+    retained_problem,
+)
 from dledger.store.log_store import format_folder
 from dledger.store.manifest import Manifest, RetainedInfo, SegmentInfo
 from dledger.store.retained import is_copy_of
 from dledger.store.segments import segment_bases, segment_name
 from quorate._native import crc32
 from quorate.runtime.env import Buffer, Env, Files
+from quorate.runtime.files import RealFiles
 from quorate.runtime.system.read_only import open_read_only
 
 BACKUP_FILE = "backup.json"
@@ -184,6 +193,18 @@ def _content_of(files: BackupSource, path: str, nbytes: int) -> memoryview:
     return memoryview(data)[:nbytes]
 
 
+@contextmanager
+def _reading(files: BackupSource, path: str, nbytes: int) -> Iterator[Callable[[int, int], bytes]]:
+    """Yield a `pread` for the first `nbytes` of a backup's file. Raises BackupUnusable."""
+    if isinstance(files, RealFiles) and files.exists(path):
+        with open_read_only(path) as file:
+            if file.size() >= nbytes:  # otherwise `_content_of` reports it
+                yield file.pread
+                return
+    with _content_of(files, path, nbytes) as content:
+        yield lambda size, offset: bytes(content[offset : offset + size])
+
+
 def members_in(files: BackupSource, folder: str, manifest: Manifest) -> Members | None:
     """Return the latest group membership recorded in a backup, or None if the membership never changed. Blocks while it
     reads the log after the checkpoint. Raises BackupUnusable."""
@@ -242,13 +263,7 @@ def restore_folder(
     files.make_dirs(folder)
     incoming = IncomingLog.open(files, folder, manifest)
     try:
-        paths = {info.start: (retained_path(source, info), info.nbytes) for info in manifest.retained}
-        paths |= {info.base: (segment_path(source, info.base), info.used_bytes) for info in manifest.segments}
-        for base, chunks in groupby(incoming.missing(), key=itemgetter(0)):
-            with _content_of(stored, *paths[base]) as content:
-                for _base, offset, nbytes in chunks:
-                    data = bytes(content[offset : offset + nbytes])
-                    incoming.put(base, offset, data, crc32(data))
+        _copy_missing(stored, source, files, f"{folder}/{INCOMING_FOLDER}", incoming)
         incoming.finish(_checkpoint_of(stored, source))
     except LogDamaged as error:
         raise BackupUnusable(f"{source} is damaged: {error}") from error
@@ -256,6 +271,20 @@ def restore_folder(
         incoming.close()
     complete_install(files, folder)
     format_folder(env, folder, evolve(identity, segment_bytes=manifest.segment_bytes), recovering=recovering)
+
+
+def _copy_missing(stored: BackupSource, source: str, files: Files, target: str, incoming: IncomingLog) -> None:
+    """Copy the chunks that `incoming`, whose directory is `target`, lacks. Raises BackupUnusable or OSError."""
+    names = {info.start: (retained_path("", info), info.nbytes) for info in incoming.manifest.retained}
+    names |= {info.base: (segment_path("", info.base), info.used_bytes) for info in incoming.manifest.segments}
+    for base, chunks in groupby(incoming.missing(), key=itemgetter(0)):
+        name, size = names[base]
+        with _reading(stored, source + name, size) as read, closing(files.open(target + name, create=True)) as copy:
+            for _base, offset, nbytes in chunks:
+                data = read(nbytes, offset)
+                incoming.put(base, offset, data, crc32(data))
+                # Linux keeps dirty pages, and starts to write them. Otherwise the disk would idle until the sync.
+                copy.advise("dontneed", offset, nbytes)
 
 
 def _checkpoint_of(files: BackupSource, folder: str) -> bytes | None:

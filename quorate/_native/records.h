@@ -49,15 +49,17 @@ static inline uint64_t read_u64(const uint8_t *at)
     return (uint64_t)read_u32(at) << 32 | read_u32(at + 4);
 }
 
+/* GCC compiles adjacent writes of single bytes into dozens of shifts. Like the key index, these assume little endian. */
 static inline void write_u32(uint8_t *at, uint32_t value)
 {
-    at[0] = value >> 24, at[1] = value >> 16, at[2] = value >> 8, at[3] = value;
+    value = __builtin_bswap32(value);
+    memcpy(at, &value, sizeof value);
 }
 
 static inline void write_u64(uint8_t *at, uint64_t value)
 {
-    write_u32(at, value >> 32);
-    write_u32(at + 4, (uint32_t)value);
+    value = __builtin_bswap64(value);
+    memcpy(at, &value, sizeof value);
 }
 
 /* Append a new reference to a list, and release it. Returns -1 on error, or if `item` is NULL. */

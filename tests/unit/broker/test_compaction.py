@@ -454,6 +454,7 @@ async def test_a_rebuild_copies_each_queue_entry_only_a_few_times(tmp_path, monk
         node = await rebuild(cluster)
         assert node.state.queues.units("audit", 0, 0, count) == units
         assert len(units) <= sum(copied) <= 2 * len(units)
+        assert len(copied) <= count // 1_000, "several blocks are indexed at once"
 
 
 @pytest.mark.parametrize("is_native", [True, False])

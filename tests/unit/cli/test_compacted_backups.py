@@ -13,11 +13,12 @@ from dledger.store.format import Format
 from dledger.store.incoming import encode_manifest
 from dledger.store.log_store import LogStore
 from dledger.store.retained import RetainedFile, RetainedWriter
-from dledger.tools.backup import read_backup, restore_folder, retained_path
+from dledger.tools.backup import BackupUnusable, read_backup, restore_folder, retained_path
 from quorate.cli.backup_bucket import StoredBackup
 from quorate.cli.backup_copy import _Copy, choose_source
 from quorate.cli.exits import CHECK_FAILED, Failure
 from quorate.cluster.raft_groups import NodeView
+from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.system.bucket import StoredObject
 from tests.support.broker.compaction import (
     NO_WINDOW,
@@ -37,6 +38,7 @@ from tests.support.formats import unpack
 from tests.support.trees import TESTS
 
 SAMPLES = TESTS / "formats" / "v7"
+SAMPLE_CONFIG = node_config("", ("127.0.0.1", 1), {"n0": ("127.0.0.1", 2)}, **SMALL).group
 URL = "s3://backups/shop"
 DAMAGE = {
     "block": partial(flip_byte, offset=500),
@@ -70,8 +72,7 @@ async def compacted(folder, brokers=1):
         yield mq, lambda to, *flags: invoke_async("backup", str(to), "-n", namesrv, "--json", *flags), cluster, bodies
 
 
-async def restored_bodies(source, folder, config, stored=None):
-    """Start a broker from a backup, and return the messages that it serves."""
+def restore(source, folder, config, stored=None):
     identity = Format(
         cluster=config.cluster,
         cluster_uuid=config.effective_cluster_uuid,
@@ -81,6 +82,11 @@ async def restored_bodies(source, folder, config, stored=None):
         segment_bytes=config.segment_bytes,
     )
     restore_folder(test_env(folder), f"{source}/groups/broker-a", f"{folder}/n0/raft", identity, stored=stored)
+
+
+async def restored_bodies(source, folder, config, stored=None):
+    """Start a broker from a backup, and return the messages that it serves."""
+    restore(source, folder, config, stored)
     async with whole_cluster(folder, group=SMALL) as (mq, _, cluster):
         await cluster.nodes["n0"].registration.routed.wait()
         assert len(await mq.admin.query_by_key("audit", "k7")) == 1
@@ -133,8 +139,7 @@ async def test_the_recorded_formats_are_read_and_written_unchanged(tmp_path):
     assert files.read_bytes(writer.path) == files.read_bytes(file.path)
     writer.discard()
 
-    config = node_config("", ("127.0.0.1", 1), {"n0": ("127.0.0.1", 2)}, **SMALL).group
-    bodies = await restored_bodies(tmp_path / "saved", tmp_path / "new", config)
+    bodies = await restored_bodies(tmp_path / "saved", tmp_path / "new", SAMPLE_CONFIG)
     assert bodies == [b"%d" % number * 50 for number in range(24)]
     assert (tmp_path / "new/n0/raft/base").read_bytes() == (SAMPLES / "base").read_bytes()
 
@@ -142,6 +147,38 @@ async def test_the_recorded_formats_are_read_and_written_unchanged(tmp_path):
     assert "was altered" in invoke("backup", "verify", str(tmp_path / "saved")).stderr
     assert f"{file.path} is damaged" in invoke("backup", "verify", str(group)).stderr
     assert invoke("restore", str(group), "--data", str(tmp_path / "data")).exit_code == CHECK_FAILED
+
+
+async def test_a_restore_reads_no_file_whole_and_starts_the_writeback_of_each_file(tmp_path, monkeypatch):
+    unpack(SAMPLES / "compacted-backup.tar.xz", tmp_path / "saved")
+    whole, started, synced, read_bytes = [], [], [], RealFiles.read_bytes
+    monkeypatch.setattr(RealFiles, "read_bytes", lambda files, path: whole.append(path) or read_bytes(files, path))
+    monkeypatch.setattr(RealFile, "advise", lambda file, *_: started.append(file.path))
+    monkeypatch.setattr(RealFile, "sync_now", lambda file: synced.append(file.path))
+    restore(tmp_path / "saved", tmp_path / "new", SAMPLE_CONFIG)
+
+    def of_log(paths):
+        return [path for path in paths if Path(path).parent.name in ("log", "retained")]
+
+    assert not of_log(whole)
+    assert len(started) > 1 and sorted(started) == sorted(of_log(synced))
+
+
+@pytest.mark.parametrize("part", ["log", "retained"])
+@pytest.mark.parametrize(
+    ("damage", "problem"),
+    [(DAMAGE["block"], "is damaged"), (Path.unlink, "is missing"), (lambda path: path.write_text("ab"), "has 2 bytes")],
+)
+async def test_a_restore_installs_nothing_from_a_damaged_backup_and_can_be_repeated(tmp_path, part, damage, problem):
+    unpack(SAMPLES / "compacted-backup.tar.xz", tmp_path / "saved")
+    path = min((tmp_path / "saved/groups/broker-a" / part).iterdir())
+    content = path.read_bytes()
+    damage(path)
+    with pytest.raises(BackupUnusable, match=problem):
+        restore(tmp_path / "saved", tmp_path / "new", SAMPLE_CONFIG)
+    assert [each.name for each in (tmp_path / "new/n0/raft").iterdir()] == ["incoming"]
+    path.write_bytes(content)
+    assert len(await restored_bodies(tmp_path / "saved", tmp_path / "new", SAMPLE_CONFIG)) == 24
 
 
 async def test_a_client_that_would_omit_retained_files_is_refused_only_if_there_are_any(tmp_path):
