@@ -16,7 +16,7 @@ from broker.pop.service import MESSAGES_REMOVED, TOO_MANY_POLLS, Popped, PoppedB
 from broker.remoting.responses import Client, DirectClient, failure_response, respond_later
 from broker.service import LOG_FAILURES, Callback, ErrorCode, Failure, ignore_result
 from broker.state.pop_leases import Owner, Receiver
-from broker.storage.records import decode_record, join_properties, properties_dict
+from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from quorate.remoting.bodies import decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -30,9 +30,12 @@ REVIVE_QUEUES: Final = 8
 
 Quorate has no such queues, but POP responses must still contain a revive queue id.
 """
-JAVA_RETRIES: Final = 16
-JAVA_GIVES_UP_MS: Final = 4 * 3_600_000
-"""By default, Java's POP consumer acknowledges a failed message that has had this many retries and is this old."""
+JAVA_AGE_MAX_MS: Final = 3 * 3_600_000
+"""The greatest age that a held message shows to Java's POP consumer.
+
+Past its own retry limit, which it does not send, that consumer acknowledges a failed message that is four hours old. It
+reports no result once its clock is past the invisible time, of at most five minutes, so clock skew does not matter.
+"""
 _ACCEPTED: Final = (ErrorCode.TOO_MANY_POLLS, ErrorCode.OVERLOADED, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.INTERNAL)
 
 
@@ -79,23 +82,17 @@ class PopProcessor:
         self._service.receive(conn, pop, respond)
 
     def _without_dropped(self, conn: Client, pop: PopRequest, done: Callback[Popped], result: Popped | Failure) -> None:
-        """Make dead letters of the held retries that a stock client may acknowledge without having finished them.
-
-        It does so if it does not subscribe to their tags, or if their last attempt fails.
-        """
-        if isinstance(result, Popped) and (group := self._state.groups.find(pop.group)) is not None:
+        """Make dead letters of the held retries that a stock client would acknowledge unread, because of their tags."""
+        if isinstance(result, Popped):
             tags = AnyFilter(as_filters(None, pop.expression) if is_tag_type(pop.expression_type) else [])
             is_shared = self._state.holds.is_work_queue(pop.topic)
             others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))
-            last = max(JAVA_RETRIES, group.retry_max_times, pop.retry_limit or 0)
-            old_ms = self._state.env.clock.wall_ms() - JAVA_GIVES_UP_MS
             for key, messages, _times in (batch for batch in result.batches if batch.key.topic != pop.topic):
                 for offset, record in [(offset, decode_record(data)) for offset, data in messages.items()]:
-                    is_last = record.reconsume_times >= last and record.born_timestamp < old_ms
                     properties = record.properties, 0, len(record.properties)
-                    if is_last or not tags.matches(*properties):
+                    if not tags.matches(*properties):
                         del messages[offset]
-                        if not is_last and is_shared and others.matches(*properties):
+                        if is_shared and others.matches(*properties):
                             continue  # it returns after its invisible time, for the member that wants it
                         self._dead_letters.move(conn, Receipt(key, offset, pop.is_ordered), ignore_result)
             result.batches[:] = [batch for batch in result.batches if batch.messages]
@@ -130,7 +127,10 @@ class PopProcessor:
                 owned=result.is_owned or None,
             )
             if batches:
-                body = b"".join(chain.from_iterable(self._records(pop, revive_queue, batch) for batch in batches))
+                records: Iterable[bytes] = chain(*(self._records(pop, revive_queue, batch) for batch in batches))
+                if request.language == "JAVA" and pop.topic in self._state.holds and not pop.is_ordered:
+                    records = [_born_since(record, result.pop_ms - JAVA_AGE_MAX_MS) for record in records]
+                body = b"".join(records)
                 response = encode_response(request, ResponseCode.SUCCESS, fields, body, "FOUND")
             else:
                 response = encode_response(request, ResponseCode.POLLING_TIMEOUT, fields, remark="NO_MESSAGE_IN_QUEUE")
@@ -194,7 +194,8 @@ class PopProcessor:
 
 def _envelope(request: Command) -> Command:
     """Return the part of a request that its response needs, so that a long poll does not keep the rest in memory."""
-    return Command(request.code, request.opaque, request.flag, request.version, serialize=request.serialize)
+    language = request.language[:32]
+    return Command(request.code, request.opaque, request.flag, request.version, language, serialize=request.serialize)
 
 
 def _is_rejection(failure: Failure) -> bool:
@@ -222,24 +223,38 @@ def _renamed(message: bytes, topic: str, info: PopInfo) -> bytes:
     the properties would become too long, the message is returned unchanged, which clients also accept.
     """
     record = decode_record(message)
-    pairs = properties_dict(record.properties)
-    pairs[b"POP_CK"] = str(info).encode()
-    properties = join_properties(pairs)
-    if len(properties) > PROPERTIES_MAX:
+    properties = _properties_with(record, b"POP_CK", info)
+    return message if properties is None else _encoded(record, topic.encode(), record.born_timestamp, properties)
+
+
+def _born_since(message: bytes, born_ms: int) -> bytes:
+    """Raise a message's born timestamp to `born_ms`, and keep the producer's in a property if that fits."""
+    record = decode_record(message)
+    if record.born_timestamp >= born_ms:
         return message
+    properties = _properties_with(record, b"ORIGIN_BORN_TIMESTAMP", record.born_timestamp)
+    return _encoded(record, record.topic, born_ms, properties or record.properties)
+
+
+def _properties_with(record: Record, name: bytes, value: object) -> bytes | None:
+    properties = join_properties(properties_dict(record.properties) | {name: str(value).encode()})
+    return properties if len(properties) <= PROPERTIES_MAX else None
+
+
+def _encoded(record: Record, topic: bytes, born_ms: int, properties: bytes) -> bytes:
     return encode_record(
         record.queue_id,
         record.flag,
         record.queue_offset,
         record.physical_offset,
         record.sys_flag,
-        record.born_timestamp,
+        born_ms,
         record.born_host,
         record.store_timestamp,
         record.store_host,
         record.reconsume_times,
         record.prepared_offset,
         record.body,
-        topic.encode(),
+        topic,
         properties,
     )
