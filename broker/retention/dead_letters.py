@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.state.topics import retry_topic
-from broker.storage.key_index import MAX_LOOKUP
+from broker.storage.key_index import index_key
 from broker.storage.records import Record, decode_record, find_property
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.remoting.message import PROPERTY_RESENT, offset_msg_id
@@ -70,10 +70,11 @@ class ResentLetters:
         state, topic = self._state, retry_topic(letter.topic.decode().removeprefix(DLQ_TOPIC_PREFIX))
         if not state.queues.queues_of(topic):
             return False
-        key = (find_property(letter.properties, b"UNIQ_KEY\x01") or b"").decode(errors="replace")
+        key = index_key(topic.encode(), find_property(letter.properties, b"UNIQ_KEY\x01") or b"")
         ids = {offset_msg_id(letter.store_host, at).encode() for at in (letter.physical_offset, letter.prepared_offset)}
-        for position in await state.index.lookup_in_steps(topic, key, MAX_LOOKUP, letter.store_timestamp, 1 << 62):
-            if (data := await state.reader.read_anywhere(position)) is not None:
+        for position, is_match in state.index.scan({key}, 1 << 62, letter.store_timestamp, 1 << 62):
+            await trio.lowlevel.checkpoint()
+            if is_match and (data := await state.reader.read_anywhere(position)) is not None:
                 named = find_property(decode_record(data).properties, PROPERTY_RESENT.encode() + b"\x01") or b""
                 if not ids.isdisjoint(named.split()):
                     return True

@@ -22,9 +22,9 @@ from attrs import asdict, evolve, frozen
 
 from quorate import _limits as limits
 from quorate._admin.groups import config_of, require_group
-from quorate._admin.lookup import FOREVER_MS, MessageLookup, stored_reader
+from quorate._admin.lookup import stored_reader
 from quorate._admin.requests import AdminRequests, map_concurrently
-from quorate._admin.search import origin_of
+from quorate._admin.search import Cursors, MessageQuery, MessageSearch, origin_of
 from quorate._admin.stored_bodies import head_of
 from quorate._admin.times import nearest_datetime
 from quorate._admin.topics import TopicAdmin
@@ -64,6 +64,7 @@ KEPT_PROPERTIES = frozenset(
 ADDED_PREFIXES = ("TIMER_", "DLQ_ORIGIN_", PROPERTY_RESENT)
 PAGE_MESSAGES = 32
 COPIES_LOOKED_AT = 64
+"""The page size of a search by message id."""
 CLOCKS_DIFFER_MS = 60_000
 """Margin for clock skew when searching for a resent copy by time. Another leader may have stored the copy."""
 
@@ -285,11 +286,19 @@ class DeadLetterAdmin(AdminRequests):
 
     async def _letters_with_id(self, group: str, message_id: str) -> list[MessageExt]:
         """Return all dead letters with `message_id`, oldest first. Raises QuorateError if there are none."""
-        if await self._readable_queues(group):
-            found = await MessageLookup(self._client)._stored_by_key(DLQ_TOPIC_PREFIX + group, message_id, unique=True)
-            if found:
-                return found
+        names = sorted({queue.broker_name for queue in await self._readable_queues(group)})
+        pages = self._with_id(MessageQuery(DLQ_TOPIC_PREFIX + group, message_id), names)
+        if found := [raw async for page in pages for raw in page]:
+            return sorted(found, key=lambda raw: (raw.store_timestamp, raw.physical_offset))
         raise QuorateError(f'group {group} has no dead letter with the message id "{message_id}"')
+
+    async def _with_id(self, query: MessageQuery, names: list[str]) -> AsyncGenerator[list[MessageExt], None]:
+        """Yield pages of the messages whose id is the query's key in the named Raft groups, newest first."""
+        cursors: Cursors = dict.fromkeys(names)
+        while cursors:
+            page = await MessageSearch(self, None).page(query, COPIES_LOOKED_AT, cursors)
+            yield [raw for raw in page.messages if (raw.topic, raw.unique_key) == (query.topic, query.key)]
+            cursors = page.cursors
 
     async def _letters_for(self, group: str, letter: DeadLetter | str) -> list[MessageExt]:
         """Fetch the stored messages for `letter`, which is a `DeadLetter` or a message id."""
@@ -320,27 +329,17 @@ class DeadLetterAdmin(AdminRequests):
     async def _unsent(self, group: str, letters: list[MessageExt]) -> list[MessageExt]:
         """Return those of some dead letters with one message id and Raft group that no later message names.
 
-        A query returns only the newest matches, so this pages backwards. A copy that has died again is evidence too,
-        and outlasts the one in the retry topic.
+        A copy that has died again is evidence too, and outlasts the one in the retry topic.
         """
+        first = min(letters, key=_first_position)
         for topic in (RETRY_TOPIC_PREFIX + group, DLQ_TOPIC_PREFIX + group):
-            end_ms = FOREVER_MS
-            while letters:
-                first = min(letters, key=_first_position)
-                fields = {
-                    "topic": topic,
-                    "key": first.message_id,
-                    "maxNum": COPIES_LOOKED_AT,
-                    "beginTimestamp": first.store_timestamp - CLOCKS_DIFFER_MS,
-                    "endTimestamp": end_ms,
-                    "_UNIQUE_KEY_QUERY": True,
-                }
-                found = await MessageLookup(self._client)._query(first.broker_name, fields)
-                named = set(chain(*map(_letters_named, found)))
-                letters = [raw for raw in letters if named.isdisjoint((raw.offset_message_id, _first_id(raw)))]
-                if not found or min(map(_first_position, found)) <= _first_position(first):
-                    break
-                end_ms = min(end_ms - 1000, *(copy.store_timestamp for copy in found))  # the index counts seconds
+            query = MessageQuery(topic, first.message_id, first.store_timestamp - CLOCKS_DIFFER_MS)
+            async with aclosing(self._with_id(query, [first.broker_name])) as pages:
+                async for page in pages:
+                    named = set(chain(*map(_letters_named, page)))
+                    letters = [raw for raw in letters if named.isdisjoint((raw.offset_message_id, _first_id(raw)))]
+                    if not letters:
+                        return []
         return letters
 
     async def _retry_queues(self, group: str) -> tuple[MessageQueue, ...]:

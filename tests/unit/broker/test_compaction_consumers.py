@@ -86,6 +86,18 @@ async def test_a_dead_letter_stays_until_it_is_resent_whoever_else_reads_it(tmp_
         assert sorted(await finish_all(mq, "g")) == sorted(each.body for each in left)
 
 
+@pytest.mark.parametrize("named", [None, "event"], ids=["all", "by id"])
+async def test_many_dead_letters_with_one_id_are_resent_once_and_then_hidden(tmp_path, named):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 0, HELD)
+        for number in range(120):
+            await mq.send("jobs", str(number), message_id="event")
+        await reject(mq, "g", 120)
+        assert [await mq.admin.resend_dead_letters("g", named) for _ in range(2)] == [120, 0]
+        await pass_traffic(cluster.nodes["n0"])
+        assert await mq.admin.dead_letters("g") == []
+
+
 async def test_a_work_queue_frees_the_log_beside_old_messages_without_any_limit(tmp_path):
     async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
         node = cluster.nodes["n0"]
