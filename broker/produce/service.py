@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.counters import SendCounters
@@ -176,9 +175,10 @@ class SendService:
         body_crc = zlib.crc32(request.body) & 0x7FFFFFFF
         may_repeat = unique and self._dedup.enabled and not request.reconsume_times and not request.is_oneway
         if may_repeat:
-            key_for = partial(dedup_key, topic_seed(target.topic), unique, body_crc)
-            key, keys = key_for(destination_of(target.topic, target.properties)), [(unique, body_crc)]
-            for known in dict.fromkeys((key, key_for())):  # the files of 0.6.0 have keys without the destination
+            seed, destination = topic_seed(target.topic), destination_of(target.topic, target.properties)
+            key, keys = dedup_key(seed, unique, body_crc, destination), [(unique, body_crc)]
+            # The files of 0.6.0 have keys without the destination.
+            for known in (key, dedup_key(seed, unique, body_crc)) if destination else (key,):
                 earlier = self._dedup.find(known)
                 if earlier is not None and self.duplicates.complete_retry(send, target.topic, keys, known, earlier):
                     return
