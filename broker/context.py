@@ -162,7 +162,6 @@ class BrokerContext:
         self.topic_retention = state.live = TopicRetention(state, self.jobs, self.task_audit.examine_all)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients, self.subscribers = groups.clients, groups.subscribers
-        self.subscriptions = SubscriptionExchange(state, self.subscribers.has_start, self.subscribers.subscribe)
         self.sessions = SessionTable(state, loop, groups, access)
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.pop_batcher = PopBatcher(state, loop)
@@ -175,8 +174,9 @@ class BrokerContext:
             self.pop_waits,
             self.pop_batcher.flush,
             self.jobs,
-            self.subscribers.subscribe,
+            self.subscribers,
         )
+        self.subscriptions = SubscriptionExchange(state, self.offsets.has_start, self.subscribers.subscribe)
         self.windows = WindowService(state, self.offsets)
         host, stats = self.config.advertised[0], self.stats
         self.pulls = PullService(

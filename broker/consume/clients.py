@@ -149,11 +149,6 @@ class ConsumerGroup:
             (own[topic] for name, own in reversed(self.reported.items()) if topic in own and self.find(name)), None
         )
 
-    def has_former_filter(self, conn: Caller, topic: str) -> bool:
-        """Return whether the member on `conn` shares a topic with a newer one that has another filter."""
-        own = None if self.message_model == "BROADCASTING" else self.reported_by(conn, topic)
-        return own is not None and own.filters != (self.newest_reported(topic) or own).filters
-
     def version_known_of(self, conn: Caller, topic: str) -> int:
         """Return the version of the subscription to `topic` that the client on `conn` last reported.
 

@@ -20,6 +20,7 @@ from broker.cluster.forward_wire import Payload
 from broker.cluster.forwarding import BUDGET_S, Forwarder, Retry
 from broker.peer_versions import LEADER_CHECKS_SINCE
 from broker.service import Callback, Caller, Failure
+from broker.state.task_readers import Filters
 from quorate.remoting.fastjson import DECODE_ERRORS
 
 if TYPE_CHECKING:
@@ -40,8 +41,8 @@ class Position(NamedTuple):
     topic: str
     queue_id: int
     offset: int
-    filters: list[list[str]] | None = None
-    """The pull's filters, if the log lacks them. Only then is the field sent, which older members cannot decode."""
+    filters: Filters | None = None
+    """The pull's filters, while they are new. Only then is the field sent, which older members cannot decode."""
 
 
 class Move(NamedTuple):

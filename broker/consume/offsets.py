@@ -13,12 +13,15 @@ from broker.consume.clients import ClientTable
 from broker.consume.long_poll import LongPollTable
 from broker.consume.pop_waits import PopWaits
 from broker.consume.recreated_topics import RecreatedTopics
+from broker.consume.subscribers import Subscribers
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
 from broker.service import BUSY, DISK_FULL, LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
+from broker.state.pop_batches import QueueKey
+from broker.state.task_readers import Filters
 from broker.state.topics import retry_topic
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
@@ -118,7 +121,7 @@ class OffsetService:
         pop_waits: PopWaits,
         flush_pops: Callable[[], None],
         jobs: Jobs,
-        subscribe: Callable[[str, str], None],
+        subscribers: Subscribers,
     ) -> None:
         self._state = state
         self._loop = loop
@@ -129,7 +132,9 @@ class OffsetService:
         self._pop_waits = pop_waits
         self._flush_pops = flush_pops
         self._jobs = jobs
-        self._subscribe = subscribe
+        self._subscribers = subscribers
+        self._pulled_with: dict[tuple[str, QueueKey], int] = {}
+        """By client address and queue of a work queue, a hash of the filters of the latest pull. Oldest first."""
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
@@ -158,7 +163,34 @@ class OffsetService:
 
     # --------------------------------------------------------------------------------------------------- committing
 
-    def update(self, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
+    def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> None:
+        """Record the filters of a pull from a work queue. After a change, each reader starts at the group's offset."""
+        self._subscribers.note_filter(*key[:2], filters)
+        reader, used, offsets = (caller.peer_text, key), hash(str(filters)), self._state.offsets
+        is_new = self._pulled_with.pop(reader, None) != used
+        if is_new and self._subscribers.is_changing(*key) and self.resets.get(*key) is None:
+            reached = offsets.uncommitted(*key) or offsets.query(*key)
+            if reached is not None and offset > reached:
+                self.resets.put(*key, reached)
+        self._pulled_with[reader] = used
+        if len(self._pulled_with) > PULLED_MAX:
+            del self._pulled_with[next(iter(self._pulled_with))]
+
+    def validate_advance(self, caller: Caller, key: QueueKey, offset: int) -> Failure | None:
+        """Reject an offset in a work queue that the caller may have reached with one of its group's former filters.
+
+        The log would attribute it to the present filter, so that the skipped tasks would count as received.
+        """
+        state, (group, topic, _queue_id) = self._state, key
+        is_changing = state.holds.is_work_queue(topic) and self._subscribers.is_changing(*key)
+        if not is_changing or offset <= (state.offsets.query(*key) or 0):
+            return None
+        if self._pulled_with.get((caller.peer_text, key)) == hash(str(self._subscribers.filter_of(group, topic))):
+            return None
+        message = f"group {group} now reads the work queue {topic} with another filter: pull with that, then commit"
+        return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
+
+    def update(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
 
         Returns False and ignores the offset in two cases: the consumer has not yet seen an offset reset, or the offset
@@ -171,7 +203,8 @@ class OffsetService:
         if offset < 0:  # the Node client sends -1 before its first message
             return True
         if self._state.holds.is_work_queue(topic):
-            return self._update_work_queue(group, topic, queue_id, offset) or True
+            key = group, topic, queue_id
+            return self.validate_advance(caller, key, offset) or self._update_work_queue(*key, offset) or True
         self._state.offsets.update(group, topic, queue_id, offset)
         return True
 
@@ -183,11 +216,11 @@ class OffsetService:
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
         offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)
         if stored is None:
-            self._subscribe(group, topic)  # or it would read its other queues from their first messages
+            self._subscribers.subscribe(group, topic)  # or it would read its other queues from their first messages
         reached = max(stored or 0, state.offsets.uncommitted(*key) or 0, state.tables.pop.next_offset(key) or 0)
         # An offset that was stored beyond the end, as by 0.5.0, may be corrected.
         if stored is None or (offset < reached and stored <= end):
-            offset = state.holds.bounded(group, topic, {queue_id: offset}, reached)[queue_id]
+            offset = state.holds.reserve(group, topic, {queue_id: offset}, reached)[queue_id]
         if reached == (stored or 0) or not min(reached, end) <= offset <= reached:  # otherwise it is on its way
             state.offsets.update(*key, offset)
         return None
@@ -202,17 +235,14 @@ class OffsetService:
         """
         state = self._state
         outcome: bool | Failure
-        members = self._clients.consumer_group(group) if state.holds.is_work_queue(topic) else None
         if state.groups.get_pending(group) is None:
             outcome = Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")
         elif state.topics.get_pending(topic) is None:
             outcome = Failure(ErrorCode.TOPIC_NOT_FOUND, f"Topic {topic} not exist!")
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
-        elif members is not None and members.has_former_filter(caller, topic):  # it has skipped the newer one's tasks
-            outcome = Failure(ErrorCode.SUBSCRIPTION_OUTDATED, f"a newer member reads {topic} with another filter")
         else:
-            outcome = self.update(group, topic, queue_id, offset)
+            outcome = self.update(caller, group, topic, queue_id, offset)
         if done is None:
             return
         if outcome is True:
@@ -264,12 +294,17 @@ class OffsetService:
         if offset is not None and offset >= 0:
             return offset
         if topic in self._state.holds or (topic == retry_topic(group) and self._state.holds.is_holder(group)):
-            return self._state.holds.start(group, topic, queue_id)
+            return self._state.holds.reserve_start(group, topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")
         if is_new_queue(self._state, topic, queue_id):
             return 0
         return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first")
+
+    def has_start(self, topic: str) -> bool:
+        """Return whether any group would start at the topic's first messages, whatever its members' setting."""
+        state = self._state
+        return topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
 
     def resume_offset(self, group: str, topic: str, queue_id: int, low: int, high: int) -> int:
         """Return the offset at which a consumer should continue after it has pulled beyond the end of the queue.
@@ -286,7 +321,7 @@ class OffsetService:
         if committed is not None and low <= committed <= high:
             return committed
         if self._state.holds.is_work_queue(topic):
-            return self._state.holds.start(group, topic, queue_id)
+            return self._state.holds.reserve_start(group, topic, queue_id)
         return low if offsets.was_recreated(topic) else high
 
     def search(
@@ -479,7 +514,7 @@ class OffsetService:
                 key = (group, topic, queue_id)
                 if self.resets.get(*key) is None and not state.offsets.has_unlogged(*key):
                     asked.setdefault(queue_id, 0)
-        offsets = state.holds.bounded(group, topic, asked)
+        offsets = state.holds.reserve(group, topic, asked)
         rows: list[OffsetRow] = [
             [group, topic, queue_id, offsets[queue_id]]
             for queue_id, start in state.holds.lowest(group, topic, asked).items()

@@ -37,6 +37,7 @@ from broker.service import LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
+from broker.state.task_readers import Filters
 from broker.stats import BrokerStats
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, UNIT_BYTES, Ranges, bytes_of_messages, ranges_of
@@ -160,6 +161,8 @@ class _Pull(Struct):
     low: int = 0
     high: int = 0
     """The queue's minimum and maximum offset at the start of the current attempt."""
+    has_own_filter: bool = True
+    """False if the filter is another member's, because the caller has sent none."""
 
 
 class PullService:
@@ -213,14 +216,17 @@ class PullService:
         if failure is not None:
             done(failure)
             return None
-        self._offsets.pulled[request.group, request.topic, request.queue_id] = request.offset
+        key = request.group, request.topic, request.queue_id
+        self._offsets.pulled[key] = request.offset
         filters, subscribers = None, self._groups.subscribers
         if request.has_subscription and self._state.holds.is_work_queue(request.topic):
             used = as_filters(request.expression_type, request.expression)
-            if subscribers.is_new_filter(request.group, request.topic, used):
-                subscribers.note_filter(request.group, request.topic, filters := used)
+            if self._raft.is_ready_leader and pull.has_own_filter:
+                self._offsets.note_pull(caller, key, request.offset, used)
+            elif subscribers.is_new_filter(*key[:2], used) or (pull.has_own_filter and subscribers.is_changing(*key)):
+                subscribers.note_filter(*key[:2], filters := used)
         if request.commit_offset >= 0 and self._raft.is_ready_leader:
-            self._offsets.update(request.group, request.topic, request.queue_id, request.commit_offset)
+            self._offsets.update(caller, *key, request.commit_offset)
         if self._raft.is_ready_leader or not self._ask_leader(pull, filters):
             self._attempt(pull)
         return Filtering.TAGS if pull.sql92 is None else Filtering.SQL92
@@ -244,7 +250,7 @@ class PullService:
 
     # ------------------------------------------------------------------------------- pulls through a group address
 
-    def _ask_leader(self, pull: _Pull, filters: list[list[str]] | None) -> bool:
+    def _ask_leader(self, pull: _Pull, filters: Filters | None) -> bool:
         """On a follower, pass the pull's offset and new filters to the leader if due. Return whether the pull waits."""
         request = pull.request
         if filters is None and self._state.config.group_address is None:
@@ -275,7 +281,7 @@ class PullService:
             return None
         self._offsets.pulled[position[:3]] = position.offset
         if position.filters is not None:
-            self._groups.subscribers.note_filter(position.group, position.topic, position.filters)
+            self._offsets.note_pull(caller, position[:3], position.offset, position.filters)
         results: list[PullResult | Failure] = []
         self._attempt(_Pull(caller, PullRequest(*position[:4], 0), results.append, None, None), may_read=False)
         moves = (each for each in results if isinstance(each, PullResult) and each.status is PullStatus.MOVED)
@@ -334,14 +340,16 @@ class PullService:
         request, group = pull.request, self._groups.clients.consumer_group(pull.request.group)
         if group is None or group.message_model == "BROADCASTING":
             return None
-        if group.has_former_filter(pull.caller, request.topic):
+        own, newest = group.reported_by(pull.caller, request.topic), group.newest_reported(request.topic)
+        if own and newest and own.filters != newest.filters:
             message = f"a newer member reads the work queue {request.topic} with another filter: give all the same"
             return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
-        used = group.reported_by(pull.caller, request.topic) or group.newest_reported(request.topic)
+        used = own or newest
         if used and request.has_reported_filter and used.expression != request.expression:
             return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, "the consumer's subscription not latest")
         if used and not request.has_subscription and used.version >= request.subscription_version:
             request.has_subscription = request.has_reported_filter = True
+            pull.has_own_filter = own is not None
             request.expression_type, request.expression = used.expression_type, used.expression
         return None
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.consume.offsets import is_new_queue
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import Done, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
@@ -36,8 +35,8 @@ class Subscribers:
         self._waiting: dict[tuple[str, str], None] = {}
         """The (group, topic) of each member's subscription that has yet to be stored, oldest first."""
         self._added = trio.Event()
-        self._noting: dict[tuple[str, str], Filters] = {}
-        """By (group, topic), the latest filters that are not committed yet."""
+        self._noting: dict[tuple[str, str], tuple[Filters, bool]] = {}
+        """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
@@ -82,14 +81,20 @@ class Subscribers:
                     self._waiting[group, topic] = None
                     self._added.set()
 
+    def filter_of(self, group: str, topic: str) -> Filters:
+        """Return the filters to which the log attributes a group's next commits in a work queue."""
+        noting = self._noting.get((group, topic))
+        return noting[0] if noting else self._state.tables.task_readers.filter_of(group, topic)
+
+    def is_changing(self, group: str, topic: str, queue_id: int) -> bool:
+        """Like `TaskReaders.is_changing`, but including a change that is not committed yet."""
+        noting = self._noting.get((group, topic))
+        return noting[1] if noting else self._state.tables.task_readers.is_changing(group, topic, queue_id)
+
     def is_new_filter(self, group: str, topic: str, filters: Filters) -> bool:
         """Return whether a group reads a work queue with other filters than the log says, and the log can say so."""
-        state, key = self._state, (group, topic)
-        return (
-            state.holds.is_work_queue(topic)
-            and filters != self._noting.get(key, state.tables.task_readers.filter_of(*key))
-            and not state.raft.older_members(TASK_READERS_SINCE)
-        )
+        is_new = self._state.holds.is_work_queue(topic) and filters != self.filter_of(group, topic)
+        return is_new and not self._state.raft.older_members(TASK_READERS_SINCE)
 
     def note_filter(self, group: str, topic: str, filters: Filters) -> None:
         """Log the valid filters with which a group reads a work queue, if they are new. The next request retries."""
@@ -98,13 +103,17 @@ class Subscribers:
             return
 
         def logged(_failure: Failure | None) -> None:
-            if self._noting.get(key) is filters:
+            if key in self._noting and self._noting[key][0] is filters:
                 del self._noting[key]
 
         if state.groups.get_pending(group) is not None and not state.topics.is_being_deleted(topic):
-            self._noting[key] = filters
+            is_change = key in self._noting or state.tables.task_readers.has_had_filter(*key)
+            count = max(state.queues.queues_of(topic), default=-1) + 1 if is_change else 0
+            ends = [state.queues.max_offset(topic, queue_id) for queue_id in range(count)]
+            self._noting[key] = filters, is_change
+            self._clients.changes += 1  # a cached pull would continue with a former filter unnoticed
             state.proposer.log_offsets()  # these were reached with the former filters
-            state.proposer.propose_op(("task_filter", *key, filters), logged)
+            state.proposer.propose_op(("task_filter", *key, filters, *ends), logged)
 
     def resize(self, topic: str, old: int, new: int) -> str | None:
         """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.
@@ -115,7 +124,7 @@ class Subscribers:
         state, offsets = self._state, self._state.offsets
         lows = {each: state.queues.min_offset(topic, each) for each in range(min(old, new), max(old, new))}
         if new < old:
-            lows = {each: low for each, low in lows.items() if low < state.holds.end(topic, each)}
+            lows = {each: low for each, low in lows.items() if low < state.holds.pending_end(topic, each)}
         elif topic in state.holds or not is_subscribable(state.config, topic):
             return None  # these are always read from their first messages
         keys = ((group, topic, each) for group in (offsets.groups_of(topic) if lows else ()) for each in lows)
@@ -127,11 +136,6 @@ class Subscribers:
             offsets.update(*key, lows[key[2]])
         state.proposer.log_offsets()
         return None
-
-    def has_start(self, topic: str) -> bool:
-        """Return whether any group would start at the topic's first messages, whatever its members' setting."""
-        state = self._state
-        return topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
 
     def subscribe(self, group: str, topic: str, *, is_declared: bool = False) -> None:
         """Buffer the offsets of a new subscription, at the first messages or, if declared and not held, at the end."""
@@ -145,5 +149,5 @@ class Subscribers:
         new = [queue_id for queue_id in range(count) if not offsets.has_unlogged(group, topic, queue_id)]
         at_end = is_declared and topic not in state.holds
         wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
-        for queue_id, start in state.holds.bounded(group, topic, wanted, is_declared=is_declared).items():
+        for queue_id, start in state.holds.reserve(group, topic, wanted, is_declared=is_declared).items():
             offsets.update(group, topic, queue_id, start)

@@ -9,6 +9,7 @@ from attrs import evolve, frozen
 
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
+from broker.state.task_readers import Filters
 from broker.storage.records import find_property
 from quorate._limits import FILTER_CHARS, WAITING_FILTER_CHARS
 from quorate.remoting.codes import SQL92, TAG
@@ -70,7 +71,7 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
     return hashes
 
 
-def as_filters(kind: str | None, expression: str | None) -> list[list[str]]:
+def as_filters(kind: str | None, expression: str | None) -> Filters:
     """Return a consumer's filter as [[type, expression]], or an empty list if it matches everything."""
     is_tags = is_tag_type(kind)
     if not expression or (is_tags and tag_hashes(expression) is None):
@@ -110,7 +111,7 @@ class Subscription:
     """The version of `valid_expression`."""
 
     @property
-    def filters(self) -> list[list[str]]:
+    def filters(self) -> Filters:
         return as_filters(self.expression_type, self.expression)
 
     @classmethod

@@ -95,8 +95,8 @@ class TaskAudit:
         for group in state.offsets.groups_of(topic):
             for queue_id, offset in state.offsets.of_topic(group, topic).items():
                 is_unread = is_unread and not offset
-                if offset > state.holds.end(topic, queue_id) and state.is_ready_leader:
-                    state.offsets.update(group, topic, queue_id, state.holds.start(group, topic, queue_id))
+                if offset > state.holds.pending_end(topic, queue_id) and state.is_ready_leader:
+                    state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
             yield
         return is_unread
 

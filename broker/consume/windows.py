@@ -57,12 +57,14 @@ class WindowService:
         low, high = self._state.queues.offsets_of(*key[1:])
         offset = self._state.offsets.query(*key)
         if offset is None and key[1] in self._state.holds:
-            offset = self._state.holds.start(*key)
+            offset = self._state.holds.reserve_start(*key)
         elif offset is None:
             offset = low if self._offsets.recreated.is_lost(*key, caller) else start
         return max(low, offset) if offset <= high else self._offsets.resume_offset(*key, low, high)
 
-    def commit(self, key: QueueKey, writer: str, serial: int, window: Window, done: Callback[Outcome]) -> None:
+    def commit(
+        self, caller: Caller, key: QueueKey, writer: str, serial: int, window: Window, done: Callback[Outcome]
+    ) -> None:
         """Store a window and its offset, unless `writer` has already committed a later one."""
         row = self._table.committed(key)
         if (failure := self._validate(key, writer)) is not None:
@@ -71,16 +73,19 @@ class WindowService:
             done("ignored")
         elif serial <= row.serial:
             done("stored")
-        elif window.offset < row.window.offset and self._repeats_tasks(key, window.offset):
+        elif window.offset < row.window.offset and not self._reserve(key, window.offset):
             done("ignored")
+        elif (failure := self._offsets.validate_advance(caller, key, window.end)) is not None:
+            done(failure)
         elif window.size - row.window.size > max(0, WINDOW_ROWS - self._table.size):
             self._log(key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
         else:
             self._log(key, writer, serial, window, lambda failed: done(failed or "stored"))
 
-    def _repeats_tasks(self, key: QueueKey, offset: int) -> bool:
+    def _reserve(self, key: QueueKey, offset: int) -> bool:
+        """Keep the tasks from `offset` on for the group. Return False if it may not go back that far."""
         holds, (group, topic, queue_id) = self._state.holds, key
-        return holds.is_work_queue(topic) and holds.bounded(group, topic, {queue_id: offset})[queue_id] != offset
+        return not holds.is_work_queue(topic) or holds.reserve(group, topic, {queue_id: offset})[queue_id] == offset
 
     def _validate(self, key: QueueKey, writer: str) -> Failure | None:
         """Check the request, and that no uncommitted entry changes the queue's window."""

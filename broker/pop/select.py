@@ -140,7 +140,7 @@ class Selector:
                 low, high = self._queues.offsets_of(topic, queue_id)
                 is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
                 is_late = is_late and not is_new_queue(self._state, topic, queue_id)
-                offset = high - 1 if is_late else self._state.holds.start(group, topic, queue_id)
+                offset = high - 1 if is_late else self._state.holds.reserve_start(group, topic, queue_id)
                 self._state.offsets.update(group, topic, queue_id, offset)
 
     def follows_priorities(self, group: str, config: TopicConfig) -> bool:

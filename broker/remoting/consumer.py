@@ -131,7 +131,7 @@ class ConsumerProcessor:
         def encode(outcome: str) -> bytes:
             return encode_response(request, ResponseCode.SUCCESS, {"outcome": outcome})
 
-        self._windows.commit(_queue_of(request), *commit, respond_with(self._loop, request, conn, encode, {}))
+        self._windows.commit(conn, _queue_of(request), *commit, respond_with(self._loop, request, conn, encode, {}))
 
     # -------------------------------------------------------------------------------------------------------- locks
 

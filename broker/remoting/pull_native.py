@@ -180,7 +180,7 @@ class NativePulls:
             offsets.pulled[cached.queue_key] = offset
             if cached.commits:
                 group, topic, queue_id = cached.queue_key
-                offsets.update(group, topic, queue_id, commit_offset)
+                offsets.update(conn, group, topic, queue_id, commit_offset)
             if count > 0:
                 gets = cached.gets()
                 gets.value += count

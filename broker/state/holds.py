@@ -210,11 +210,11 @@ class Holds:
             return 0 if config is None or queue_id < config.read_queue_nums else None
         return offset
 
-    def start(self, group: str, topic: str, queue_id: int) -> int:
-        """Return the offset at which a group without one starts in a queue."""
-        return self.bounded(group, topic, {queue_id: 0})[queue_id]
+    def reserve_start(self, group: str, topic: str, queue_id: int) -> int:
+        """Return the offset at which a group without one starts in a queue, and `reserve` it."""
+        return self.reserve(group, topic, {queue_id: 0})[queue_id]
 
-    def bounded(
+    def reserve(
         self, group: str, topic: str, wanted: Mapping[int, int], reached: int = 0, *, is_declared: bool = False
     ) -> dict[int, int]:
         """Return the offsets nearest to `wanted`, by queue id, that a group may be given. The floors then spare them.
@@ -277,10 +277,10 @@ class Holds:
     def _received(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return `offset_of`, but 0 for an offset beyond the end of a work queue, which says nothing of its tasks."""
         offset = self.offset_of(group, topic, queue_id)
-        return 0 if offset and self.is_work_queue(topic) and offset > self.end(topic, queue_id) else offset
+        return 0 if offset and self.is_work_queue(topic) and offset > self.pending_end(topic, queue_id) else offset
 
-    def end(self, topic: str, queue_id: int) -> int:
-        """Return the end of a queue, including the messages that are not readable yet."""
+    def pending_end(self, topic: str, queue_id: int) -> int:
+        """Return how far a pop may have moved an offset. Any other request is limited to the readable messages."""
         queue = self._queues.pending.get(topic.encode(), {}).get(queue_id)
         return 0 if queue is None else queue.next_offset
 

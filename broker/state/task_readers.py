@@ -29,7 +29,7 @@ class TaskReaders:
         self.on_skipped: list[Callable[[str, int], None]] = []
         """Called as (topic, count) for the tasks that no group's filter has matched."""
         self._filters: dict[str, dict[str, list[list[Any]]]] = {}
-        """By topic and group, each [filters, {queue id: first offset}], oldest first."""
+        """By topic and group, each [filters, {queue id: first offset}, *ends], oldest first."""
         self._checked: dict[str, dict[int, int]] = {}
         self._complete: dict[str, list[str]] = {}
         self.deleted_ms: dict[str, int] = {}
@@ -43,10 +43,18 @@ class TaskReaders:
         rows = self._filters.get(topic, {}).get(group)
         return rows[-1][0] if rows else []
 
+    def has_had_filter(self, group: str, topic: str) -> bool:
+        return group in self._filters.get(topic, ())
+
+    def is_changing(self, group: str, topic: str, queue_id: int) -> bool:
+        """Return whether a consumer may have got ahead of its group's offset with a former filter."""
+        ends = self._filters[topic][group][-1][2:] if self.has_had_filter(group, topic) else []
+        return queue_id < len(ends) and (self._offsets.query(group, topic, queue_id) or 0) <= ends[queue_id]
+
     def spans(self, group: str, topic: str, queue_id: int) -> Iterator[tuple[range, Filters]]:
         """Yield each range of offsets that a group has passed, with its filters there."""
         end = self._offsets.query(group, topic, queue_id) or 0
-        for filters, starts in reversed(self._filters.get(topic, {}).get(group, [[[], {}]])):
+        for filters, starts, *_ends in reversed(self._filters.get(topic, {}).get(group, [[[], {}]])):
             yield range(start := min(end, starts.get(queue_id, 0)), end), filters
             end = start
 
@@ -61,7 +69,8 @@ class TaskReaders:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
 
-        - ["task_filter", group, topic, filters] sets a group's filters from its present offsets on.
+        - ["task_filter", group, topic, filters, *ends] sets a group's filters from its present offsets on. Former
+          filters, if any, may have been used up to the queues' `ends`.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
         - ["task_readers", topic, groups] names the groups that have missed nothing by joining late.
         """
@@ -73,13 +82,14 @@ class TaskReaders:
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
-    def _add_filter(self, _term: int, group: str, topic: str, filters: Filters) -> None:
+    def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, *ends: int) -> None:
         rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
         starts = self._offsets.of_topic(group, topic)
         if len(rows) > 1 and rows[-1][1] == starts:  # nothing was passed with these
             rows.pop()
         if rows[-1][0] != filters:
             rows.append([filters, starts])
+        rows[-1][2:] = ends
         del rows[:-FILTERS_KEPT]
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:

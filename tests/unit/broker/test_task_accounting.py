@@ -6,12 +6,12 @@ import trio
 import quorate
 from broker.cluster.subscriptions import POLL_S
 from broker.consume.task_audit import INTERVAL_S
-from broker.remoting import pop as remoting_pop
 from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
 from quorate.pull import pull_from, subscription_of
 from quorate.remoting.codes import RequestCode
+from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.trims import SHORT, log, pass_traffic
 from tests.support.client.jobs import (
     HELD,
@@ -26,9 +26,15 @@ from tests.support.client.jobs import (
     work,
 )
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
 KINDS = pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}], ids=["pull", "pop", "by key"])
+
+
+async def commit_at(mq, address, offset):
+    fields = {"consumerGroup": "g", "topic": "jobs", "queueId": 0, "commitOffset": offset}
+    await mq.admin.call(address, RequestCode.UPDATE_CONSUMER_OFFSET, fields)
 
 
 async def pop_as_stock_client(mq, cluster, tags):
@@ -378,16 +384,86 @@ async def test_a_member_with_a_former_filter_pulls_nothing_during_a_deploy(tmp_p
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["recent", "old"])
-async def test_an_attempt_whose_failure_java_would_acknowledge_becomes_a_dead_letter(tmp_path, monkeypatch, is_old):
+@pytest.mark.parametrize("by", ["its connection", "another connection", "a follower", "a new leader"])
+async def test_an_offset_that_was_reached_with_a_former_filter_is_not_committed(tmp_path, by):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as new:
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        assert (await mq.pull_consumer("g").pull(QUEUE, 0, filter="mail")).next_offset == 2
+        await new.pull_consumer("g").pull(QUEUE, 0, filter="mail || video")
+        if by == "a new leader":
+            await mq.send("jobs", "commits the filter")
+            await cluster.kill(await cluster.leader())
+        leader = await cluster.leader()
+        address = cluster.address(min(set(cluster.nodes) - {leader}) if by == "a follower" else leader)
+        async with quorate.connect(namesrv) as other:
+            with pytest.raises(quorate.QuorateError, match="another filter"):
+                await commit_at(other if by == "another connection" else mq, address, 2)
+        assert await finish_all(new, "g", filter="mail || video") == [b"video", b"mail"]
+        await mq.pull_consumer("g").commit(QUEUE, 2)
+
+
+@pytest.mark.parametrize("kind", [{}, {"order_by": "key"}], ids=["pull", "by key"])
+async def test_a_consumer_continues_after_a_failover_during_a_change_of_its_filter(tmp_path, kind):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video")
+        await mq.pull_consumer("g").pull(QUEUE, 0, filter="mail")
+        async with mq.subscribe("jobs", group="g", filter="video", **kind) as inbox:
+            message = await receive(inbox)
+            await cluster.kill(await cluster.leader())
+            await cluster.leader()
+            await send_tagged(mq, "video")
+            while message is not None:
+                message.ack()
+                message = await inbox.receive(timeout=30)
+        assert await mq.pull_consumer("g").query(QUEUE) == 2
+
+
+@pytest.mark.parametrize("at_leader", [True, False], ids=["leader", "follower"])
+async def test_a_consumer_that_changes_its_filter_returns_to_the_committed_offset(tmp_path, at_leader):
+    async def pull(offset, tags):
+        wanted, limits = subscription_of("jobs", tags, 0), {"max_messages": 32, "suspend_s": 0}
+        result = await pull_from(mq._instance, address, "g", QUEUE, offset, wanted, commit_offset=offset, **limits)
+        return result.next_offset, [each.body for each in result.messages]
+
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        await wait_until(lambda: all(node.state.queues.max_offset("jobs", 0) == 2 for node in cluster.nodes.values()))
+        leader = await cluster.leader()
+        address = cluster.address(leader if at_leader else min(set(cluster.nodes) - {leader}))
+        assert await pull(0, "mail") == (2, [b"mail"])
+        assert await pull(2, "video") == (0, [])
+        assert await pull(0, "video") == (2, [b"video"])
+        await commit_at(mq, address, 2)
+
+
+@pytest.mark.parametrize(
+    ("language", "attributes", "hours", "shown_hours"),
+    [("JAVA", WORK, 5, 3), ("JAVA", HELD, 5, 3), ("JAVA", WORK, 2, 2), ("JAVA", {}, 5, 5), ("PYTHON", WORK, 5, 5)],
+)
+async def test_no_attempt_of_a_held_message_is_so_old_that_java_would_acknowledge_its_failure(
+    tmp_path, monkeypatch, language, attributes, hours, shown_hours
+):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
-        await declare(mq, 1, WORK, "g")
-        for _ in range(remoting_pop.JAVA_RETRIES):
-            await expire(mq, cluster, "g", 1)
-        if is_old:
-            monkeypatch.setattr(remoting_pop, "JAVA_GIVES_UP_MS", 1_000)
-        taken = await pop_as_stock_client(mq, cluster, "*")
-        assert (len(taken), len(await mq.admin.dead_letters("g"))) == (not is_old, is_old)
+        await declare(mq, 0, attributes, "g")
+        born_ms, address, remoting = (
+            mq.clock.wall_ms() - hours * 3_600_000,
+            cluster.address("n0"),
+            mq._instance.remoting,
+        )
+        send = {"a": "p", "b": "jobs", "c": "TBW102", "d": 1, "e": 0, "f": 0, "g": born_ms, "h": 0}
+        await mq.admin.call(address, RequestCode.SEND_MESSAGE_V2, send, b"task")
+        monkeypatch.setattr(remoting, "_language", language)
+        fields = {"consumerGroup": "g", "topic": "jobs", "maxMsgNums": 1, "invisibleTime": 100, "pollTime": 2_000}
+        for attempt in range(17):
+            [message] = decode_stored_many((await mq.admin.call(address, RequestCode.POP_MESSAGE, fields)).body)
+            assert (message.body, message.reconsume_times) == (b"task", attempt)
+            assert (mq.clock.wall_ms() - message.born_timestamp) // 3_600_000 == shown_hours
+            assert int(message.properties.get("ORIGIN_BORN_TIMESTAMP", message.born_timestamp)) == born_ms
+        await trio.sleep(1)
+        assert [each.sent_ms for each in await mq.admin.dead_letters("g")] == [born_ms]
 
 
 async def test_a_group_that_has_never_run_is_not_known_to_receive_a_deleted_groups_tasks(tmp_path):
