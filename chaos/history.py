@@ -217,6 +217,12 @@ class Purged(Event, tag="purged", frozen=True):
     since: float
 
 
+class Deployed(Event, tag="deployed", frozen=True):
+    """Event: a member starts with its group's new filter, which matches these tags."""
+
+    tags: tuple[str, ...]
+
+
 class Discarded(Event, tag="discarded", frozen=True):
     """Event: an operator has purged a work queue or reset a group to its end, which gives up the tasks sent so far."""
 

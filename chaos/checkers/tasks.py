@@ -5,13 +5,27 @@ from __future__ import annotations
 from typing import ClassVar
 
 from chaos.checkers.verdict import Checker, Verdict
-from chaos.history import Acknowledging, DeadLettered, Discarded, Ended, Event, Expired, Sending, Sent
+from chaos.history import (
+    Acknowledging,
+    DeadLettered,
+    Deployed,
+    Discarded,
+    Ended,
+    Event,
+    Expired,
+    Received,
+    Sending,
+    Sent,
+)
 
 
 class TasksAccounted(Checker):
     """Checks that a stored task is acknowledged, a dead letter, discarded by an operator, or reported as expired.
 
     A task that is still waiting passes by being delivered, so the run must end with a consumer for every tag.
+
+    Once a member with a new filter has received a task, no report excuses a later task that this filter matches. So a
+    run with a deployment must not let a full disk delete tasks.
     """
 
     name: ClassVar[str] = "tasks"
@@ -21,6 +35,9 @@ class TasksAccounted(Checker):
         self._topic = topic
         self._open: dict[int, Sending | Sent] = {}
         self._expired: dict[str, int] = {}
+        self._deployed: dict[str, tuple[str, ...]] = {}
+        self._wanted_tags: tuple[str, ...] = ()
+        self._wanted: set[int] = set()
         self._finished = 0
         self._has_ended = False
 
@@ -28,6 +45,12 @@ class TasksAccounted(Checker):
         match event:
             case Sending(topic=self._topic):
                 self._open[event.message] = event
+                if event.tag in self._wanted_tags:
+                    self._wanted.add(event.message)
+            case Deployed():
+                self._deployed[event.by] = event.tags
+            case Received() if event.by in self._deployed:
+                self._wanted_tags = self._deployed.pop(event.by)
             case Sent(outcome="done") if event.message in self._open:
                 self._open[event.message] = event
             case Sent():
@@ -44,6 +67,8 @@ class TasksAccounted(Checker):
                 pass
 
     def _problem(self) -> str | None:
+        if lost := self._wanted & self._open.keys():
+            return f"{len(lost)} tasks that the new filter matches are unfinished; the first is message {min(lost)}"
         reported = max(self._expired.values(), default=0)  # each member counts for itself
         if len(self._open) <= reported:
             return None

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+from broker.pop.service import PopService
+from broker.retention import visible
 from broker.retention.expired import ExpiredMessages
 from broker.retention.limits import TopicRetention
 from broker.state.holds import Holds
 from broker.state.reader import MessageReader
+from broker.storage.queue_files import QueueFiles
 from chaos.selftest.injection import InjectedBug, reword
-from chaos.sim.full.plan import DAMAGED_READS, FILLING
+from chaos.sim.full.plan import DAMAGED_READS, FILLING, INDEX_FLIP
 from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS
-from chaos.workloads.task_groups import FILTERS
+from chaos.workloads.task_groups import DEPLOY, FILTERS
 from dledger.limits import Shortage, Situation
 
 
@@ -50,6 +53,24 @@ def damage_taken_for_deletion(patch: Any) -> None:
     patch.setattr(MessageReader, "is_damaged", lambda *_: False)
 
 
+def grpc_skips_damage(patch: Any) -> None:
+    """Injected bug: Only an ordered gRPC receive leaves out a damaged message."""
+    reword(
+        patch, PopService, "_read_cold", ("is_damaged(position)", "is_damaged(position) and not pop.request.receiver")
+    )
+
+
+def former_filter_skips_tasks(patch: Any) -> None:
+    """Injected bug: During a deployment, a pop skips the tasks that only the other filter matches."""
+    reword(patch, PopService, "_share_tasks", ("> FILTERS_AT_ONCE", "> 1"))
+
+
+def trim_trusts_index(patch: Any) -> None:
+    """Injected bug: A trim rests on ConsumeQueue entries that nothing has checked."""
+    patch.setattr(QueueFiles, "checked_position", lambda files, queue, offset: files.unit(queue, offset)[0])
+    reword(patch, visible, "check_trim", ("visit_queues(queues, check)", "trio.lowlevel.checkpoint()"))
+
+
 def _calm(*features: str, **changes: Any) -> dict[str, Any]:
     return {**FILLING, "delete_when_full": "unneeded", "fault_interval": 1e9, "features": features, **changes}
 
@@ -66,5 +87,12 @@ INJECTED = (
     InjectedBug(filtered_tasks_not_counted, 0, _UNACCOUNTED, _calm(FILTERS)),
     InjectedBug(
         damage_taken_for_deletion, 0, "skips the visible", _calm(ARCHIVE, kinds=(DAMAGED_READS,), fault_interval=1.0)
+    ),
+    InjectedBug(
+        grpc_skips_damage, 0, "gRPC receive returns", _calm(ARCHIVE, kinds=(DAMAGED_READS,), fault_interval=1.0)
+    ),
+    InjectedBug(former_filter_skips_tasks, 0, "the new filter matches", _calm(DEPLOY)),
+    InjectedBug(
+        trim_trusts_index, 16, "justifies archive", _calm(ARCHIVE, kinds=(INDEX_FLIP,), fault_interval=1.0, rate=1e-6)
     ),
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -45,6 +46,27 @@ async def connect(context: WorkloadContext, name: str, topic: str) -> AsyncItera
             await env.clock.sleep(RETRY_S)
         yield client, route.message_queues
         nursery.cancel_scope.cancel()
+
+
+async def receive_once(client: GrpcClient, address: tuple[str, int], group: str, topic: str, most: int) -> list[Any]:
+    """Receive from one node without waiting or repeating, and try to acknowledge the messages. Raises CallFailed."""
+    call, resource = partial(client.call, [address]), pb.Resource(name=topic)
+    request = pb.ReceiveMessageRequest(
+        group=pb.Resource(name=group),
+        message_queue=pb.MessageQueue(topic=resource),
+        filter_expression=pb.FilterExpression(type=pb.FilterType.TAG, expression="*"),
+        batch_size=most,
+        long_polling_timeout=pb.Duration(seconds=0),
+        invisible_duration=pb.Duration(seconds=INVISIBLE_S),
+    )
+    first, *rest = await call("ReceiveMessage", request)
+    if first.status.code not in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND):
+        raise CallFailed(first.status.message)
+    messages = [each.message for each in rest if each.HasField("message")]
+    if entries := [pb.AckMessageEntry(receipt_handle=each.system_properties.receipt_handle) for each in messages]:
+        with suppress(CallFailed):
+            await call("AckMessage", pb.AckMessageRequest(group=request.group, topic=resource, entries=entries))
+    return messages
 
 
 class GrpcConsumer:

@@ -52,10 +52,15 @@ FEATURES: Final = {
     **task_groups.FEATURES,
 }
 """The things that may happen in a run, each with its probability."""
-CHOICES: Final = (*FEATURES, PURGES_AT_END)
+OLD_BACKLOG: Final = "old backlog"
+"""The backlog takes a third of a disk early on, among tasks, so a member that was down must copy all of it."""
+OLD_BACKLOG_VOLUMES: Final = {**VOLUMES, TASKS: (0.5, 0.7), BACKLOG: (0.35, 0.4)}
+CHOICES: Final = (*FEATURES, PURGES_AT_END, OLD_BACKLOG, task_groups.DEPLOY)
 FLOOD_BATCHES: Final = (24, 40)
 BATCH: Final = 250
 TINY_RECORD_BYTES: Final = 150
+EARLY_SHARE: Final = 0.2
+"""The share of `TRAFFIC_S` that an early backlog takes."""
 SMALL_SHARE: Final = 0.2
 MESSAGES_MIN: Final = 12
 """A topic with little traffic gets smaller messages, so that they are spread over the log."""
@@ -68,7 +73,8 @@ class Retention(Workload):
     async def run(self) -> None:
         context = self.context
         self._features, self._clock, rng = context.policies.features, context.clock, context.rng("retention")
-        volumes = {topic: int(rng.choice(shares) * context.policies.disk_bytes) for topic, shares in VOLUMES.items()}
+        choices = OLD_BACKLOG_VOLUMES if OLD_BACKLOG in self._features else VOLUMES
+        volumes = {topic: int(rng.choice(shares) * context.policies.disk_bytes) for topic, shares in choices.items()}
         self._flood = rng.randint(*FLOOD_BATCHES) if FLOOD in self._features else 0
         self._attributes = {
             TASKS: task_groups.ATTRIBUTES,
@@ -112,7 +118,8 @@ class Retention(Workload):
         """Send about `nbytes` at an even rate. The backlog may come early, so that it is old for most of the run."""
         rng, segment_bytes = self.context.rng(f"retention/{topic}"), self.context.policies.segment_bytes
         largest = min(nbytes / MESSAGES_MIN, segment_bytes * rng.uniform(0.4, 0.7))
-        seconds_per_byte = TRAFFIC_S * (rng.choice((0.2, 0.4, 1.0)) if topic == BACKLOG else 1.0) / max(1, nbytes)
+        periods = (EARLY_SHARE,) if OLD_BACKLOG in self._features else (EARLY_SHARE, 0.4, 1.0)
+        seconds_per_byte = TRAFFIC_S * (rng.choice(periods) if topic == BACKLOG else 1.0) / max(1, nbytes)
         for _ in range(self._flood if topic == EVENTS else 0):
             with suppress(QuorateError):
                 await self._client.send_batch(topic, [b"."] * BATCH)

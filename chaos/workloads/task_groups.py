@@ -8,8 +8,9 @@ from itertools import count
 from typing import Final, Literal
 
 import trio
+from attrs import evolve
 
-from chaos.history import Discarded
+from chaos.history import Deployed, Discarded
 from chaos.workloads.mixed import until_done
 from chaos.workloads.mixed_members import Group, Kind, Member
 from chaos.workloads.workload import WorkloadContext
@@ -33,6 +34,12 @@ FEATURES: Final = {
     "purge tasks": 0.08,
 }
 """The things that may happen in a run, each with its probability."""
+DEPLOY: Final = "deploy"
+"""The group changes its filter, and members with the old and the new one overlap."""
+_EITHER: Final = " || ".join(TAGS)
+DEPLOYMENTS: Final = ((TAGS[0], _EITHER), (TAGS[0], ""), (TAGS[0], TAGS[1]), (_EITHER, TAGS[1]))
+"""Pairs of an old and a new filter."""
+KINDS: Final[tuple[Kind, ...]] = ("pull", "pop")
 STEP_S: Final = 4.0
 """The longest pause between two of the operator's steps."""
 
@@ -55,7 +62,7 @@ class TaskGroups:
             await self._pause(3 * STEP_S)
         async with trio.open_nursery() as self._nursery:
             self._group = await self._create(self._tag or TAGS[0])
-            self._leave = self._join()
+            self._leave = await self._deploy() if DEPLOY in self._features else self._join()
             steps: dict[str, Callable[[], Awaitable[None]]] = {
                 "rename" if "rename" in self._features else "replace": self._rename,
                 "more queues": self._add_queues,
@@ -92,10 +99,26 @@ class TaskGroups:
 
     def _join(self) -> trio.Event:
         """Start a member of the current group, and return the event that makes it leave."""
-        member = Member(self._context, self._group, f"{self._group.name}-{next(self._numbers)}")
-        kinds: tuple[Kind, ...] = ("pull", "pop")
-        self._nursery.start_soon(partial(member.run, self._rng.choice(kinds), leave := trio.Event(), crashes=False))
+        return self._start(self._group, f"{self._group.name}-{next(self._numbers)}", self._rng.choice(KINDS))
+
+    def _start(self, group: Group, name: str, kind: Kind) -> trio.Event:
+        member = Member(self._context, group, name)
+        self._nursery.start_soon(partial(member.run, kind, leave := trio.Event(), crashes=False))
         return leave
+
+    async def _deploy(self) -> trio.Event:
+        """Replace a member by one with another filter, and return the event that makes the new one leave."""
+        history, kind = self._context.history, self._rng.choice(KINDS)
+        # A later group has no filter, and so takes the tasks that wait for this group's successor.
+        former, self._group.tag = self._rng.choice(DEPLOYMENTS)
+        tags = tuple(tag for tag in TAGS if tag in (self._group.tag or _EITHER))
+        old = self._start(evolve(self._group, tag=former), "former", kind)
+        await self._context.clock.sleep(self._rng.uniform(STEP_S / 2, STEP_S))
+        history.add(Deployed(history.now(), "deployed", tags))
+        new = self._start(self._group, "deployed", kind)
+        await self._pause(3 * STEP_S)
+        old.set()
+        return new
 
     async def _rename(self) -> None:
         old, leave = self._group.name, self._leave

@@ -14,6 +14,7 @@ from chaos.sim.full.plan import (
     DAMAGED_READS,
     FAR_BEHIND,
     FREEZE,
+    INDEX_FLIP,
     INTERRUPTIONS,
     ISOLATE,
     LONG_OUTAGE,
@@ -71,6 +72,7 @@ class Nemesis:
             FAR_BEHIND: self._far_behind,
             LONG_OUTAGE: self._long_outage,
             DAMAGED_READS: self._damaged_reads,
+            INDEX_FLIP: self._damaged_reads,
             **dict.fromkeys(TOPIC_FAULTS, self._topics),
             **dict.fromkeys(MISTAKES, self._mistake),
             **dict.fromkeys(INTERRUPTIONS, self._interrupt),
@@ -320,7 +322,7 @@ class Nemesis:
 
     def _damaged_reads(self, fault: Fault, name: str, rng: Random) -> None:
         assert isinstance(self._system, ClusterSystem)
-        self._system.reads.ask(rng)
+        self._system.reads.ask(fault.kind, rng)
 
     def _bit_flip(self, fault: Fault, name: str, rng: Random) -> None:
         """Kill a node and flip one bit of its Raft log.

@@ -15,7 +15,7 @@ from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
-from chaos.workloads.task_groups import FILTERS
+from chaos.workloads.task_groups import DEPLOY, FILTERS
 from chaos.workloads.workload import OUTAGES
 from dledger.core.config import RaftConfig
 
@@ -110,6 +110,8 @@ LONG_OUTAGE: Final = "long outage"
 """The fault that keeps one node, always the same, down while the others compact what it lacks."""
 DAMAGED_READS: Final = "damaged reads"
 """The fault that flips a bit in a retained file of a running node, and then reads there in every way."""
+INDEX_FLIP: Final = "index flip"
+"""The same with a bit of a ConsumeQueue entry, on which retention may act before the reads."""
 COMPACTING: Final[Mapping[str, Any]] = {
     "kind": "cluster",
     "spares": 0,
@@ -133,6 +135,16 @@ FILLING: Final[Mapping[str, Any]] = {
     "workloads": (RETENTION,),
 }
 """The base settings for the "retention" workload."""
+RETURNING: Final[Mapping[str, Any]] = {
+    **FILLING,
+    "rate": 1e-6,  # ordinary messages would be deleted first
+    "delete_when_full": True,
+    "fetch_bytes_per_second": FILLING["disk_bytes"] // 35,
+    "fault_interval": 2.0,
+    "kinds": (LONG_OUTAGE,),
+    "features": (retention.BACKLOG, retention.OLD_BACKLOG),
+}
+"""The settings in which a member returns to a held backlog that does not fit on its disk beside its old log."""
 _SINGLE_FAULT: Final[Mapping[str, Any]] = {
     "spares": 0,
     "jitter": 0.0,
@@ -283,13 +295,18 @@ class FullPlan(RunPlan):
         return (*INITIAL_MEMBERS, *(f"n{len(INITIAL_MEMBERS) + number}" for number in range(self.spares)))
 
     @property
+    def victim(self) -> str:
+        """The only node whose files may be damaged, and that has long outages."""
+        return INITIAL_MEMBERS[self.seed % len(INITIAL_MEMBERS)]
+
+    @property
     def targets(self) -> tuple[str, ...]:
         return self.members if self.kind == "groups" else (*self.members, NAME_SERVER)
 
     @property
     def weights(self) -> Mapping[str, int]:
         known = {**KINDS, **MISTAKES, **INTERRUPTIONS, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2, CLOCK_AHEAD: 4}
-        known |= {LONG_OUTAGE: 4, DAMAGED_READS: 6} if self.kind == "cluster" else {}
+        known |= {LONG_OUTAGE: 4, DAMAGED_READS: 6, INDEX_FLIP: 6} if self.kind == "cluster" else {}
         return {kind: weight for kind, weight in known.items() if self.kind == "cluster" or kind not in TOPIC_FAULTS}
 
     @property
@@ -487,6 +504,24 @@ def with_retention(plan: FullPlan) -> FullPlan:
         # These disks are larger, because a deletion would hide a gap.
         kinds = (DAMAGED_READS, *rng.sample(("transfer", "reset"), rng.randint(0, 1)))
         return evolve(plan, kinds=kinds, fault_interval=3.0, larger_disks=INITIAL_MEMBERS, retention_bytes=0)
+    return _with_rare_case(plan)
+
+
+def _with_rare_case(plan: FullPlan) -> FullPlan:
+    """Give some "retention" runs a situation that needs several settings at once."""
+    case = stream(plan.seed, "retention case").choices((LONG_OUTAGE, DEPLOY, INDEX_FLIP, None), (2, 3, 2, 7))[0]
+    if case == LONG_OUTAGE:
+        return evolve(plan, **RETURNING, larger_disks=tuple(name for name in INITIAL_MEMBERS if name != plan.victim))
+    if case == DEPLOY:  # skipped tasks are counted in memory, and no others may expire
+        return evolve(
+            plan,
+            features=(*(name for name in plan.features if name != FILTERS), DEPLOY),
+            kinds=tuple("transfer" if kind == "kill" else kind for kind in plan.kinds),
+            delete_when_full="unneeded" if plan.delete_when_full else False,
+        )
+    if case == INDEX_FLIP:
+        features = tuple(dict.fromkeys((*plan.features, retention.ARCHIVE)))
+        return evolve(plan, features=features, kinds=(INDEX_FLIP,), fault_interval=3.0)
     return plan
 
 

@@ -1,4 +1,4 @@
-"""Flips a bit of a retained message on a running node, often the leader, and then reads its queue there in every way.
+"""Flips a bit of a retained message or a ConsumeQueue entry on a running node, and reads the queue there in every way.
 
 A read may fail until the node has repaired the file. It must never pass a visible message, or leave the queue.
 """
@@ -8,24 +8,26 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import count
 from random import Random
 from typing import Final
 
 import trio
 
-from broker.storage.records import decode_record, find_property
+from broker.storage.records import UNIT, decode_record, find_property
 from chaos.sim.full.deletion_check import DeletionChecker
+from chaos.sim.full.plan import INDEX_FLIP
 from chaos.sim.full.programs import connect
 from chaos.sim.full.servers import BROKER_PORT, GROUP, ServerSystem
 from chaos.sim.full.stored import StoredQueue
 from chaos.sim.full.world import World, until
 from chaos.sim.machines.process import Process
+from chaos.workloads.grpc_client import CallFailed, GrpcClient
+from chaos.workloads.grpc_consumer import receive_once
 from chaos.workloads.retention import ARCHIVE
 from chaos.workloads.task_groups import TAGS
 from dledger.store.format import RETAINED_FOLDER
 from dledger.store.retained import UNFINISHED
-from quorate import MessageQueue
+from quorate import Credentials, MessageQueue
 from quorate._consume.pop import acknowledge, pop
 from quorate.errors import QuorateError
 from quorate.pull import pull_from, subscription_of
@@ -36,6 +38,10 @@ INVISIBLE_MS: Final = 2_000
 LEADER_SHARE: Final = 0.7
 ROUNDS_MAX: Final = 2
 """Later rounds would mostly read from the node's cache of blocks."""
+UNREAD_SECONDS: Final = (0.0, 6.0, 12.0)
+FLIPPED_BYTES: Final = {"position": (4, 5, 5, 5, 6, 7), "size": (9, 10, 11), "tag hash": (19,)}
+"""Bytes of a ConsumeQueue entry. These are the low ones of each field, where a wrong value is still plausible."""
+RECEIVES: Final = {"a gRPC receive": False, "an ordered gRPC receive": True}
 
 
 def gap_in(way: str, queue: StoredQueue, wanted: Sequence[int], passed: range, got: Sequence[int]) -> str | None:
@@ -56,13 +62,13 @@ class ReadChecker:
         self._world = world
         self._system = system
         self._deletions = deletions
-        self._asked: Random | None = None
+        self._asked: tuple[str, Random] | None = None
         self._unread: dict[str, list[int]] = {}
         """The offsets that each way of reading has yet to return."""
 
-    def ask(self, rng: Random) -> None:
+    def ask(self, kind: str, rng: Random) -> None:
         """Have a message damaged and read, once the previous one has been read."""
-        self._asked = rng
+        self._asked = kind, rng
 
     @property
     def awaited(self) -> str | None:
@@ -70,32 +76,57 @@ class ReadChecker:
 
     async def run(self, process: Process) -> None:
         """Serve the requests of `ask`."""
-        rounds = count()
-        async with connect(self._world, process, self._system.namesrv, "reads") as self._client:
-            while self._world.counts["retained_flips"] < ROUNDS_MAX:
+        counts = self._world.counts
+        async with (
+            connect(self._world, process, self._system.namesrv, "reads") as self._client,
+            trio.open_nursery() as nursery,
+        ):
+            self._grpc = GrpcClient(process.env, Credentials(), "reads", nursery)
+            # After one round, the node has cached the whole ConsumeQueue.
+            while counts["retained_flips"] < ROUNDS_MAX and not counts["index_flips"]:
                 await until(lambda: self._asked is not None, PAUSE_SECONDS)
-                rng, self._asked = self._asked, None
-                assert rng is not None
-                if messages := await self._damage(rng):
-                    await self._read(messages, f"probe-{next(rounds)}", rng)
+                assert self._asked is not None
+                (kind, rng), self._asked = self._asked, None
+                group = f"probe-{counts['retained_flips']}"
+                if await self._create_groups(group) and (records := await self._damage(kind, rng)):
+                    await self._read(records, group, rng, rng.choice(UNREAD_SECONDS) if kind == INDEX_FLIP else 0.0)
+            nursery.cancel_scope.cancel()
+
+    async def _create_groups(self, group: str) -> bool:
+        """Try to create the groups for gRPC, whose requests can ask neither for order nor for the first message."""
+        try:
+            for is_ordered in RECEIVES.values():
+                await self._client.admin.create_group(name := f"{group}-grpc-{is_ordered}", orderly=is_ordered)
+                await self._client.admin.reset_offsets(name, ARCHIVE, "earliest")
+        except QuorateError as error:
+            self._world.note("p0", f"nothing is damaged: {error}")
+            return False
+        return True
 
     @property
     def _queue(self) -> StoredQueue:
         return self._deletions.stored.get((ARCHIVE, 0), StoredQueue())
 
-    async def _damage(self, rng: Random) -> dict[int, bytes]:
-        """Flip a bit if the group can survive that, and then return the queue's visible records by offset."""
+    async def _damage(self, kind: str, rng: Random) -> dict[int, bytes]:
+        """Flip a bit once there is a file and the group can survive that. Return the visible records by offset."""
         world, system, name = self._world, self._system, self._system.victim
         if system.leader() != name and rng.random() < LEADER_SHARE:
             system.transfer(name)
             with trio.move_on_at(world.time.now + TRANSFER_SECONDS):
                 await until(lambda: system.leader() == name)
-        if not system.is_busy or not system.is_healthy():
-            return {}
+        flip = self._flip_entry if kind == INDEX_FLIP else self._flip_message
+        await until(lambda: not system.is_busy or (system.is_healthy() and flip(self._records(), rng)), PAUSE_SECONDS)
+        return self._records() if system.is_busy else {}
+
+    def _records(self) -> dict[int, bytes]:
+        system, name = self._system, self._system.victim
         # Reading the victim would fill its cache of blocks.
         other, queue = next(system.groups[each] for each in system.members() if each != name), self._queue
         found = {at: other.read(queue.positions[at], queue.size(at)) for at in range(queue.low, len(queue.positions))}
-        records = {offset: bytes(record) for offset, record in found.items() if record is not None}
+        return {offset: bytes(record) for offset, record in found.items() if record is not None}
+
+    def _flip_message(self, records: dict[int, bytes], rng: Random) -> bool:
+        world, system, name = self._world, self._system, self._system.victim
         disk = world.machines[name].disk
         places = [
             (path, at + rng.randrange(len(record)))
@@ -105,15 +136,31 @@ class ReadChecker:
             if (at := file.cached.find(record)) >= 0
         ]
         if not places:
-            return {}
+            return False
         path, at = rng.choice(places)
         world.note("!!", f"a bit of byte {at} of {path} is flipped")
         world.counts["retained_flips"] += 1
         system.has_retained_damage = True
         disk.flip_bit(path, at, rng.randrange(8))
-        return records
+        return True
 
-    async def _read(self, records: dict[int, bytes], group: str, rng: Random) -> None:
+    def _flip_entry(self, records: dict[int, bytes], rng: Random) -> bool:
+        world, name = self._world, self._system.victim
+        disk, queues = world.machines[name].disk, self._system.nodes[name].state.queues
+        queue = queues.get(ARCHIVE, 0)
+        written = [each for each in records if queue is not None and each < queue.tail_offset]
+        if not written:
+            return False
+        # The first and the last entry have only one neighbour to contradict them.
+        offset, field = rng.choice((written[0], written[-1], rng.choice(written))), rng.choice(list(FLIPPED_BYTES))
+        at = offset % queues.files.file_units * UNIT.size
+        path = f"{queues.files.folder}/{ARCHIVE}/0/{offset * UNIT.size - at:020d}"
+        world.note("!!", f"a bit of the {field} of entry {offset} in {path} is flipped")
+        world.counts["index_flips"] += 1
+        disk.flip_bit(path, at + rng.choice(FLIPPED_BYTES[field]), rng.randrange(8))
+        return True
+
+    async def _read(self, records: dict[int, bytes], group: str, rng: Random, unread_s: float) -> None:
         decoded = {offset: decode_record(record) for offset, record in records.items()}
         tagged = [at for at, each in decoded.items() if find_property(each.properties, b"TAGS\x01") == TAGS[0].encode()]
         # A redelivered message has the offset of its copy.
@@ -124,9 +171,12 @@ class ReadChecker:
             "a pop": (records, partial(self._pop, f"{group}-pop", offsets, is_ordered=False)),
             "an ordered pop": (records, partial(self._pop, f"{group}-ordered", offsets, is_ordered=True)),
         }
+        for way, is_ordered in RECEIVES.items():
+            ways[way] = records, partial(self._receive, f"{group}-grpc-{is_ordered}", offsets, is_ordered=is_ordered)
+        self._unread = {way: list(wanted) for way, (wanted, _read) in ways.items()}
+        await trio.sleep(unread_s)  # part of the fault: retention meets the damage before any reader does
         async with trio.open_nursery() as nursery:
-            for way, (wanted, read) in ways.items():
-                self._unread[way] = list(wanted)
+            for way, (_wanted, read) in ways.items():
                 nursery.start_soon(self._read_all, way, partial(read, rng.choice((4, 32))))
 
     async def _read_all(self, way: str, read: Callable[[int], Awaitable[tuple[list[int], int]]]) -> None:
@@ -135,7 +185,7 @@ class ReadChecker:
         while left := [each for each in self._unread[way] if self._queue.is_visible(each)]:
             try:
                 got, end = await read(offset)
-            except QuorateError as error:
+            except (QuorateError, CallFailed) as error:
                 self._world.note("p0", f"{way} fails: {error}")
                 self._world.counts["read_errors"] += 1
                 got, end = [], offset
@@ -182,3 +232,12 @@ class ReadChecker:
         got = [offsets[body] for each in popped if (body := bytes(each.message.body)) in offsets]
         ends = (each.message.queue_offset + 1 for each in popped if is_ordered)
         return got, max([offset, *ends])
+
+    async def _receive(
+        self, group: str, offsets: dict[bytes, int], most: int, offset: int, *, is_ordered: bool
+    ) -> tuple[list[int], int]:
+        """Like `_pop`, as a gRPC simple consumer."""
+        address = self._world.machines[self._system.victim].host, BROKER_PORT
+        messages = await receive_once(self._grpc, address, group, ARCHIVE, most)
+        ends = (each.system_properties.queue_offset + 1 for each in messages if is_ordered)
+        return [offsets[each.body] for each in messages if each.body in offsets], max([offset, *ends])

@@ -53,6 +53,7 @@ TOTALS = (
     "retained_repairs",
     *interruptions.COUNTS,
     *DELETED.values(),
+    "index_flips",
     "read_errors",
     "faults",
     *SIMULATED,

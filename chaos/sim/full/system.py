@@ -51,7 +51,7 @@ class RaftSystem(ABC):
         self._plan = world.plan
         for name in world.plan.members:
             world.add_machine(name, is_spare=name not in INITIAL_MEMBERS)
-        self.victim = INITIAL_MEMBERS[world.plan.seed % len(INITIAL_MEMBERS)]
+        self.victim = world.plan.victim
         self.has_retained_damage = False
         """Whether a fault has damaged a retained file of the victim."""
         self._formatted: dict[str, None] = {}

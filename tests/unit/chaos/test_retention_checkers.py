@@ -9,14 +9,25 @@ from attrs import evolve
 
 from broker.storage.records import UNIT
 from chaos.checkers.tasks import TasksAccounted
-from chaos.history import Acknowledging, DeadLettered, Discarded, Ended, Event, Expired, Sending, Sent
+from chaos.history import (
+    Acknowledging,
+    DeadLettered,
+    Deployed,
+    Discarded,
+    Ended,
+    Event,
+    Expired,
+    Received,
+    Sending,
+    Sent,
+)
 from chaos.sim.full.deletion_check import Disk, lacking
-from chaos.sim.full.plan import RETENTION, draw_plan
+from chaos.sim.full.plan import DAMAGED_READS, INDEX_FLIP, RETENTION, draw_plan
 from chaos.sim.full.read_check import gap_in
 from chaos.sim.full.stored import Kind, Need, StoredQueue
 from chaos.sim.scenario import Scenario
 from chaos.sim.scenario_file import BadScenario, read_scenario, write_scenario
-from chaos.workloads.retention import FEATURES
+from chaos.workloads.retention import CHOICES
 from tests.support.simulator import verdict_of
 
 SPARED = 100
@@ -117,9 +128,20 @@ def test_the_expiry_counts_of_several_members_do_not_add_up() -> None:
     assert is_accounted_for(*tasks, Expired(2, "n0", "G", 1), Expired(3, "n0", "G", 1))
 
 
+def test_no_count_excuses_a_task_that_a_deployed_filter_matches() -> None:
+    def skipped(tag: str) -> tuple[Event, ...]:
+        return Sending(1, "p", 1, "T", tag=tag), Sent(1, "p", 1, "done"), Expired(2, "n0", "G", 1)
+
+    deployed, reads = Deployed(0, "new", ("video",)), Received(0, "new", 0, "G", "T", -1, -1, 0)
+    assert not is_accounted_for(deployed, reads, *skipped("video"))
+    assert is_accounted_for(deployed, reads, *skipped("mail"))
+    assert is_accounted_for(deployed, *skipped("video"), reads)
+
+
 def test_the_seeds_draw_every_feature_mode_and_size() -> None:
     plans = [plan for seed in range(9, 2_000, 10) if RETENTION in (plan := draw_plan(seed)).workloads]
-    assert {name for plan in plans for name in plan.features} >= FEATURES.keys()
+    assert {name for plan in plans for name in plan.features} == {*CHOICES}
+    assert {kind for plan in plans for kind in plan.kinds} >= {DAMAGED_READS, INDEX_FLIP}
     assert {plan.delete_when_full for plan in plans} == {True, False, "unneeded"}
     assert max(plan.segment_bytes for plan in plans) > 1 << 20
 
