@@ -5,6 +5,7 @@
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <arpa/inet.h>
 #include <errno.h>
 #include <stdint.h>
 #include <string.h>
@@ -49,17 +50,17 @@ static inline uint64_t read_u64(const uint8_t *at)
     return (uint64_t)read_u32(at) << 32 | read_u32(at + 4);
 }
 
-/* GCC compiles adjacent writes of single bytes into dozens of shifts. Like the key index, these assume little endian. */
+/* GCC compiles adjacent writes of single bytes into dozens of shifts. */
 static inline void write_u32(uint8_t *at, uint32_t value)
 {
-    value = __builtin_bswap32(value);
+    value = htonl(value);
     memcpy(at, &value, sizeof value);
 }
 
 static inline void write_u64(uint8_t *at, uint64_t value)
 {
-    value = __builtin_bswap64(value);
-    memcpy(at, &value, sizeof value);
+    write_u32(at, value >> 32);
+    write_u32(at + 4, (uint32_t)value);
 }
 
 /* Append a new reference to a list, and release it. Returns -1 on error, or if `item` is NULL. */
