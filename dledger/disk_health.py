@@ -104,6 +104,10 @@ class DiskMonitor:
         """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
         self.full_peer: str | None = None
         """A follower whose disk is so full that this node, as the leader, rejects new client messages."""
+        self.space_end = 0
+        """The position up to which this node and a majority of the voters have space for messages."""
+        self.is_reserved = False
+        """Whether this node, as the leader, rejects new client messages to leave space for consuming the backlog."""
         self.advice = "space must be freed there"
         """What fills the disk for which messages are rejected, and what to do, as of retention's last decision."""
         self._hysteresis = Hysteresis(STABLE_SECONDS)
@@ -163,6 +167,8 @@ class DiskMonitor:
         """The error message for client messages, if they are rejected because of disk usage."""
         if self.is_refusing:
             return f"the disk is {self.usage.share:.0%} full, and {self.advice}"
+        if self.is_reserved and not self.full_peer:
+            return f"the rest of the disk is kept for acknowledgements and retries, and {self.advice}"
         return self.full_peer and f"the disk of {self.full_peer} is nearly full, and {self.advice}"
 
     def last_fitting_base(self, segment_bytes: int, kept_free: int) -> int:

@@ -15,7 +15,7 @@ from dledger.config import GroupConfig
 from dledger.disk_health import Usage
 from dledger.driver.driver import Driver
 from dledger.errors import LogDamaged
-from dledger.limits import KEPT_CLOSED, Shortage
+from dledger.limits import AHEAD, KEPT_CLOSED, Shortage
 from dledger.recovery.fetch import FetchClient
 from dledger.store.incoming import INCOMING_FOLDER, staged_bytes
 from dledger.store.log_store import LogStore
@@ -68,6 +68,8 @@ class InstallSpace:
         lacks = offer.nbytes - free - await run_in_thread(staged_bytes, files, folder) - self._old_bytes
         if lacks <= 0 and self._old_bytes:
             return True
+        if lacks <= -AHEAD * self._segment_bytes:  # a quota or the inodes ran out, and no figure says by how much
+            return False
         holds = offer.nbytes - len(offer.segments[-KEPT_CLOSED - 1 :]) * offer.segment_bytes
         room = int(LIVE_SHARE_TIGHT * (holds - max(0, lacks)))  # a copy includes the garbage that its source leaves
         is_refusing = Usage(free, total).share >= self._config.disk_watermarks[2]

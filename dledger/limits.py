@@ -23,6 +23,9 @@ second may be created while old segments are being deleted."""
 KEPT_CLOSED = 2
 """How many of the newest full segments are never deleted, so that a briefly absent peer can catch up by normal
 replication."""
+DRAIN_SEGMENTS = KEPT_CLOSED + 4
+"""The space that consuming needs beside the backlog. Acknowledgements and finished retries are freed only once they
+have left the newest segments."""
 HOUR_MS = 3_600_000
 
 

@@ -169,6 +169,12 @@ class LiveData(Protocol):
     async def live_bytes(self, bounds: Sequence[int]) -> list[int]:
         """Return the exact live bytes between each two neighbours of the ascending `bounds`. Raises OSError."""
 
+    async def needs_trimmed(self) -> bool:
+        """Return whether something before the start of this node's log may be needed."""
+
+    async def needed_bytes(self) -> int:
+        """On the leader, return about how many live bytes of the whole log `hide` would spare."""
+
     async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
         """Pass the live (position, size) ranges in [start, end) to `take`, in order and a few at a time.
 

@@ -29,13 +29,13 @@ from typing import Literal
 from attrs import evolve
 
 from dledger.ages import LogAges
-from dledger.compaction import KEPT_FREE_SEGMENTS, Compactor, PeerNeeds
+from dledger.compaction import KEPT_FREE_SEGMENTS, LIVE_SHARE_TIGHT, Compactor, PeerNeeds
 from dledger.config import GroupConfig
 from dledger.core.types import Entry, EntryType
 from dledger.disk_health import DiskMonitor, Usage
 from dledger.driver.log_feed import read_entries
 from dledger.errors import StoreFailed
-from dledger.limits import AHEAD, HOUR_MS, KEPT_CLOSED, Closed, Plan, Shortage, Situation, decide
+from dledger.limits import AHEAD, DRAIN_SEGMENTS, HOUR_MS, KEPT_CLOSED, Closed, Plan, Shortage, Situation, decide
 from dledger.machine import Compacting, EntryView, LiveData, StateMachine
 from dledger.recovery.install import SegmentCatchUp
 from dledger.store.log_store import RESERVES_PER_SEGMENT, LogStore
@@ -308,6 +308,8 @@ class Retention:
             self._machine.checkpoint_soon()
             if self.is_leader or self._disk.is_under_pressure:
                 self._decide_soon()
+        elif self.is_leader and self._is_near_end:
+            self._decide_soon()
 
     def wanted_by(self, peer: str, shortage: Shortage | int) -> None:
         """Handle the report of a follower whose disk is nearly full.
@@ -377,7 +379,7 @@ class Retention:
                 await self._decide()
                 if self._compactor is not None:
                     self._compactor.wake()
-                is_soon = self._disk.is_under_pressure or self._is_reappending or self._disk.full_peer is not None
+                is_soon = self._disk.is_under_pressure or self._is_reappending or self._disk.rejection is not None
                 decide_at = clock.monotonic() + (PRESSURE_DECIDE_SECONDS if is_soon else DECIDE_SECONDS)
             await self._persist_local_trim()
             if self._is_removal_due:
@@ -431,14 +433,42 @@ class Retention:
             await self._make_room_to_delete()
         if not self.is_leader:
             self._ages.now_ms()  # a later leader relies on these readings of the clocks
-            self._disk.full_peer = None
+            self._disk.full_peer, self._disk.is_reserved = None, False
             await self._help_itself()
             await self._report_shortage()
         elif self._local_trim is None:
+            self._disk.is_reserved = await self._is_rest_reserved()
             await self._decide_for_group(wanted, is_manual=is_manual)
-        elif self._env.clock.monotonic() >= self._role_since + ALONE_AFTER_SECONDS:
+        elif self._env.clock.monotonic() >= self._role_since + ALONE_AFTER_SECONDS and await self._may_impose_trim():
             # This node's log begins later than the group has agreed, and no other member has taken over.
             self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
+
+    async def _may_impose_trim(self) -> bool:
+        """Return whether the group may delete what this leader has trimmed alone, which may have become needed."""
+        if self.deletes is not True and self._compactor is not None:
+            if self._applied() < self._store.last_index:
+                return False
+            others = set(self._ages.voters()) - {self._config.node_id}
+            if await self._compactor.live.needs_trimmed() and not await self._catch_up.have_trimmed(others):
+                self._log.error(
+                    "this node lacks old messages that may be needed, and waits for a member that has them",
+                    way_out="start all members and free space on them, or set delete_when_full = true to give them up",
+                )
+                return False
+        return self._local_trim is not None
+
+    @property
+    def _is_near_end(self) -> bool:
+        return self._disk.space_end - self._store.position_end < DRAIN_SEGMENTS * self._segment_bytes
+
+    async def _is_rest_reserved(self) -> bool:
+        """Return whether more needed messages would leave no space to consume them, on a disk of few segments."""
+        if self.deletes != "unneeded" or self._compactor is None or not self._is_near_end:
+            return False
+        needed, end = await self._compactor.live.needed_bytes(), self._store.position_end
+        freeable = max(0, self._stored(self._store.begin_position, end) - needed / LIVE_SHARE_TIGHT)
+        reserve = min(DRAIN_SEGMENTS * self._segment_bytes, needed // 2 - self._segment_bytes)
+        return max(0, self._disk.space_end - end) + freeable < reserve
 
     async def _make_room_to_delete(self) -> None:
         """Give up preallocated space if other files have left too little for the checkpoint or file that frees more."""
@@ -449,11 +479,11 @@ class Retention:
 
     async def _decide_for_group(self, wanted: dict[str, Shortage], *, is_manual: bool) -> None:
         config, live = self._config, None if self._compactor is None else self._compactor.live
-        now = await self._situation(wanted)
+        changes, now = live and live.changes, await self._situation(wanted)
         if live is not None and (any(now.rooms(config)) or self._wanted_position):
             if not await live.hide_finished():
                 return
-            now = await self._situation(wanted)
+            changes, now = live.changes, await self._situation(wanted)
         now = await self._with_ages(now)
         if wanted or self._disk.full_peer is None:
             self._disk.advice = now.advice(config)
@@ -473,7 +503,7 @@ class Retention:
         else:
             self._expire(live, now, is_manual=is_manual)
             if plan is not None and plan.room is not None:
-                has_unneeded = await live.hide(plan.room)
+                has_unneeded = await live.hide(plan.room) or live.changes != changes  # outdated sizes force nothing
                 now = evolve(now, floor=self._machine.trim_floor(), has_unneeded=has_unneeded)
                 plan = decide(config, now, is_manual=is_manual)
         if plan is not None and plan.position > self.begin_position and await self._is_safe(live, plan):

@@ -428,7 +428,7 @@ class PopService:
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
         self._rates.charge(request.group, sum(len(selection.messages) for selection in selections))
-        self._state.holds.note_needed(min(selection.messages[0][1] for selection in selections))
+        self._state.holds.popping[id(selections)] = min(selection.messages[0][1] for selection in selections)
         self.early_pops += any(self._state.in_flight.holds(selection.messages[-1][1]) for selection in selections)
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
@@ -483,6 +483,7 @@ class PopService:
             state.proposer.propose_op(("pop_retry_limit", group, limit), ignore_result)
 
     def _logged(self, pop: _Pop, selections: list[Selection], pop_ms: int, failure: Failure | None) -> None:
+        self._state.holds.note_needed(self._state.holds.popping.pop(id(selections), 0))
         for selection in selections if failure is not None or pop.wanted.own else ():
             self._waits.wake(*selection.queue)  # other pops may take these messages now, or those behind them
         if failure is not None:

@@ -414,6 +414,20 @@ class TopicRetention:
     async def live_bytes(self, bounds: Sequence[int]) -> list[int]:
         return await visible.live_bytes(self._state.queues, bounds)
 
+    async def needs_trimmed(self) -> bool:
+        return await _unless_transient(self._state.holds.needs_trimmed(), True)
+
+    async def needed_bytes(self) -> int:
+        async def measure() -> int:
+            nbytes = sum(await self.live_bytes([0, end]))
+            for topic in queues.topics():
+                floors, pinned = await self._hider.reachable(topic, end)
+                nbytes -= await visible.bytes_within(queues, {}, floors) - sum(size for _position, size in pinned)
+            return nbytes
+
+        queues, end = self._state.queues, self._state.committed_position
+        return await _unless_transient(measure(), 0)
+
     async def list_ranges(self, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]) -> int:
         await visible.list_ranges(self._state.queues, start, end, take)
         return self._state.applied_index

@@ -80,6 +80,8 @@ class Holds:
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
+        self.popping: dict[int, int] = {}
+        """The position of the first message of each pop that is not committed yet, which no search finds."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
         self.needed_since = 0
@@ -97,6 +99,7 @@ class Holds:
     def reload(self) -> None:
         """Find the held topics, after the tables have been loaded."""
         self._loads += 1
+        self.popping.clear()
         self.topics, self.found, self.oldest, self.long_lived = {}, {}, None, set()
         self.note_needed(0)
         self._topics_changed(list(self._tables.topics.committed))
@@ -356,13 +359,18 @@ class Holds:
 
     # ------------------------------------------------------------------------------------------------------- searching
 
-    def _search(self, found: dict[tuple[str, int], Hold]) -> Steps[int]:
-        """Put the holds into `found`, and return the position of the oldest needed message. Raises OSError."""
+    def _search(self, found: dict[tuple[str, int], Hold], trimmed: set[str]) -> Steps[int]:
+        """Put the holds into `found`, and return the position of the oldest needed message. Raises OSError.
+
+        `trimmed` gets the topics that would need a message before the start of the log.
+        """
         tables, floor = self._tables, NOTHING_NEEDED
 
         def add(topic: str, first: dict[int, tuple[int, str | None]], *, is_held: bool = True) -> Steps[None]:
             nonlocal floor
             for queue_id, (offset, group) in first.items():
+                if self._queues.is_trimmed_from(topic, queue_id, offset):
+                    trimmed.add(topic)
                 if (position := self._queues.first_position(topic, queue_id, offset)) is not None:
                     floor, known = min(floor, position), found.get((topic, queue_id))
                     if is_held and (known is None or position < known.position):
@@ -394,12 +402,13 @@ class Holds:
 
     def floor(self) -> int:
         """Return the log position before which no message is needed, or 0 if a ConsumeQueue cannot be read now."""
-        tables, queues, search = self._tables, self._queues, self._search({})
+        tables, queues, search = self._tables, self._queues, self._search({}, set())
         try:
             waiting = [(SCHEDULE_TOPIC, level - 1, tables.delay.get(level) or 0) for level in range(1, MAX_LEVEL + 1)]
             waiting.append((HALF_TOPIC, 0, tables.transactions.oldest_copy()))
             waiting.append((TIMER_TOPIC, 0, tables.timers.oldest_offset(queues)))
             positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
+            positions += self.popping.values()
             for _ in range(STEPS_AT_ONCE):
                 next(search)
         except StopIteration as end:
@@ -423,11 +432,16 @@ class Holds:
             await trio.lowlevel.checkpoint()
         return None
 
+    async def needs_trimmed(self) -> bool:
+        """Return whether a message before the start of this node's log may be needed. Raises OSError."""
+        trimmed: set[str] = set()
+        return await self.run_steps(self._search({}, trimmed)) is None or bool(trimmed)
+
     async def refresh(self) -> None:
         """Update `found` and `oldest`, and let other tasks run meanwhile. Raises OSError."""
         found: dict[tuple[str, int], Hold] = {}
         self.needed_since = self._raft.committed_position
-        if (floor := await self.run_steps(self._search(found))) is None:
+        if (floor := await self.run_steps(self._search(found, set()))) is None:
             return
         self._known, self.found = min(floor, self.needed_since), found
         oldest = min(found.values(), default=None)

@@ -251,6 +251,11 @@ class QueueTable:
         """Return whether a trim or a floor has removed the message at an offset. A pinned message is still there."""
         return offset < self.min_offset(topic, queue_id) and offset not in self.pinned(topic, queue_id)
 
+    def is_trimmed_from(self, topic: str, queue_id: int, offset: int) -> bool:
+        """Return whether a trim has removed a message that no floor hides, at an offset or after it."""
+        first = self.floor(topic, queue_id) if self.is_hidden(topic, queue_id, offset) else offset
+        return self.is_removed(topic, queue_id, first)
+
     def some(self, topics: int) -> Iterator[QueueState]:
         """Yield the queues of an evenly spaced sample of at most `topics` topics."""
         names = sorted(self._topics)

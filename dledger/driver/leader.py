@@ -122,8 +122,6 @@ class Leadership:
         self._commit_update_wake_up = WakeUp()
         self._is_commit_update_due = False
         self._has_ended = False
-        self._space_end = 0
-        """The position up to which this node and a majority of the voters have space for messages."""
         self.noop_term = 0
         """The term for which this new leader must still propose its initial no-op entry, or 0 if none is due."""
         batch.bind(
@@ -361,13 +359,13 @@ class Leadership:
             self._peers.announce_space(own, is_urgent=self._disk.is_under_pressure)
         voters = self._core.membership.voting_peers
         ends = sorted(self._peers.space_ends(voters), reverse=True)
-        self._space_end = min([own, *ends[: majority(len(voters) + 1) - 1]])
+        self._disk.space_end = min([own, *ends[: majority(len(voters) + 1) - 1]])
 
     def _check_space(self, position: int) -> None:
         """Raise DiskFull for messages that no majority can store: they would block the entries that free space."""
-        if position >= self._space_end:
+        if position >= self._disk.space_end:
             self.update_space()
-            if position >= self._space_end:
+            if position >= self._disk.space_end:
                 raise DiskNearlyFull(f"too few members have disk space for another segment, and {self._disk.advice}")
 
     def _open_batch(self) -> None:

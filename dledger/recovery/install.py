@@ -473,6 +473,10 @@ class SegmentCatchUp:
         if any(offers.values()) and not self._downloading.locked():
             self._adopt(offers)
 
+    async def have_trimmed(self, peers: set[str]) -> bool:
+        """Return whether all of `peers` respond that they have trimmed alone."""
+        return peers <= {name for name, offer in (await self._make_installer().offers()).items() if offer is None}
+
     def need(self, first_index: int) -> None:
         """Start fetching the entries before `first_index` in the background, as whole segments.
 

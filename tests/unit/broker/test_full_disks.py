@@ -192,7 +192,7 @@ async def test_a_leader_with_a_larger_disk_appends_only_what_a_majority_can_stor
         followers = [node for node in cluster.nodes.values() if node is not leader]
         for node in followers:
             fill_to(foreign, node, 0.84)
-        await after_scans(lambda: leader.group._driver.leadership._space_end < 24 * SEGMENT_BYTES)
+        await after_scans(lambda: leader.group._driver.disk.space_end < 24 * SEGMENT_BYTES)
         for _ in range(4):
             burst(leader, "jobs")
         accepted = leader.state.queues.get("jobs", 0).next_offset
@@ -210,3 +210,37 @@ async def test_a_new_group_keeps_needed_messages_although_its_first_proposal_was
         await declare(mq, 1, WORK, "g")
         await after_scans(lambda: cluster.nodes["n0"].state.tables.keep_needed.is_set)
         assert not rejections
+
+
+async def test_a_small_disk_that_sends_have_filled_has_space_for_the_copies_of_due_messages(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, _cluster):
+        await declare(mq, 0, WORK, "g")
+        rng, sent = random.Random(0), 0
+        with suppress(quorate.SendFailed):
+            while True:
+                await mq.send("jobs", rng.randbytes(PART), delay=rng.uniform(32, 57))
+                sent += 1
+        assert sent * PART > DISK_BYTES / 2
+        async with mq.subscribe("jobs", group="g") as inbox:
+            for _ in range(sent):
+                await (await receive(inbox, within_s=120)).ack()
+
+
+@pytest.mark.parametrize("orderly", [False, True])
+async def test_no_trim_may_pass_a_pop_that_is_not_committed_yet(tmp_path, orderly):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 0, {}, "g")
+        await interleave(node, 1, jobs=1)
+        floors, propose = [], node.group._driver.leadership._propose_batch
+
+        def note_floor(proposals, now):
+            if any(b"pop" in bytes(each.entry.body) for each in proposals):
+                floors.append(node.state.trim_floor())
+            propose(proposals, now)
+
+        node.group._driver.leadership._propose_batch = note_floor
+        async with mq.subscribe("jobs", group="g", pop=True, orderly=orderly) as inbox:
+            await receive(inbox)
+            assert floors[0] == node.state.queues.first_position("jobs", 0, 0)
+        assert not node.state.holds.popping

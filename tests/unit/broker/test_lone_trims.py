@@ -8,7 +8,7 @@ from dledger.store.log_store import LogStore
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
-from tests.support.client.jobs import WORK, declare, finish_all
+from tests.support.client.jobs import HELD, WORK, declare, finish_all
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 from tests.support.virtual import VirtualMachine
@@ -187,3 +187,28 @@ async def test_it_remembers_its_trim_if_it_is_killed_before_the_files_are_delete
         for other in others:
             await cluster.start(other)
         await after_scans(lambda: node.group.is_serving and node.state.queues.offsets_of("jobs", 0) == (0, 200))
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+async def test_the_group_follows_its_trim_unless_the_messages_are_held_by_then(tmp_path, monkeypatch, is_held):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, other = (each for each in cluster.nodes if each != first)
+        node = cluster.nodes[name]
+        await declare(mq, 0, {}, "g")
+        await cluster.kill(other)
+        await interleave(cluster.nodes[first], 20, jobs=10)
+        await cluster.kill(first)
+        await trim_alone(foreign, node)
+        foreign.clear()
+        complete = await cluster.start(first)
+        await after_scans(lambda: complete.group.is_ready_leader)
+        await mq.admin.create_topic("jobs", attributes=HELD if is_held else {})
+        await cluster.kill(first)
+        await cluster.start(other)
+        await trio.sleep(90)  # longer than the group waits for a complete member
+        assert any(each.group.is_ready_leader for each in cluster.nodes.values()) != is_held
+        await cluster.start(first)
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()))
+        assert (cluster.nodes[await cluster.leader()].state.queues.min_offset("jobs", 0) == 0) == is_held
