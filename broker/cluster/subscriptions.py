@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
+from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE, upgrade_problem
+from broker.service import Done, ErrorCode, Failure
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
@@ -192,18 +193,26 @@ class SubscriptionExchange:
                 raise ResponseError(response.code, response.remark, address)
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
-            await self._remember(name, is_staying=not listing.is_draining)
+            is_new = (
+                name not in state.tables.raft_groups.names and not listing.is_draining
+            )  # or `forget` would not last
+            if is_new and not state.raft.older_members(RAFT_GROUPS_SINCE):
+                await is_committed(partial(state.proposer.propose_op, ("raft_group_put", name)))
             for each in listing.groups:
                 is_complete &= await self._learn(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version
         return is_complete
 
-    async def _remember(self, name: str, *, is_staying: bool) -> None:
-        """Record another Raft group, or forget one that is being removed."""
-        state, names = self._state, self._state.tables.raft_groups.names
-        if (name in names) != is_staying and not state.raft.older_members(RAFT_GROUPS_SINCE):
-            await is_committed(partial(state.proposer.propose_op, ("raft_groups", sorted(names ^ {name}))))
+    def forget(self, name: str, done: Done) -> None:
+        """Stop waiting for another Raft group, which is drained or gone for good."""
+        state = self._state
+        if name not in state.tables.raft_groups.names:
+            state.proposer.after_in_flight(done)
+        elif problem := upgrade_problem(state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
+            done(Failure(ErrorCode.FAILED, problem))
+        else:
+            state.proposer.propose_op(("raft_group_del", name), done)
 
     async def _learn(self, subscribed: Subscribed) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""

@@ -13,10 +13,10 @@ import msgspec
 
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
-from broker.peer_versions import COMPACTION_SINCE, RAFT_GROUPS_SINCE, upgrade_problem
+from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
-from broker.service import Failure, ignore_result
+from broker.service import Failure
 from broker.state.deletions import delete_group, delete_topic
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
@@ -407,21 +407,19 @@ class AdminProcessor:
         """Handle DELETE_SUBSCRIPTIONGROUP. Deleting an unknown group succeeds.
 
         A Raft group that is down would bring the group back when it returns. Quorate's client names the Raft groups
-        that it deletes from, and those that are gone for good. For other clients, the last poll shows which are down.
+        that it deletes from. For other clients, the last poll shows which are down.
         """
         ext = request.ext
         name = require(ext, "groupName", str)
         clean = optional(ext, "cleanOffset", bool, False) or optional(ext, "removeOffset", bool, False)
-        known, gone = self._state.tables.raft_groups.names, set(ext.get("without", "").splitlines())
+        known = self._state.tables.raft_groups.names
         up = set(ext["raftGroups"].splitlines()) if "raftGroups" in ext else known - self._broker.subscriptions.missing
-        if down := sorted(known - gone - up):
+        if down := sorted(known - up):
             remark = (
                 f"Raft group {down[0]} is down, and would bring back group {name}: start it first, or if it is gone "
-                f"for good, run `quorate group delete {name} --without {down[0]}`"
+                f"for good, run `quorate raft forget {down[0]}`"
             )
             return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)
-        if known & gone and not self._broker.raft.older_members(RAFT_GROUPS_SINCE):
-            self._state.proposer.propose_op(("raft_groups", sorted(known - gone)), ignore_result)
         topics = self._state.offsets.topics_of(name) if clean else []
         if self._state.groups.get_pending(name) is None and not topics:
             return self._propose_all(request, conn, [])

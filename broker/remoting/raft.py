@@ -10,6 +10,7 @@
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
 | RAFT_DRAIN | `draining` | - |
 | RAFT_DRAIN_STATUS | - | `DrainStatus` |
+| RAFT_FORGET_GROUP | -; header field `name` | - |
 | RAFT_BACKUP_MANIFEST | `with_retained` | the log's range, closed segments, retained files and checkpoint |
 | RAFT_BACKUP_CHUNK | `nbytes`; `position`, or `offset` in `checkpoint_index` or `retained_id` | bytes; field `crc32` |
 
@@ -38,6 +39,7 @@ from dledger.store.incoming import retained_problem
 from quorate.remoting.bodies import DrainStatus, decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
+from quorate.remoting.headers import require
 from quorate.runtime.group_settings import ChangeableSettings, LogSettings, StartupSettings
 from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.hosts import split_address
@@ -206,6 +208,11 @@ class RaftProcessor:
         self._raft.delete_expired()
         return encode_response(request, ResponseCode.SUCCESS)
 
+    def forget_group(self, request: Command, conn: Client) -> None:
+        """Handle RAFT_FORGET_GROUP."""
+        name = require(request.ext, "name", str)
+        self._broker.subscriptions.forget(name, respond_when_logged(self._broker.loop, request, conn))
+
     def drain(self, request: Command, conn: Client) -> None:
         """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""
         broker, is_draining = self._broker, decode_strict_request(request.body, DrainBody).draining
@@ -350,6 +357,7 @@ def description(broker: BrokerContext, *, is_brief: bool = False) -> dict[str, A
         else broker.registration.master_address,
         **attrs.asdict(statistics, filter=lambda field, _: field.name not in left_out, value_serializer=_plain),
         "draining": broker.state.topics.is_draining,
+        "missing_groups": sorted(broker.subscriptions.missing & broker.state.tables.raft_groups.names),
         "held_by": held_by(broker),
         "largest_topics": largest_topics(broker, statistics),
         "tables": broker.state.statistics(),

@@ -449,6 +449,7 @@ def _raft(raft: RaftProcessor) -> Routes:
         RequestCode.RAFT_CHANGE_MEMBERS: Route(raft.change_members, LEADER, ASSUMED, LOG, NO_RETRY, needs.SUPER_CHANGE),
         RequestCode.RAFT_ACCEPT_LOSS: Route(raft.accept_loss, ANY, ASSUMED, NO_LOG, NO_RETRY, needs.SUPER_CHANGE),
         RequestCode.RAFT_DELETE_EXPIRED: Route(raft.delete_expired, LEADER, ASSUMED, LOG, NO_RETRY, needs.SUPER_CHANGE),
+        RequestCode.RAFT_FORGET_GROUP: Route(raft.forget_group, LEADER, CONFIRMED, LOG, NO_RETRY, needs.SUPER_CHANGE),
         RequestCode.RAFT_DRAIN: Route(raft.drain, LEADER, ASSUMED, LOG, NO_RETRY, needs.SUPER_CHANGE),
         RequestCode.RAFT_DRAIN_STATUS: Route(
             raft.drain_status, LEADER, WITH_OFFSETS, LOG, IDEMPOTENT, needs.GET_CLUSTER

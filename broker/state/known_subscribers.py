@@ -32,8 +32,11 @@ class KnownRaftGroups:
         self.names: set[str] = set()
 
     def operations(self) -> dict[str, Operation]:
-        """["raft_groups", names] replaces the names."""
-        return {"raft_groups": Operation(apply=lambda _term, names: self.restore(names))}
+        """["raft_group_put", name] adds a name, and ["raft_group_del", name] removes it."""
+        return {
+            "raft_group_put": Operation(apply=lambda _term, name: self.names.add(name)),
+            "raft_group_del": Operation(apply=lambda _term, name: self.names.discard(name)),
+        }
 
     def snapshot(self) -> list[str]:
         return sorted(self.names)

@@ -136,6 +136,7 @@ class Held(Workload):
         if "drain" in self._features:
             report = await until_done(self.context, partial(DrainAdmin(self._client).report, SECOND))
             if report.status.draining and not report.remaining:
+                await until_done(self.context, partial(DrainAdmin(self._client).forget, SECOND))
                 self._raft_groups.remove(SECOND)
         if deleted == "audit":
             await self._make_again("audit")

@@ -107,6 +107,15 @@ class DrainAdmin(AdminRequests):
         """Start or end the drain of a Raft group, whatever that does to its producers."""
         await self._call_group(group, RequestCode.RAFT_DRAIN, body=msgspec.json.encode({"draining": is_draining}))
 
+    async def forget(self, group: str) -> None:
+        """Make the other Raft groups stop waiting for one that is drained or gone for good."""
+        names = await self._leaders()
+        if group in names and not (await self._status(group)).draining:
+            raise QuorateError(f"Raft group {group} is running: drain it instead")
+        accept = ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # an earlier release waits for none
+        for name in names:
+            await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group}, accept=accept)
+
     async def report(self, group: str) -> DrainReport:
         """Collect the report for a Raft group from all Raft groups of its cluster."""
         status = await self._status(group)

@@ -292,21 +292,18 @@ class GroupAdmin(AdminRequests):
         """Return a consumer group's settings. Raises NoGroup."""
         return await config_of(self, group)
 
-    async def delete_group(self, group: str, *, clean_offsets: bool = True, without: Sequence[str] = ()) -> None:
+    async def delete_group(self, group: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group on all brokers. Its dead letters are kept.
 
         Its offsets and pending retries are deleted too. Pass `clean_offsets=False` to keep them for a later group of
         the same name. A work queue keeps what the group has not finished for its other or next groups.
 
-        A Raft group that is down would bring the group back, so this then raises QuorateError. Name those that were
-        removed without a drain in `without`, once.
+        A Raft group that is down would bring the group back, so this then raises QuorateError.
         """
         refuse_system_group(text_of("a group", group))
-        if isinstance(without, str):
-            raise InvalidArgument(f"without must be a list of names, not {without!r}")
         names = await self._leaders()
         fields = {"groupName": group, "cleanOffset": clean_offsets, "removeOffset": clean_offsets}
-        fields |= {"raftGroups": "\n".join(names), "without": "\n".join(without)}
+        fields |= {"raftGroups": "\n".join(names)}
         delete = partial(self._call_group, code=RequestCode.DELETE_SUBSCRIPTIONGROUP, ext=fields)
         for error in (await self._try_each_group(names, delete)).values():
             raise error

@@ -82,7 +82,9 @@ async def drain(target: Target, **given: Any) -> None:
             report = await _start(admin, options)
         if not options.is_preview:
             report = await _wait(admin, mq.clock, report, options)
-    obstacle = _obstacle(report, options)
+        obstacle = _obstacle(report, options)
+        if obstacle is None and not options.is_preview:
+            await admin.forget(group)
     if options.as_json:
         print_json(_document(report, options, can_remove=obstacle is None))
     else:
@@ -91,6 +93,19 @@ async def drain(target: Target, **given: Any) -> None:
         raise obstacle
     if not options.as_json:
         click.echo(f"{group} can be removed: stop its nodes" if obstacle is None else obstacle.message)
+
+
+@click.command()
+@click.argument("group")
+@remote_command
+async def forget(group: str, target: Target, as_json: bool) -> None:
+    """Stop waiting for the Raft group GROUP, which was removed without a finished drain.
+
+    Until then, work queues keep their finished tasks, and consumer groups cannot be deleted.
+    """
+    async with connected(target) as mq:
+        await DrainAdmin(mq).forget(group)
+    print_result({"group": group}, f"no running Raft group waits for {group}", as_json)
 
 
 async def _check_registered(mq: quorate.Client, options: _Options, target: Target) -> None:

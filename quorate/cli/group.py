@@ -274,12 +274,9 @@ def _print_description(found: quorate.GroupDescription, unavailable: Mapping[str
 @group_argument
 @click.option("--preview", is_flag=True, help="Only show what would be lost.")
 @click.option("--force", is_flag=True, help="Delete the group even if members are connected.")
-@click.option("--without", multiple=True, metavar="NAME", help="A Raft group that was removed without a drain.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_command
-async def delete(
-    name: str, preview: bool, force: bool, without: tuple[str, ...], yes: bool, target: Target, as_json: bool
-) -> None:
+async def delete(name: str, preview: bool, force: bool, yes: bool, target: Target, as_json: bool) -> None:
     """Delete consumer group GROUP with its offsets and retries, after showing what is lost.
 
     The messages in its topics and its dead letters are kept. Stop its consumers first, or they create it again. A
@@ -298,7 +295,7 @@ async def delete(
         )
         confirm(f"Delete group {name}?", unconfirmed, yes, as_json)
         async with connected(target) as mq:
-            await mq.admin.delete_group(name, without=without)
+            await mq.admin.delete_group(name)
     if as_json:
         print_json({**loss, "deleted": not preview})
     elif not preview:

@@ -11,7 +11,7 @@ from attrs import frozen
 
 import quorate
 from quorate.cli.connect import open_client
-from quorate.cli.drain import drain
+from quorate.cli.drain import drain, forget
 from quorate.cli.exits import (
     CHECK_FAILED,
     CLUSTER_ANSWERED_ERROR,
@@ -63,6 +63,7 @@ def raft() -> None:
 
 
 raft.add_command(drain)
+raft.add_command(forget)
 raft.add_command(skip_entry)
 
 

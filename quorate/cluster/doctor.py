@@ -265,6 +265,10 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
             "an earlier release formatted it, so a full disk deletes even held, delayed and popped messages",
             'set delete_when_full = "unneeded" in its [[group]] to reject sends instead, or true to keep this',
         )
+    for name in best.raft.missing_groups:
+        text = f"Raft group {name} is down, so finished tasks are kept, and consumer groups cannot be deleted"
+        next_step = f"start it, or if it is gone for good: {command('raft', 'forget', name)}"
+        yield Finding(group.name, "warning", text, next_step)
     if best.raft.held_by is not None:
         yield _hold(group.name, best.raft.held_by, best.raft)
     if largest := group.largest_topics:

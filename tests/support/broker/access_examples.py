@@ -320,6 +320,7 @@ CLUSTER = {
         "", fresh(lambda n: Request(0, body={"action": "promote", "node": f"n{n}0"})), response=FAILS
     ),
     Code.RAFT_ACCEPT_LOSS: Example("", fixed(), response=FAILS),
+    Code.RAFT_FORGET_GROUP: Example("", fixed({"name": "broker-b"})),
     Code.RAFT_DRAIN: Example("", fixed(body={"draining": False})),
     Code.GROUP_LAGS: Example("viewer", fixed()),
     Code.RAFT_DRAIN_STATUS: Example("viewer", fixed()),

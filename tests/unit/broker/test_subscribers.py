@@ -11,6 +11,8 @@ from broker.retention.expired import SCAN_INTERVAL_S
 from broker.state.holds import READERS_SAMPLED
 from quorate._admin.drain import DrainAdmin
 from quorate.cluster.checkup import retention_findings
+from quorate.cluster.doctor import check_group
+from quorate.cluster.raft_groups import view_groups
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode
 from tests.support.broker.trims import SHORT, pass_traffic, store
 from tests.support.client.jobs import HELD, WORK, declare, fill, finish_all, receive, reject
@@ -302,7 +304,7 @@ async def test_a_stopped_group_reads_an_added_queue_from_its_first_message(tmp_p
         assert len(await finish_all(mq, "g", **kind)) == 10
 
 
-@pytest.mark.parametrize("then", ["returns", "is given up", "was drained"])
+@pytest.mark.parametrize("then", ["returns", "is given up", "was draining", "was drained"])
 async def test_a_group_is_not_deleted_while_a_raft_group_that_would_bring_it_back_is_missing(tmp_path, then):
     async def is_alone():
         return list((await mq.admin.cluster()).broker_addr_table) == ["broker-a"]
@@ -312,19 +314,26 @@ async def test_a_group_is_not_deleted_while_a_raft_group_that_would_bring_it_bac
             await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
             for group in ("g", "other"):
                 await mq.admin.create_group(group, topics=["jobs"])
+            await wait_until(lambda: first.nodes["n0"].state.tables.raft_groups.names, limit=2 * POLL_S, every=1)
+            drain = DrainAdmin(mq.admin._client)
+            with pytest.raises(quorate.QuorateError, match="broker-b is running"):
+                await drain.forget("broker-b")
+            await drain.set_draining("broker-b", then.startswith("was drain"))
             if then == "was drained":
-                await DrainAdmin(mq.admin._client).set_draining("broker-b", True)
+                await drain.forget("broker-b")
             await trio.sleep(2 * POLL_S)
         await first.kill("n0")
         await first.start("n0")
         await trio.sleep(3 * JUST_DELETED_S)
         assert await is_alone()
+        [view] = await view_groups(first.env, mq, {"broker-a": [first.address("n0")]})
+        assert ("raft forget broker-b" in str(list(check_group(view, None)))) == (then != "was drained")
         if then != "was drained":
             with pytest.raises(quorate.QuorateError, match="Raft group broker-b is down"):
                 await mq.admin.delete_group("g")
             assert await lags(mq) == {"g": 0, "other": 0}
-        if then == "is given up":
-            await mq.admin.delete_group("g", without=["broker-b"])
+        if then in ("is given up", "was draining"):
+            await drain.forget("broker-b")
         async with second_raft_group(tmp_path, namesrv) if then == "returns" else nullcontext():
             for group in ("g", "other"):
                 await mq.admin.delete_group(group)

@@ -96,8 +96,9 @@ async def play(folder: Path) -> Node:
     window = {"end": 3, "unfinished": [0], "retries": [[0, 2, 900]], "delayed": []}
     log("window", "G2", "Kept", 3, "writer", 4, window)
     log("subscribers_known", ["Kept"])
-    log("raft_groups", ["broker-b"])
-    log("task_filter", "G1", "Kept", [["TAG", "t"]])
+    log("raft_group_put", "broker-b")
+    log("raft_group_del", "broker-c")
+    log("task_filter", "G1", "Kept", [["TAG", "t"]], 1)
     log("tasks_checked", "Kept", [[0, 2]], 1)
     log("task_readers", "Kept", ["G2"])
     log("topic_purge_before", "Kept", START_MS)

@@ -13,6 +13,7 @@ import pytest
 import trio
 
 import quorate
+from broker.cluster.subscriptions import POLL_S
 from quorate._admin.drain import QUIET_MS
 from quorate.cli import drain, topic
 from quorate.cli.exits import CHECK_FAILED, DONE, GAVE_UP_WAITING, USAGE, Failure
@@ -264,3 +265,16 @@ async def test_a_topic_stays_in_the_groups_that_were_chosen(operator: Operator) 
     await operator.create("audit", A)
     first, second = (operator.rig.broker(f"{group}/n0").state.topics.get("audit") for group in (A, B))
     assert first == second and first is not None and first.write_queue_nums == 3
+
+
+@pytest.mark.parametrize("is_finished", [True, False], ids=["finished", "given up"])
+async def test_the_others_wait_for_a_draining_raft_group_until_it_can_go(operator: Operator, is_finished: bool) -> None:
+    known = operator.rig.cluster.nodes["n0"].state.tables.raft_groups
+    await wait_until(lambda: known.names, limit=2 * POLL_S, every=1)
+    assert (await operator.drain(B, wait_s=2 * POLL_S))[0] == GAVE_UP_WAITING
+    assert known.names == {B}
+    if is_finished:
+        assert (await operator.drain(B, wait_s=60))[0] == DONE
+    else:
+        await invoke_async("raft", "forget", B, "-n", operator.namesrv)
+    assert not known.names
