@@ -193,9 +193,8 @@ class SubscriptionExchange:
                 raise ResponseError(response.code, response.remark, address)
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
-            is_new = (
-                name not in state.tables.raft_groups.names and not listing.is_draining
-            )  # or `forget` would not last
+            # Adding a Raft group that drains would undo `forget`.
+            is_new = name not in state.tables.raft_groups.names and not listing.is_draining
             if is_new and not state.raft.older_members(RAFT_GROUPS_SINCE):
                 await is_committed(partial(state.proposer.propose_op, ("raft_group_put", name)))
             for each in listing.groups:

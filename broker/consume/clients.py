@@ -143,11 +143,10 @@ class ConsumerGroup:
         member = self.members.get(conn)
         return None if member is None else self.reported.get(member.client_id, {}).get(topic)
 
-    def newest_reported(self, topic: str) -> Subscription | None:
-        """Return the subscription to `topic` of the member that has last joined or changed its filters."""
-        return next(
-            (own[topic] for name, own in reversed(self.reported.items()) if topic in own and self.find(name)), None
-        )
+    def newest_reported(self, topic: str) -> list[Subscription]:
+        """Return the members' subscriptions to `topic`, first of the one that has last joined or changed its filter."""
+        connected = {member.client_id for member in self.members.values()}
+        return [own[topic] for name, own in reversed(self.reported.items()) if topic in own and name in connected]
 
     def version_known_of(self, conn: Caller, topic: str) -> int:
         """Return the version of the subscription to `topic` that the client on `conn` last reported.

@@ -6,9 +6,10 @@ table. A pull whose data is not in memory waits for a background reader.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import Enum, IntEnum, auto
 from functools import partial
+from itertools import chain
 from typing import Final, Protocol
 
 import trio
@@ -338,13 +339,21 @@ class PullService:
         Any other member's pull gets that member's own filter, because clients drop what that does not match.
         """
         request, group = pull.request, self._groups.clients.consumer_group(pull.request.group)
-        if group is None or group.message_model == "BROADCASTING":
+        if group is not None and group.message_model == "BROADCASTING":
             return None
-        own, newest = group.reported_by(pull.caller, request.topic), group.newest_reported(request.topic)
-        if own and newest and own.filters != newest.filters:
+        own = group.reported_by(pull.caller, request.topic) if group else None
+        reported, subscribers = group.newest_reported(request.topic) if group else [], self._groups.subscribers
+        used = own or next(iter(reported), None)
+        members: Iterable[Filters] = (each.filters for each in reported)
+        if used and (own or not request.has_subscription):
+            filters = used.filters
+        elif request.has_subscription and (reported or request.subscription_version):  # no heartbeat has come yet
+            members = chain([filters := as_filters(request.expression_type, request.expression)], members)
+        else:
+            return None  # a program that pulls by hand may choose any filter for each pull
+        if filters != subscribers.agreed_filter(request.group, request.topic, members):
             message = f"a newer member reads the work queue {request.topic} with another filter: give all the same"
             return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
-        used = own or newest
         if used and request.has_reported_filter and used.expression != request.expression:
             return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, "the consumer's subscription not latest")
         if used and not request.has_subscription and used.version >= request.subscription_version:

@@ -5,6 +5,7 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 RETRY_S: Final = 0.5
 """The pause after the log has rejected offsets."""
+ROLLBACK_S: Final = 35.0
+"""How long a group's former filter waits for members with the present one, whose heartbeats are up to 30 s apart."""
 
 
 class Subscribers:
@@ -37,6 +40,8 @@ class Subscribers:
         self._added = trio.Event()
         self._noting: dict[tuple[str, str], tuple[Filters, bool]] = {}
         """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
+        self._rollbacks: dict[tuple[str, str], tuple[int, float]] = {}
+        """By (group, topic), the term and time from which only the former filters have been in use."""
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
@@ -90,6 +95,24 @@ class Subscribers:
         """Like `TaskReaders.is_changing`, but including a change that is not committed yet."""
         noting = self._noting.get((group, topic))
         return noting[1] if noting else self._state.tables.task_readers.is_changing(group, topic, queue_id)
+
+    def agreed_filter(self, group: str, topic: str, used: Iterable[Filters]) -> Filters:
+        """Return which of the filters that a group's members use, newest first, may pull from a work queue.
+
+        After a change of leader or a broken connection, an old member can look like the newest or the only one. So the
+        filter that the log shows as replaced has to wait.
+        """
+        state, key = self._state, (group, topic)
+        present, former = self.filter_of(*key), state.tables.task_readers.former_filter(*key)
+        term, since = self._rollbacks.pop(key, (0, 0.0))
+        for each in used:
+            if not each or each == present or each != former:  # a member without a filter skips nothing
+                return each
+        now = state.env.clock.monotonic()
+        self._rollbacks[key] = state.term, (since := since if term == state.term else now)
+        if len(self._rollbacks) > HEARTBEAT_SUBSCRIPTIONS:
+            del self._rollbacks[next(iter(self._rollbacks))]
+        return former if now >= since + ROLLBACK_S else present
 
     def is_new_filter(self, group: str, topic: str, filters: Filters) -> bool:
         """Return whether a group reads a work queue with other filters than the log says, and the log can say so."""

@@ -43,6 +43,11 @@ class TaskReaders:
         rows = self._filters.get(topic, {}).get(group)
         return rows[-1][0] if rows else []
 
+    def former_filter(self, group: str, topic: str) -> Filters:
+        """Return the filters that a group's latest ones have replaced."""
+        rows = self._filters.get(topic, {}).get(group, [])
+        return rows[-2][0] if rows[1:] else []
+
     def has_had_filter(self, group: str, topic: str) -> bool:
         return group in self._filters.get(topic, ())
 
@@ -85,9 +90,9 @@ class TaskReaders:
     def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, *ends: int) -> None:
         rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
         starts = self._offsets.of_topic(group, topic)
-        if len(rows) > 1 and rows[-1][1] == starts:  # nothing was passed with these
-            rows.pop()
         if rows[-1][0] != filters:
+            if len(rows) > 2 and rows[-2][1] == rows[-1][1]:  # nothing was passed with these
+                del rows[-2]
             rows.append([filters, starts])
         rows[-1][2:] = ends
         del rows[:-FILTERS_KEPT]

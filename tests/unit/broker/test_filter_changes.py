@@ -5,6 +5,7 @@ import json
 import trio
 
 import quorate
+from broker.consume.subscribers import ROLLBACK_S
 from quorate.remoting.codes import PULL_SUSPEND, RequestCode, ResponseCode
 from tests.support.client.jobs import WORK, declare, expired, finish_all, send_tagged, work
 from tests.support.client.whole_cluster import whole_cluster
@@ -146,3 +147,17 @@ async def test_an_old_member_that_reconnects_does_not_become_the_newest(tmp_path
             outcome = await expired(mq), len(got)
             nursery.cancel_scope.cancel()
         assert outcome == ({"g": 0}, 3)
+
+
+async def test_a_new_leader_serves_the_former_filter_only_once_the_present_one_has_had_time_to_return(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        for used in ("mail", "mail || video"):
+            await finish_all(mq, "g", filter=used)
+        await cluster.kill(await cluster.leader())
+        await send_tagged(mq, "video", "mail")
+        assert await finish_all(mq, "g", filter="mail") == []
+        assert len(await finish_all(mq, "g", filter="mail || video")) == 2
+        await send_tagged(mq, "mail")
+        async with mq.subscribe("jobs", group="g", filter="mail") as inbox:  # the deploy is rolled back
+            assert await inbox.receive(timeout=2 * ROLLBACK_S) is not None
