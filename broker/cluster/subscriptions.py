@@ -43,6 +43,8 @@ class Subscribed(Body):
 
     config: SubscriptionGroupConfig
     topics: list[str]
+    held: Sequence[str] = ()
+    """Those of the topics that are held."""
 
 
 class SubscribedList(Body):
@@ -91,6 +93,8 @@ class SubscriptionExchange:
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:
+            if name not in self._serials:
+                self._versions = {}  # what the others have listed of it was not stored
             self._serial = self._serials[name] = self._serial + 1
             if self._state.groups.get(name) is None:
                 del self._serials[name]
@@ -108,7 +112,7 @@ class SubscriptionExchange:
             config = state.groups.get(group) if self._serials.get(group, 0) > known else None
             topics = [] if config is None else list(filter(self._is_subscribable, state.offsets.topics_of(group)))
             if config is not None and topics:
-                add(Subscribed(config=config, topics=topics))
+                add(Subscribed(config=config, topics=topics, held=[each for each in topics if each in state.holds]))
             yield
 
     # -------------------------------------------------------------------------------------------------------- learning
@@ -117,6 +121,8 @@ class SubscriptionExchange:
         self._new -= {name for name in names if self._state.topics.get(name) is None}
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
+            self._serial += 1  # their hold may have changed
+            self._serials |= {group: self._serial for name in names for group in self._state.holds.subscribers(name)}
             self._poll_all()
 
     def _poll_all(self) -> None:
@@ -198,7 +204,7 @@ class SubscriptionExchange:
             if is_new and not state.raft.older_members(RAFT_GROUPS_SINCE):
                 await is_committed(partial(state.proposer.propose_op, ("raft_group_put", name)))
             for each in listing.groups:
-                is_complete &= await self._learn(each)
+                is_complete &= await self._learn(each) and await self._learn_hold(name, each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version
         return is_complete
@@ -212,6 +218,17 @@ class SubscriptionExchange:
             done(Failure(ErrorCode.FAILED, problem))
         else:
             state.proposer.propose_op(("raft_group_del", name), done)
+
+    async def _learn_hold(self, source: str, subscribed: Subscribed) -> bool:
+        """Store whether a group subscribes to a held topic that this Raft group lacks. Return False if that fails."""
+        state, group = self._state, subscribed.config.group_name
+        known = set(state.tables.holders_elsewhere.sources.get(group, ()))
+        is_news = (source in known) != any(state.topics.get(topic) is None for topic in subscribed.held)
+        if not is_news or state.groups.get_pending(group) is None or state.raft.older_members(RAFT_GROUPS_SINCE):
+            return True
+        return await is_committed(
+            partial(state.proposer.propose_op, ("holder_elsewhere", group, sorted(known ^ {source})))
+        )
 
     async def _learn(self, subscribed: Subscribed) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""

@@ -108,7 +108,9 @@ class GroupDrain:
                 yield
             if is_internal and not topic.messages:
                 continue
-            for group in sorted({*state.offsets.groups_of(name), *subscribers[name], *self._retry_readers(name)}):
+            readers = list(state.offsets.groups_of(name) if is_internal else state.holds.subscribers(name))
+            readers += state.holds.departed(name) if readers else []  # their tasks are about to return to the queue
+            for group in sorted({*readers, *subscribers[name], *self._retry_readers(name)}):
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
                 if topic.messages:

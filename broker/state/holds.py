@@ -88,6 +88,7 @@ class Holds:
         """The lowest position that has become needed since the latest `refresh` began."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.groups.on_changed.append(self._groups_changed)
+        tables.holders_elsewhere.on_added.append(lambda: self.note_needed(0))
         tables.offsets.on_moving.append(self._offset_moving)
 
     def __contains__(self, topic: str) -> bool:
@@ -151,6 +152,8 @@ class Holds:
     def is_holder(self, group: str) -> bool:
         """Return whether a group subscribes to a held topic, so that its retries and dead letters are held too."""
         tables = self._tables
+        if group in tables.holders_elsewhere.sources:
+            return True
         return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
     def departed(self, topic: str) -> list[str]:
@@ -377,20 +380,21 @@ class Holds:
                         found[topic, queue_id] = Hold(position, topic, group, queue_id, offset)
                 yield
 
-        seen: set[str] = set()
+        holders = dict.fromkeys(tables.holders_elsewhere.sources)
         for topic in list(self.topics):
             yield from add(topic, (yield from self.first_needed(topic)))
             for group in chain(self.subscribers(topic), self.departed(topic)):
-                retries = retry_topics_of(tables, group, topic)
-                if group not in seen:
-                    seen.add(group)
-                    retries.append(retry_topic(group))
-                    if not self.is_work_queue(dead := dlq_topic(group)):
-                        yield from add(dead, dict.fromkeys(self._queues.queues_of(dead), (0, group)))
-                for name in retries:
+                holders[group] = None
+                for name in retry_topics_of(tables, group, topic):
                     yield from add(name, (yield from self._unfinished(name, iter([group]))))
                 yield
             yield
+        for number, group in enumerate(holders, 1):
+            if not self.is_work_queue(dead := dlq_topic(group)):
+                yield from add(dead, dict.fromkeys(self._queues.queues_of(dead), (0, group)))
+            yield from add(name := retry_topic(group), (yield from self._unfinished(name, iter([group]))))
+            if not number % QUEUES_PER_STEP:
+                yield
         for group, topic in tables.pop.readers():
             in_flight = yield from self._first_in_flight(group, topic)
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)

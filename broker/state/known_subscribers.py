@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from broker.state.table import Operation
 
 
@@ -43,3 +45,35 @@ class KnownRaftGroups:
 
     def restore(self, snapshot: list[str] | None) -> None:
         self.names = set(snapshot or ())
+
+
+class HoldersElsewhere:
+    """Knows the consumer groups that subscribe to a held topic which only other Raft groups have.
+
+    Stock clients may send their retries and dead letters to any Raft group.
+    """
+
+    def __init__(self) -> None:
+        self.sources: dict[str, list[str]] = {}
+        """By existing consumer group, the names of those Raft groups."""
+        self.on_added: list[Callable[[], None]] = []
+
+    def operations(self) -> dict[str, Operation]:
+        """["holder_elsewhere", consumer group, Raft groups] replaces a row."""
+        return {
+            "holder_elsewhere": Operation(apply=self._put),
+            "group_del": Operation(apply=lambda term, group, _clean, _wall_ms: self._put(term, group, [])),
+        }
+
+    def _put(self, _term: int, group: str, names: list[str]) -> None:
+        self.sources.pop(group, None)
+        if names:
+            self.sources[group] = names
+            for listener in self.on_added:
+                listener()
+
+    def snapshot(self) -> dict[str, list[str]]:
+        return dict(self.sources)
+
+    def restore(self, snapshot: dict[str, list[str]] | None) -> None:
+        self.sources = dict(snapshot or {})

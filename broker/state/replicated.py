@@ -22,7 +22,7 @@ from broker.state.departures import Departures
 from broker.state.fences import TopicFences
 from broker.state.floors import KeepNeeded, Pins, TopicFloors
 from broker.state.groups import GroupTable
-from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers
+from broker.state.known_subscribers import HoldersElsewhere, KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
@@ -107,6 +107,7 @@ class ReplicatedTables:
         self.fences = self.add("fences", TopicFences())
         self.pop_leases = self.add("pop_leases", leases)
         self.pins = self.add("pins", Pins(queues))
+        self.holders_elsewhere = self.add("holders_elsewhere", HoldersElsewhere())
         self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge"))

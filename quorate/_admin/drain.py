@@ -21,6 +21,7 @@ from quorate.remoting.bodies import (
     DrainStatus,
     DrainTopic,
     KVTable,
+    SubscriptionGroupWrapper,
     TopicConfigSerializeWrapper,
     decode_body,
 )
@@ -124,11 +125,15 @@ class DrainAdmin(AdminRequests):
         is_writable: dict[str, bool] = {}
         readers: dict[str, set[str]] = defaultdict(set)
         here = {topic.name for topic in status.topics}
+        existing: set[str] = set()
+
+        def add_groups(body: bytes | memoryview) -> None:
+            existing.update(decode_body(body, SubscriptionGroupWrapper).subscription_group_table)
 
         def add_readers(body: bytes | memoryview) -> None:
             for key in decode_body(body, ConsumerOffsetTable).offset_table:
                 topic, _, reader = key.partition("@")
-                if topic in here:
+                if topic in here and reader in existing:  # a deleted group may have left offsets
                     readers[topic].add(reader)
 
         def add_topics(body: bytes | memoryview) -> None:
@@ -136,6 +141,7 @@ class DrainAdmin(AdminRequests):
                 is_writable[topic] = is_writable.get(topic, False) or config.has_writable_queue
 
         for name in sorted(name for names in clusters if group in names for name in names if name != group):
+            await self._read_pages(name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, None, add_groups)
             await self._read_pages(name, RequestCode.GET_ALL_CONSUMER_OFFSET, None, add_readers)
             self._client.routes.forget(name)  # even a very recent route may predate another operator's drain
             if await takes_sends(self, name):

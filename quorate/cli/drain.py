@@ -92,7 +92,8 @@ async def drain(target: Target, **given: Any) -> None:
     if obstacle is not None and not options.is_preview:
         raise obstacle
     if not options.as_json:
-        click.echo(f"{group} can be removed: stop its nodes" if obstacle is None else obstacle.message)
+        step = "repeat the command without --preview, then stop its nodes" if options.is_preview else "stop its nodes"
+        click.echo(f"{group} can be removed: {step}" if obstacle is None else obstacle.message)
 
 
 @click.command()

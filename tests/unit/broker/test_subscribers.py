@@ -339,3 +339,20 @@ async def test_a_group_is_not_deleted_while_a_raft_group_that_would_bring_it_bac
                 await mq.admin.delete_group(group)
             await trio.sleep(2 * JUST_DELETED_S)
             assert await lags(mq) == {}
+
+
+async def test_a_raft_group_without_the_held_topic_holds_its_dead_letters_too(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, namesrv, _):
+        await declare(mq, 1, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            node = second.nodes["n0"]
+            await wait_until(lambda: node.state.tables.raft_groups.names, limit=30, every=1)
+            # Java's orderly consumer gives up a message with a plain send, to any Raft group.
+            send = {"a": "p", "b": "%RETRY%g", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "j": 4, "l": 3}
+            await mq.admin.create_group("g")
+            await mq.admin.call(second.address("n0"), RequestCode.SEND_MESSAGE_V2, send, b"0")
+            await wait_until(lambda: node.state.holds.is_holder("g"), limit=30, every=1)
+            await pass_traffic(node)
+            assert len(await mq.admin.dead_letters("g")) == 1
+            await mq.admin.delete_group("g")
+            assert not node.state.holds.is_holder("g")

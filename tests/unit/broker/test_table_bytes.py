@@ -90,6 +90,7 @@ async def play(folder: Path) -> Node:
     log("topic_floor", "Kept", [[1, 2]], True)
     log("compaction")
     log("keep_needed")
+    log("holder_elsewhere", "elsewhere", ["broker-b"])
     log("topic_floor", "Kept", [[3, 1]], True, [[3, 0, state.queues.units("Kept", 3, 0, 1)]])
     log("queue_moved", "Kept", 0, 2, 4, [3])
     log("locks", [["G2", "Kept", 3, "client-2", "owner", 30_000]])

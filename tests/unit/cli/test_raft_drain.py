@@ -278,3 +278,16 @@ async def test_the_others_wait_for_a_draining_raft_group_until_it_can_go(operato
     else:
         await invoke_async("raft", "forget", B, "-n", operator.namesrv)
     assert not known.names
+
+
+@pytest.mark.parametrize("attributes", [{}, {"work.queue": "true"}])
+async def test_what_a_deleted_group_has_left_counts_as_unread(operator, attributes):
+    mq = operator.mq
+    await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+    await mq.admin.create_group("old", topics=["jobs"])
+    await mq.send("jobs", "0", queue=quorate.MessageQueue("jobs", B, 0))
+    await mq.admin.delete_group("old", clean_offsets=False)
+    code, document = await operator.drain(B, wait_s=60)
+    assert code and remaining(document) == {("unread", "jobs", None, 1)}
+    _, text = await operator.drain(B, is_preview=True, as_json=False, abandoned=("unread",))
+    assert "repeat the command without --preview" in text
