@@ -54,6 +54,7 @@ from broker.state.topics import one_queue_topic
 from broker.stats import BrokerStats
 from broker.storage.records import UNIT_BYTES, bytes_of_messages
 from broker.storage.store_times import OldestMessage
+from broker.timers.cancelled import CancelledMessages
 from broker.timers.delay_service import DelayService
 from broker.timers.service import TimerService
 from broker.transactions.checkback import CheckBackScheduler
@@ -159,7 +160,12 @@ class BrokerContext:
         self.pop_waits = PopWaits(state, loop)
         self.rates = ConsumeRates(state, loop)
         self.task_audit = TaskAudit(state)
-        self.topic_retention = state.live = TopicRetention(state, self.jobs, self.task_audit.examine_all)
+        self.due_times = DueTimes(state, loop)
+        self.timers = TimerService(state, self.due_times)
+        cancelled = CancelledMessages(state, self.timers)
+        self.topic_retention = state.live = TopicRetention(
+            state, self.jobs, self.task_audit.examine_all, cancelled.drop
+        )
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients, self.subscribers = groups.clients, groups.subscribers
         self.sessions = SessionTable(state, loop, groups, access)
@@ -186,7 +192,7 @@ class BrokerContext:
 
     def _build_producing(self, decode_reply: Callable[[bytes], ReplyPush], push_check_back: PushCheckBack) -> None:
         state, loop, clients, access = self.state, self.loop, self.clients, self.access
-        self.due_times = due_times = DueTimes(state, loop)
+        due_times = self.due_times
         self.requesters = Requesters(clients, self.env.clock, access)
         count_dead = partial(count_dead_letter, state, self.stats)
         self.sends = SendService(state, loop, due_times, self.send_counters, self.requesters.note, count_dead)
@@ -196,7 +202,6 @@ class BrokerContext:
         self.replies = ReplyService(state, self.settings, self.sends, relay)
         self.recalls = RecallService(state, due_times)
         self.delays = DelayService(state)
-        self.timers = TimerService(state, due_times)
         self.transactions = TransactionService(state, due_times, self.jobs, access)
         resolver = self.transactions.resolver
         self.check_backs = CheckBackSender(state, loop, resolver, clients, access, push_check_back, self.grpc)

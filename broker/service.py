@@ -113,7 +113,8 @@ class Flushable(Protocol):
         """Send the buffered responses."""
 
 
-# Failures of proposals. They are singletons, so they can be compared by identity.
+# Failures of proposals. They are singletons, so they can be compared by identity. The exception is DISK_FULL, to which
+# `failure_of` may add a reason: compare its code.
 NOT_LEADER: Final = Failure(ErrorCode.NOT_LEADER, "this node is not the leader of its group, nothing was stored")
 TRUNCATED: Final = Failure(ErrorCode.NOT_LEADER, "the leader changed before the request was stored, nothing was stored")
 BUSY: Final = Failure(
@@ -152,9 +153,14 @@ def failure_of(error: LedgerError) -> Failure:
     return TOO_LARGE if isinstance(error, TooLarge) else NOT_LEADER
 
 
+def is_backpressure(failure: Failure | None) -> bool:
+    """Return whether the log rejected a proposal because it is busy or lacks space, and may accept it later."""
+    return failure is not None and (failure is BUSY or failure.code is ErrorCode.DISK_FULL)
+
+
 def failure_before_logging(failure: Failure) -> Failure:
     """Return the error to send to a client after auto-creating its topic has failed with `failure`.
 
     The error is never "outcome unknown", because the client's own request was not appended to the log.
     """
-    return failure if failure in (BUSY, DISK_FULL) else NOT_LEADER
+    return failure if is_backpressure(failure) else NOT_LEADER

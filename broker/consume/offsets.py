@@ -16,7 +16,7 @@ from broker.consume.recreated_topics import RecreatedTopics
 from broker.consume.subscribers import Subscribers
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
-from broker.service import BUSY, DISK_FULL, LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure
+from broker.service import LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure, is_backpressure
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
@@ -277,7 +277,7 @@ class OffsetService:
         def logged(failure: Failure | None) -> None:
             if failure is not None:
                 # A leader whose log accepts nothing at the moment still knows the newest offset.
-                unlogged = offsets.unlogged(group, topic, queue_id) if failure in (BUSY, DISK_FULL) else None
+                unlogged = offsets.unlogged(group, topic, queue_id) if is_backpressure(failure) else None
                 done(failure if unlogged is None else unlogged)
                 return
             if self.recreated and not is_held:

@@ -12,7 +12,7 @@ import trio
 
 from broker.access.service import real_topic
 from broker.delay_levels import MAX_LEVEL
-from broker.produce.reappend import is_fenced
+from broker.produce.reappend import is_cancelled
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import UNIT, Record, decode_record, find_property
 from quorate.remoting.bodies import PendingMessage, PendingPage
@@ -69,8 +69,7 @@ class PendingMessages:
             if record is not None:
                 row = self._row(record, position)
                 row.due_ms = due_ms
-                is_recalled = state.timers.is_recalled(row.topic.encode(), record.properties)
-                row.is_cancelled = is_recalled or is_fenced(state, record)
+                row.is_cancelled = is_cancelled(state, record)
                 page.messages.append(row)
         return page
 

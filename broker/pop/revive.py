@@ -6,14 +6,13 @@ log entry both stores the copy and marks the original as finished, so a crash ne
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 from attrs import define
 
 from broker.pop.migration import bytes_per_entry, pop_retry_queue
-from broker.produce.reappend import Reappend, as_sent, propose_reappends
+from broker.produce.reappend import NO_SPACE_PAUSE_S, Reappend, as_sent, propose_reappends
 from broker.produce.retries import count_dead_letter
 from broker.produce.spent_properties import pairs_of_retry
 from broker.service import Failure, ignore_result
@@ -21,7 +20,7 @@ from broker.state.changes import IdleWait
 from broker.state.pop_batches import RELEASED_MS, BatchKey, offsets_of
 from broker.state.topics import dlq_topic, one_queue_topic
 from broker.storage.records import decode_record, join_properties
-from dledger.errors import NotLeader, Overloaded, TooLarge
+from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.remoting.message import offset_msg_id
@@ -66,6 +65,7 @@ class PopReviver:
         self._batcher = batcher
         self._waits = waits
         self._stats = stats
+        self._paused_until = 0.0
 
     async def run(self) -> None:
         """Redeliver popped messages as their invisible time expires, until cancelled."""
@@ -83,13 +83,15 @@ class PopReviver:
 
     async def revive_due(self, now: float) -> None:
         """Redeliver the popped messages whose invisible time has expired by `now`."""
-        while keys := self._table.take_due(now, BATCHES_PER_POLL):
+        while now >= self._paused_until and (keys := self._table.take_due(now, BATCHES_PER_POLL)):
             await trio.lowlevel.checkpoint()  # there may be many after a restart
             redeliveries: list[_Redelivery] = []
             gone: list[tuple[BatchKey, int]] = []
             nbytes = 0
             for key in keys:
                 self._table.reschedule(key, now + RETRY_AFTER_S)
+                if now < self._paused_until:
+                    continue
                 for offset in offsets_of(key.start, self._batcher.in_flight(key)):
                     bit = 1 << offset - key.start
                     data = await self._state.reader.read_queued(self._state.queues, key.topic, key.queue_id, offset)
@@ -158,8 +160,12 @@ class PopReviver:
                 if message.topic.startswith(DLQ_TOPIC_PREFIX.encode()):
                     count_dead_letter(state, self._stats, message.topic, message.properties)
 
-        with suppress(NotLeader, Overloaded, TooLarge):  # the batches are retried after RETRY_AFTER_S
+        try:
             propose_reappends(state, messages, ops, count)
+        except (NotLeader, Overloaded, TooLarge) as error:  # the batches are retried after RETRY_AFTER_S
+            if isinstance(error, DiskFull):
+                self._paused_until = state.env.clock.monotonic() + NO_SPACE_PAUSE_S
+        else:
             for redelivery in redeliveries:
                 self._batcher.supersede(redelivery.key, redelivery.bit)
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 _BATCH_BYTES: Final = 1024 * 1024
+NO_SPACE_PAUSE_S: Final = 1.0
+"""How long a background task waits after a full disk has rejected its copies, because each try reads them again."""
 
 
 class Reappend(NamedTuple):
@@ -90,6 +92,13 @@ def is_fenced(state: BrokerState, waiting: Record) -> bool:
     """Return whether the destination of the delayed message `waiting` was deleted or purged after it was sent."""
     topic = find_property(waiting.properties, b"REAL_TOPIC\x01") or b""
     return state.tables.is_dropped(topic, waiting.properties, waiting.physical_offset)
+
+
+def is_cancelled(state: BrokerState, waiting: Record) -> bool:
+    """Return whether the delayed message `waiting` will never be delivered, because it is fenced or was recalled."""
+    topic = find_property(waiting.properties, b"REAL_TOPIC\x01") or b""
+    is_timer = waiting.topic == TIMER_TOPIC.encode()
+    return is_fenced(state, waiting) or (is_timer and state.timers.is_recalled(topic, waiting.properties))
 
 
 def is_findable(state: BrokerState, data: bytes | memoryview) -> bool:

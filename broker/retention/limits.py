@@ -73,10 +73,20 @@ class TopicRetention:
 
     is_transient = staticmethod(is_transient)
 
-    def __init__(self, state: BrokerState, jobs: Jobs, audit_tasks: Callable[[], Awaitable[None]]) -> None:
-        """`audit_tasks` counts the tasks that filters have skipped, which lets the floors pass them."""
+    def __init__(
+        self,
+        state: BrokerState,
+        jobs: Jobs,
+        audit_tasks: Callable[[], Awaitable[None]],
+        drop_cancelled: Callable[[], Awaitable[bool]],
+    ) -> None:
+        """`audit_tasks` counts the tasks that filters have skipped, which lets the floors pass them.
+
+        `drop_cancelled` lets them pass cancelled delayed messages, and returns False if more are about to follow.
+        """
         self._state = state
         self._audit_tasks = audit_tasks
+        self._drop_cancelled = drop_cancelled
         self._jobs = jobs
         self._hider = Hider(state)
         self._letters = ResentLetters(state)
@@ -328,11 +338,13 @@ class TopicRetention:
     async def hide_finished(self) -> bool:
         if self._cannot_compact:
             return True
+        is_done = True
         async with self._hiding:
             if self._state.is_ready_leader and await self._enable():
+                is_done = await _unless_transient(self._drop_cancelled(), True)
                 await self._audit_tasks()
                 await _unless_transient(self._hide_finished(is_short=True), None)
-        return self.may_compact
+        return self.may_compact and is_done
 
     async def check_trim(self, position: int) -> None:
         def may_expire(topic: str) -> bool:

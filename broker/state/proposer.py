@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 import trio
 
-from broker.service import BUSY, DISK_FULL, NOT_LEADER, Done, Failure, failure_of
+from broker.service import NOT_LEADER, Done, Failure, failure_of, is_backpressure
 from broker.state.groups import with_retry_queues
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
 from broker.state.staging import Draft, PendingEntries, Staged, Staging
@@ -237,7 +237,7 @@ class Proposer:
                 nonlocal waiting
                 if failure is not None:
                     failures.append(failure)
-                    if failure in (BUSY, DISK_FULL):
+                    if is_backpressure(failure):
                         self._offsets.put_back(part)
                 waiting -= 1
                 if not waiting and done is not None:

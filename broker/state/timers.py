@@ -63,9 +63,14 @@ class TimerTable:
     def begin(self) -> tuple[int, int]:
         """The (queue offset, log position) of the oldest timer message that is still needed.
 
-        All earlier timer messages have been delivered, or copied to the end of the log.
+        All earlier timer messages have been delivered, cancelled, or copied to the end of the log.
         """
         return self._progress.get(_BEGIN) or (0, 0)
+
+    @property
+    def pending_begin(self) -> int:
+        """The queue offset of `begin`, including a change that is not committed yet."""
+        return (self._progress.get_pending(_BEGIN) or (0, 0))[0]
 
     @property
     def clock(self) -> tuple[int, int]:

@@ -21,12 +21,12 @@ from attrs import frozen
 
 from broker.delay_levels import DELAYS_MS, MAX_LEVEL
 from broker.errors import TRANSIENT_ERRNOS
-from broker.produce.reappend import count_fitting, release_due
+from broker.produce.reappend import NO_SPACE_PAUSE_S, count_fitting, release_due
 from broker.service import Failure
 from broker.state.changes import IdleWait
 from broker.storage.records import UNIT, UNIT_BYTES
 from broker.timers.wheel import Unit, runs_of
-from dledger.errors import NotLeader, Overloaded, TooLarge
+from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import SCHEDULE_TOPIC
 
 if TYPE_CHECKING:
@@ -192,6 +192,7 @@ class DelayService:
         self._unread: int | None = None
         """Log position of a due message that must be read from disk."""
         self._read: tuple[int, bytes | None] = (-1, None)
+        self._paused_until = dict.fromkeys(range(1, MAX_LEVEL + 1), 0.0)
         state.on_role.append(self._role_changed)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -264,7 +265,7 @@ class DelayService:
         """
         state = self._state
         progress = state.delay
-        if progress.is_pending(level):
+        if progress.is_pending(level) or now < self._paused_until[level]:
             return None
         # Skip any messages that retention has removed.
         offset = max(progress.next_offset(level), state.queues.min_offset(SCHEDULE_TOPIC, level - 1))
@@ -283,6 +284,9 @@ class DelayService:
         ops = [("delay", level, offset + count)]
         try:
             state.proposer.propose_drafts(release_due(state, records), ops, self._done)
+        except DiskFull:
+            self._paused_until[level] = now + NO_SPACE_PAUSE_S
+            return None
         except (NotLeader, Overloaded):
             return None
         except TooLarge:

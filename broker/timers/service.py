@@ -29,14 +29,22 @@ import trio
 from broker.cluster.group_clock import BROADCAST_S
 from broker.peer_versions import TIMER_CLOCK_SINCE
 from broker.produce.due_times import DueTimes
-from broker.produce.reappend import Reappend, as_sent, count_fitting, is_fenced, propose_reappends, release_due
+from broker.produce.reappend import (
+    NO_SPACE_PAUSE_S,
+    Reappend,
+    as_sent,
+    count_fitting,
+    is_cancelled,
+    propose_reappends,
+    release_due,
+)
 from broker.retention.visible import sample
 from broker.service import Done, Failure
 from broker.state.changes import IdleWait
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, UNIT_BYTES, decode_record, properties_start
 from broker.timers.wheel import NEVER_MS, TimerWheel, Unit
-from dledger.errors import NotLeader, Overloaded, TooLarge
+from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import TIMER_TOPIC
 from quorate.runtime.clock import next_tick
 
@@ -117,6 +125,7 @@ class TimerService:
         """
         self._act_at = 0.0
         """Monotonic time until which the next delivery waits for more due messages, unless its batch is full."""
+        self._paused_until = 0.0
         self._was_delivery = False
         self._wake = trio.Event()
         state.on_role.append(self._role_changed)
@@ -296,7 +305,7 @@ class TimerService:
         self._note_staged(now_ms)
         if not self._may_act:
             return now_s + self._poll_s  # `_done` wakes the loop earlier
-        if self._log_clock():
+        if self._log_clock() or now_s < self._paused_until:
             return now_s + self._poll_s
         self._drop_delivered()
         if now_s < self._act_at and not self._taken:
@@ -408,6 +417,8 @@ class TimerService:
         state = self._state
         try:
             propose(ops, self._done)
+        except DiskFull:
+            self._paused_until = state.env.clock.monotonic() + NO_SPACE_PAUSE_S
         except (NotLeader, Overloaded):
             return
         except TooLarge:
@@ -419,6 +430,10 @@ class TimerService:
         self._wake.set()
 
     # -------------------------------------------------------------------------------------------------------- rotation
+
+    def rotate(self, end: int) -> None:
+        """Start a rotation of the messages before the queue offset `end`, which leaves out the cancelled ones."""
+        self._rotate_to = max(self._rotate_to, end)
 
     @property
     def _is_long(self) -> bool:
@@ -464,13 +479,13 @@ class TimerService:
             return
         waiting = [unit for unit in units if (unit[2], unit[0]) > self._timers.delivered]
         found = await self._read(waiting)
-        if not self._may_act:
+        if not self._may_act or self._timers.begin[0] > begin:  # cancelled messages may have been skipped meanwhile
             return
         messages: list[Reappend] = []
         for (position, _size, _due_ms), data in zip(waiting, found, strict=True):
             if data is not None:
                 record = decode_record(data)
-                if not is_fenced(self._state, record):  # a copy would escape the fence of its deleted topic
+                if not is_cancelled(self._state, record):  # a copy would escape the fence of its deleted topic
                     messages.append(as_sent(record, record.topic, record.queue_id))
             elif not self._is_gone(position):
                 return  # the record is corrupt or the log is unavailable; retry later

@@ -3,12 +3,15 @@
 As in RocketMQ, the leader goes through all open transactions every 30 s by default. A check-back counts only if some
 node has actually sent it to a producer, and the count is stored in the log. After 15 check-backs by default, the broker
 gives up and moves the half message to TRANS_CHECK_MAX_TIME_TOPIC.
+
+An answer that is not in the log yet is lost with its leader. So a leader gives up only after a check-back of its own.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.service import ignore_result
@@ -121,6 +124,9 @@ class CheckBackScheduler:
         self._runs = self._state.runs
         self._rounds = self._table.rounds
         self._next_s = 0.0
+        self._asked_last: set[int] = set()
+        """The open transactions whose last allowed check-back was sent under this leader."""
+        state.on_role.append(lambda *_role: self._asked_last.clear())
 
     async def run(self) -> None:
         """Track new half messages and, on the leader, send check-backs periodically. Runs until cancelled."""
@@ -130,6 +136,8 @@ class CheckBackScheduler:
             now = clock.monotonic()
             self._scan(now)
             await self._log_reported()
+            await self._resolver.settle_postponed()
+            await self._reset_answered()
             if now >= self._next_s and self._state.is_ready_leader:
                 await self._check_all(now)
                 self._rounds = self._table.rounds
@@ -158,13 +166,24 @@ class CheckBackScheduler:
         """
         table = self._table
         reported = self._sender.take_reported()
+        self._note_sent(reported)
         for at in range(0, len(reported), REPORTED_AT_ONCE):
             new = [row for row in reported[at : at + REPORTED_AT_ONCE] if row[1] > table.times_checked(row[0])]
             if new and await self._is_logged(new):
                 self._rounds = table.rounds
 
+    def _note_sent(self, checks: list[CheckBack]) -> None:
+        self._asked_last.update(transaction for transaction, times in checks if times >= self._times_max)
+
+    async def _reset_answered(self) -> None:
+        """Reset the check-back counts of the transactions whose decision is postponed, for the next leader."""
+        answered = filter(self._table.times_checked, self._resolver.postponed)
+        if checks := [(transaction, 0) for transaction in islice(answered, REPORTED_AT_ONCE)]:
+            await self._is_logged(checks)
+
     async def _check_all(self, now: float) -> None:
         """Send a check-back for each open transaction that is old enough, in batches with pauses between them."""
+        self._asked_last = set(filter(self._table.is_open, self._asked_last))
         transactions = list(self._table.open_before(self._ages.end_before(now, self._timeout_s)))
         pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, len(transactions)))
         for at in range(0, len(transactions), STEP):
@@ -195,11 +214,12 @@ class CheckBackScheduler:
             nbytes += half.size
             times = self._table.times_checked(transaction)
             if self._is_due(transaction, half):
-                if times >= self._times_max:
+                if times >= self._times_max and transaction in self._asked_last:
                     await self._give_up(transaction)
                     continue
-                due.append(((transaction, times + 1), half))
+                due.append(((transaction, min(times + 1, self._times_max)), half))
         if self._state.is_ready_leader and (sent := self._send(due)):
+            self._note_sent(sent)
             await self._is_logged(sent)
         return rest
 
@@ -227,9 +247,10 @@ class CheckBackScheduler:
         if half is None:
             return
         topic = one_queue_topic(CHECK_MAX_TIME_TOPIC)
-        if self._state.topics.get(CHECK_MAX_TIME_TOPIC) is not None or await is_committed(
+        has_topic = self._state.topics.get(CHECK_MAX_TIME_TOPIC) is not None or await is_committed(
             lambda done: self._state.proposer.propose_op(("topic_put", topic), done)
-        ):
+        )
+        if has_topic and not self._resolver.is_ending(transaction):
             self._resolver.settle(transaction, half, Decision.GIVE_UP, ignore_result)
 
     async def _is_logged(self, checks: list[CheckBack]) -> bool:

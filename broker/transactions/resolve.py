@@ -14,10 +14,12 @@ from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from broker.errors import TRANSIENT_ERRNOS
 from broker.produce.destinations import committed
 from broker.produce.reappend import Reappend, count_fitting, release
-from broker.service import BUSY, DISK_FULL, TOPIC_DELETED, Done, Failure, failure_of
+from broker.service import BUSY, TOPIC_DELETED, Done, Failure, failure_of, is_backpressure
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -34,8 +36,7 @@ _SPAN_UNITS_MAX: Final = 8_192
 _GATHERED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Maximum total size of the half messages whose commit or rollback is waiting to be written to the log.
 
-Beyond it, further commits and rollbacks are rejected. The transactions stay open, so a later check-back asks the
-producer again.
+Beyond it, further commits and rollbacks are postponed.
 """
 _CHECKED_TOO_OFTEN: Final = CHECK_MAX_TIME_TOPIC.encode()
 
@@ -73,8 +74,11 @@ class TransactionResolver:
         self._waiting: dict[int, list[Done]] = {}
         """The callbacks that wait until a transaction's decision is committed to the Raft log, by transaction id."""
         self._gathered_bytes = 0
+        self.postponed: dict[int, Decision] = {}
+        """The producers' decisions that the log had no capacity for, at most one for each open transaction."""
         self.resolved: Counter[Decision] = Counter()
         """The number of transactions that this node has ended with each decision."""
+        state.on_role.append(lambda *_role: self.postponed.clear())
 
     def position_of(self, transaction: int) -> int | None:
         """Return the log position of a transaction's half message, or None if it cannot be looked up right now.
@@ -149,6 +153,7 @@ class TransactionResolver:
         elif table.is_settling(transaction) or not table.is_open(transaction):
             self._state.proposer.after_in_flight(done)
         elif self._gathered_bytes > _GATHERED_BYTES_MAX:
+            self._postpone({transaction: (decision, half)})
             done(BUSY)
         else:
             self._waiting[transaction] = [done]
@@ -156,12 +161,32 @@ class TransactionResolver:
 
     def settle_unanswered(self, ends: dict[int, Resolution]) -> None:
         """Like `settle` for several transactions, whose producers expect no response."""
-        if self._gathered_bytes > _GATHERED_BYTES_MAX:
-            return
         undecided = self._state.transactions.undecided(ends)
         if len(undecided) < len(ends) or not self._ends.keys().isdisjoint(undecided):
             ends = {each: end for each, end in ends.items() if each in undecided and each not in self._ends}
-        self._gather(ends)
+        if self._gathered_bytes > _GATHERED_BYTES_MAX:
+            self._postpone(ends)
+        else:
+            self._gather(ends)
+
+    def _postpone(self, ends: dict[int, Resolution]) -> None:
+        for transaction, (decision, _half) in ends.items():
+            if decision is not Decision.GIVE_UP:
+                self.postponed.setdefault(transaction, decision)
+
+    async def settle_postponed(self) -> None:
+        """Propose the postponed decisions again, until one is rejected. Rollbacks need no space, so they go first."""
+        postponed = self.postponed
+        for transaction, decision in sorted(postponed.items(), key=lambda row: row[1] is Decision.COMMIT):
+            await trio.lowlevel.checkpoint()
+            half = await self.read_encoded(transaction) if decision is Decision.COMMIT else b""
+            if half is None:
+                if self.is_lost(transaction):
+                    postponed.pop(transaction, None)
+            elif postponed.pop(transaction, None) is decision:
+                self.settle_unanswered({transaction: (decision, half)})
+                if transaction in postponed:
+                    return
 
     def _gather(self, ends: dict[int, Resolution]) -> None:
         self._ends.update(ends)
@@ -174,6 +199,7 @@ class TransactionResolver:
         return (
             transaction in self._ends
             or transaction in self._logged
+            or transaction in self.postponed
             or self._state.transactions.is_settling(transaction)
         )
 
@@ -225,8 +251,10 @@ class TransactionResolver:
             decisions = [end[0] for end in ends.values()]
             self.resolved += Counter({decision: decisions.count(decision) for decision in Decision})
         # The log would reject the waiting decisions too.
-        if failure is not None and (failure in (BUSY, DISK_FULL) or not self._state.is_ready_leader):
+        if failure is not None and (is_backpressure(failure) or not self._state.is_ready_leader):
             ends, self._ends, self._gathered_bytes = {**ends, **self._ends}, {}, 0
+        if is_backpressure(failure):
+            self._postpone(ends)
         self._notify(ends, failure)
         self._log()
 

@@ -77,6 +77,7 @@ class MemoryGroup:
         self.term = 1
         self.is_ready_leader = leading
         self.is_serving = True
+        self.has_trimmed_alone = False
         self.first_position = self.log_position = 0
         self.agreed_trim_position = 0
         self.committed_position = 0

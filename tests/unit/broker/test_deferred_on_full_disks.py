@@ -1,0 +1,175 @@
+"""Copies of messages wait for disk space, and cancelled delayed messages give theirs up."""
+
+import random
+from contextlib import contextmanager, suppress
+
+import pytest
+import trio
+
+import quorate
+from dledger.errors import DiskNearlyFull
+from quorate.remoting.codes import TIMER_TOPIC
+from tests.support.broker.compaction import NO_WINDOW
+from tests.support.broker.small_disks import PART, fill_to, interleave, small_disks
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL
+from tests.support.client.jobs import WORK, declare, expire, finish_all, out, receive
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+BODY = random.Random(0).randbytes(PART)
+ONE_CHECK = {"transaction_check_interval_ms": 2_000, "transaction_timeout_ms": 1_000, "transaction_check_max": 1}
+LIMITED = {**SMALL, "retention_bytes": 12 * SEGMENT_BYTES}
+
+
+@contextmanager
+def no_space(*nodes):
+    """Reject every entry with messages, as the last segment of a disk does. Yield the list of the rejections."""
+    rejected = []
+
+    def reject(position):
+        rejected.append(position)
+        raise DiskNearlyFull("no space")
+
+    with pytest.MonkeyPatch.context() as patch:
+        for node in nodes:
+            patch.setattr(node.group._batch, "check_space", reject)
+        yield rejected
+
+
+async def abandon_transaction(mq, listener=lambda _: True):
+    """Leave a transaction open, so that only a check-back can end it."""
+    with trio.CancelScope() as scope:
+        async with mq.transaction_producer("shop", listener).transaction("jobs", b"paid", max_duration=1):
+            scope.cancel()
+            await trio.sleep_forever()
+
+
+async def test_a_commit_waits_for_space_without_further_check_backs(tmp_path):
+    async with whole_cluster(tmp_path, **ONE_CHECK) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        table = node.state.transactions
+        await declare(mq, 0, WORK, "g")
+        await abandon_transaction(mq)
+        with no_space(node) as rejected:
+            await wait_until(lambda: rejected)
+            await trio.sleep(20)  # beyond the producer's own retries, and the work queue's first scans
+            end = node.group.end_position
+            await trio.sleep(6)
+            assert (table.rounds, table.times_checked(0), node.group.end_position) == (1, 0, end)
+        await wait_until(lambda: not table.is_open(0))
+        assert await finish_all(mq, "g") == [b"paid"]
+
+
+async def test_a_new_leader_asks_again_for_an_answer_that_was_not_stored(tmp_path):
+    async with whole_cluster(tmp_path, 3, **ONE_CHECK) as (mq, _, cluster):
+        leader = await cluster.leader()
+        await declare(mq, 0, WORK, "g")
+        await abandon_transaction(mq)
+        with no_space(cluster.nodes[leader]) as rejected:
+            await wait_until(lambda: rejected)
+            await trio.sleep(20)  # beyond the producer's own retries
+            await cluster.kill(leader)
+        table = cluster.nodes[await cluster.leader()].state.transactions
+        await wait_until(lambda: not table.is_open(0), limit=40)
+        assert table.ends == {0: True}
+
+
+async def test_a_new_leader_repeats_the_last_check_back_before_it_gives_up(tmp_path):
+    async with whole_cluster(tmp_path, 3, **ONE_CHECK) as (mq, _, cluster):
+        leader, answers = await cluster.leader(), iter([None, True])
+        await declare(mq, 0, WORK, "g")
+        await abandon_transaction(mq, lambda _: next(answers))
+        await wait_until(lambda: cluster.nodes[leader].state.transactions.times_checked(0))
+        await cluster.kill(leader)
+        table = cluster.nodes[await cluster.leader()].state.transactions
+        await wait_until(lambda: not table.is_open(0), limit=40)
+        assert table.ends == {0: True}
+
+
+@pytest.mark.parametrize("delay", [{"delay": 1.5}, {"delay_level": 1}], ids=["timer", "level"])
+async def test_a_due_message_waits_for_space_without_spinning(tmp_path, delay):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", b"due", **delay)
+        with no_space(cluster.nodes["n0"]) as rejected:
+            await trio.sleep(6)
+        assert 0 < len(rejected) <= 6
+        await trio.sleep(2)
+        assert await finish_all(mq, "g") == [b"due"]
+
+
+async def test_an_expired_pop_waits_for_space_and_costs_one_attempt(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", BODY)
+        async with trio.open_nursery() as nursery:
+            with no_space(cluster.nodes["n0"]) as rejected:
+                nursery.start_soon(expire, mq, cluster, "g", 1)
+                await trio.sleep(4)
+                assert out(cluster) == 1
+        assert 0 < len(rejected) <= 4
+        async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+            assert (await receive(inbox)).reconsume_times == 1
+
+
+@pytest.mark.parametrize(
+    ("how", "delay"),
+    [("purge_topic", {"delay": 86_400}), ("delete_topic", {"delay_level": 18})],
+    ids=["timer", "level"],
+)
+async def test_cancelled_messages_free_a_disk_that_has_no_room_for_copies(tmp_path, monkeypatch, how, delay):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("reminders", queues=1)
+        fill_to(foreign, node, 0.55)
+        with suppress(quorate.SendFailed):
+            while True:
+                await mq.send("reminders", BODY, **delay)
+        with no_space(node):
+            await getattr(mq.admin, how)("reminders")
+            await trio.sleep(20)
+        await mq.send("jobs", BODY)
+
+
+async def cancel_behind_waiting(mq, node, how):
+    """Store visible messages, and then cancelled timer messages between four that are due in 70 s."""
+    await declare(mq, 0, WORK, "g")
+    for topic in ("events", "reminders"):
+        await mq.admin.create_topic(topic, queues=1)
+    await interleave(node, 1, events=10)
+    for number in range(4):
+        await mq.send("jobs", b"%d" % number, delay=70)
+        for _ in range(15):
+            receipt = await mq.send("reminders", BODY, delay=86_400)
+            assert how != "recall" or await mq.recall(receipt)
+    if how == "delete":
+        await mq.admin.delete_topic("reminders")
+
+
+@pytest.mark.parametrize(("how", "group"), [("delete", SMALL), ("recall", LIMITED)], ids=["disk", "retention_bytes"])
+async def test_cancelled_messages_behind_waiting_ones_go_before_visible_ones(tmp_path, monkeypatch, how, group):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=group, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await cancel_behind_waiting(mq, node, how)
+        await interleave(node, 5, events=10)
+        if group is SMALL:
+            fill_to(foreign, node, 0.91)
+        await trio.sleep(20)
+        assert node.state.queues.min_offset(TIMER_TOPIC, 0) == 64
+        assert node.state.queues.min_offset("events", 0) == 0
+        await mq.send("events", BODY)
+        await trio.sleep(50)
+        assert await finish_all(mq, "g") == [b"0", b"1", b"2", b"3"]
+
+
+async def test_a_rotation_without_space_does_not_block_deletion(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await cancel_behind_waiting(mq, node, "delete")
+        with no_space(node):
+            fill_to(foreign, node, 0.91)
+            await wait_until(lambda: node.state.queues.min_offset("events", 0), limit=45)
