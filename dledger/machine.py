@@ -193,9 +193,6 @@ class LiveData(Protocol):
     async def hide_finished(self) -> bool:
         """On the leader, hide what has been finished or delivered. Return False if it is too early to judge sizes."""
 
-    async def check_trim(self, position: int) -> None:
-        """Raise OSError if a damaged index may have made a trim up to `position` look harmless."""
-
     async def hide(self, room: int) -> bool:
         """On the leader, hide the oldest unneeded messages until the old files have at most `room` live bytes.
 

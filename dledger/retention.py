@@ -506,21 +506,8 @@ class Retention:
                 has_unneeded = await live.hide(plan.room) or live.changes != changes  # outdated sizes force nothing
                 now = evolve(now, floor=self._machine.trim_floor(), has_unneeded=has_unneeded)
                 plan = decide(config, now, is_manual=is_manual)
-        if plan is not None and plan.position > self.begin_position and await self._is_safe(live, plan):
+        if plan is not None and plan.position > self.begin_position:
             self._propose(plan)
-
-    async def _is_safe(self, live: LiveData | None, plan: Plan) -> bool:
-        """Return whether a trim is forced, or else still deletes nothing that is needed."""
-        if live is None or plan.is_forced:
-            return True
-        try:
-            await live.check_trim(plan.position)
-        except OSError as error:
-            if not live.is_transient(error):
-                raise
-            self._released = 0
-            return False
-        return plan.position <= self._machine.trim_floor()
 
     def _expire(self, live: LiveData, now: Situation, *, is_manual: bool) -> None:
         """Have the state machine hide the expired messages that no trim can reach."""

@@ -346,12 +346,6 @@ class TopicRetention:
                 await _unless_transient(self._hide_finished(is_short=True), None)
         return self.may_compact and is_done
 
-    async def check_trim(self, position: int) -> None:
-        def may_expire(topic: str) -> bool:
-            return topic not in self._state.holds and topic not in SYSTEM_TOPICS and owner_of(topic) is None
-
-        await visible.check_trim(self._state.queues, position, may_expire)
-
     async def hide(self, room: int) -> bool:
         if self._cannot_compact:
             return False

@@ -2,8 +2,8 @@
 
 Other tasks run between the reads, so each read takes the queue's minimum offset anew. Files below it may be gone.
 
-The entries have no checksums, and compaction deletes what they omit. So a listing checks their order and the
-entries beside it, and the copied bytes are compared with them. A queue file that fails a check is rebuilt from the log.
+Compaction deletes what a listing omits, and an entry of a release before 0.7.0 may have been corrupt before it got its
+checksum. So the entries beside a listing, and the copied bytes, are also compared with the log.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import chain, pairwise
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -33,15 +33,11 @@ RESAMPLED_AT: Final = 1 / 16
 """A queue's mean message size is measured again once this share of its messages has changed."""
 BLOCK_UNITS: Final = 4_096
 """An exact measurement remembers the size of each aligned block of this many messages, and so reads it only once."""
-CHECKED_BYTES: Final = 64 * 1024
-"""A measurement compares its largest entry with the log from this size on."""
 LISTED_RANGES: Final = 1_024
 LISTED_BYTES: Final = 1 << 20
 SKIPPED_AT_ONCE: Final = 200
 _NO_END: Final = 1 << 63
 _SIZE: Final = 2
-_NEIGHBOURS: Final = 2
-"""A search by position ends beside a corrupt entry that misleads it, which then contradicts the entry after that."""
 _RECORD: Final = struct.Struct(">I24xq")
 """The size and position with which a record describes itself."""
 
@@ -89,14 +85,6 @@ async def _check_entry(queues: QueueTable, queue: QueueState, offset: int) -> No
         raise queues.files.reject(queue, offset, offset + 1)
 
 
-async def _checked_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
-    """Return the size of the messages at the offsets [low, high). Raises UnitsLost if a flipped bit inflates it."""
-    sizes = numbers_of(queues.files.units(queue, low, high))[_SIZE::UNIT_NUMBERS]
-    if (nbytes := sum(sizes)) >= CHECKED_BYTES and (largest := max(sizes)) >= CHECKED_BYTES:
-        await _check_entry(queues, queue, low + sizes.index(largest))
-    return nbytes
-
-
 async def exact_bytes(queues: QueueTable, queue: QueueState, low: int, high: int) -> int:
     """Return the size of the messages at the offsets [low, high) that are visible and unpinned. Raises OSError."""
     known, nbytes = queue.block_bytes, 0
@@ -109,7 +97,7 @@ async def exact_bytes(queues: QueueTable, queue: QueueState, low: int, high: int
         if is_whole and block in known:
             nbytes += known[block]
         else:
-            nbytes += (size := await _checked_bytes(queues, queue, low, stop))
+            nbytes += (size := sum(numbers_of(queues.files.units(queue, low, stop))[_SIZE::UNIT_NUMBERS]))
             if is_whole:
                 known[block] = size
                 await trio.lowlevel.checkpoint()
@@ -163,16 +151,6 @@ async def live_bytes(queues: QueueTable, bounds: Sequence[int]) -> list[int]:
     return sizes
 
 
-def _in_order(queues: QueueTable, queue: QueueState, start: int, end: int) -> list[tuple[int, int]]:
-    """Return the (position, size) of the visible offsets [start, end). Raises UnitsLost unless they ascend."""
-    low, high = max(queue.min_offset, start - _NEIGHBOURS), min(queue.max_offset, end + _NEIGHBOURS)
-    found: list[tuple[int, int]] = list(UNIT_RANGE.iter_unpack(queues.files.units(queue, low, high)))
-    is_last_wrong = found and high == queue.tail_offset and found[-1][0] != queue.last_position
-    if is_last_wrong or not all(0 < size <= after - at for (at, size), (after, _size) in pairwise(found)):
-        raise queues.files.reject(queue, low, high)
-    return found[start - low : end - low]
-
-
 def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Iterator[list[tuple[int, int]]]:
     """Yield the (position, size) of the messages at the offsets [offset, end) that are still visible, in parts."""
     while offset < end and not queue.gone:
@@ -181,7 +159,7 @@ def _ranges(queues: QueueTable, queue: QueueState, offset: int, end: int) -> Ite
         if offset < low:  # the floor may have passed them since the listing began
             yield _pinned(queues, queue, range(offset, stop))
         else:
-            yield _in_order(queues, queue, offset, stop)
+            yield list(UNIT_RANGE.iter_unpack(queues.files.units(queue, offset, stop)))
         offset = stop
 
 
@@ -200,20 +178,6 @@ async def _check_omitted(queues: QueueTable, queue: QueueState, offsets: tuple[i
         queue.gap = (after, before, high) if offsets[0] + 1 == offsets[1] else queue.gap
 
 
-async def check_trim(queues: QueueTable, position: int, may_expire: Callable[[str], bool]) -> None:
-    """Raise UnitsLost unless each queue's entries on both sides of `position` are right, before a trim up to there.
-
-    That does not matter in a topic that `may_expire`, if the trim is meant to delete some of its messages.
-    """
-
-    async def check(queue: QueueState) -> None:
-        offset = offset_at(queues, queue, position)
-        if offset == queue.min_offset or not may_expire(queue.topic):
-            await _check_omitted(queues, queue, (offset - 1, offset))
-
-    await visit_queues(queues, check)
-
-
 async def list_ranges(
     queues: QueueTable, start: int, end: int, take: Callable[[list[tuple[int, int]]], Awaitable[None]]
 ) -> None:
@@ -226,8 +190,7 @@ async def list_ranges(
         if not pinned and after < start and end <= before and max_offset == queue.max_offset:
             return None
         low = offset_at(queues, queue, start)
-        if low == (high := offset_at(queues, queue, end, low)):
-            _in_order(queues, queue, low, high)
+        high = offset_at(queues, queue, end, low)
         parts = _ranges(queues, queue, low, high)
         if first := pinned + next(parts, []):
             sources.append(chain(first, chain.from_iterable(parts)))

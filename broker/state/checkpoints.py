@@ -214,6 +214,7 @@ class Checkpoints:
         """Return the optional checkpoint fields about the queues, omitting any that is empty or zero."""
         queues = self._indexes.queues
         found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to, "lone_trim": self.lone_trim}
+        found["queue_checksums"] = queues.checksums()
         found["queue_starts"] = queues.start_positions() if self._tables.pins.is_enabled else []
         return {name: value for name, value in found.items() if value}
 
@@ -240,7 +241,8 @@ class Checkpoints:
         window = indexes.dedup_files.load(generations)
         if window is None:
             raise CheckpointUnusable("a file of the dedup window is missing or short")
-        indexes.queues.restore(contents["queues"], contents.get("queue_tails"), contents.get("queues_trimmed_to", 0))
+        tails, checksums = contents.get("queue_tails"), contents.get("queue_checksums", ())
+        indexes.queues.restore(contents["queues"], tails, contents.get("queues_trimmed_to", 0), checksums)
         indexes.queues.restore_start_positions(contents["queues"], contents.get("queue_starts", []))
         if not indexes.keys.restore(contents["key_index"]):
             raise CheckpointUnusable("a key index file is missing or damaged")

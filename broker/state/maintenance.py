@@ -76,6 +76,7 @@ class Maintenance:
         if state.raft.is_serving:
             state.trim(state.raft.first_position)
             await state.queues.settle(state.env.run_in_thread)
+            await state.queues.add_checksums(state.env.run_in_thread)
 
     def _note_time(self) -> None:
         state = self._state

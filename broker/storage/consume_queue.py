@@ -27,7 +27,7 @@ import trio
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken
 from broker.storage.queue_files import DOUBT, QueueFiles, TailWrite, first_untrimmed, folder_name
-from broker.storage.queue_repair import Log, is_transient
+from broker.storage.queue_repair import Log, UnitsLost, is_transient
 from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT_BYTES
 from dledger.wake_up import WakeUp
@@ -35,6 +35,8 @@ from quorate.runtime.env import Files
 
 SETTLED_AT_ONCE: Final = 64
 """Number of queues whose minimum offset is updated, after retention trims the log, before other tasks may run."""
+CHECKSUM_STEPS: Final = 64
+"""Number of reads in one call of `add_checksums`."""
 AHEAD_UNITS: Final = 1_024
 AHEAD_UNITS_MAX: Final = 8_192
 """Maximum number of ConsumeQueue entries to read ahead for one queue.
@@ -122,6 +124,7 @@ class QueueTable:
         self._shrunk: dict[QueueState, None] = {}
         """Queues whose minimum offset rose since the last checkpoint. The next checkpoint may delete some of their
         files."""
+        self._lack_checksums: list[QueueState] = []
 
     # ------------------------------------------------------------------------------------------- staging, applying
 
@@ -292,7 +295,7 @@ class QueueTable:
         queue = self.get(topic, queue_id)
         if queue is None or max(from_offset, queue.min_offset) >= queue.max_offset:
             return None
-        return self.files.checked_position(queue, max(from_offset, queue.min_offset))
+        return self.files.unit(queue, max(from_offset, queue.min_offset))[0]
 
     def _read_ahead(self, queue: QueueState, start: int, end: int) -> bytes:
         """Read the index entries for the queue offsets [start, end) from disk or from the read-ahead cache."""
@@ -304,6 +307,8 @@ class QueueTable:
             if first <= start and (end - first) * UNIT_BYTES <= len(units):
                 return units[(start - first) * UNIT_BYTES : (end - first) * UNIT_BYTES]
         wanted = min(AHEAD_UNITS * AHEAD_QUEUES // (len(self.ahead) + 1), AHEAD_UNITS_MAX)
+        if kept is not None and not 0 <= (start - kept[0]) * UNIT_BYTES <= len(kept[1]):
+            wanted = AHEAD_UNITS  # readers at different offsets evict each other's entries, and each read is verified
         # Go no further than this file, because the next one may be lost.
         file_units = self.files.file_units
         file_end = start - start % file_units + file_units
@@ -418,7 +423,35 @@ class QueueTable:
         """
         return [(queue.topic, queue.queue_id, queue.tail) for queue in self._dirty if queue.tail]
 
-    def restore(self, bounds: list[list[Any]], tails: list[list[Any]] | None = None, settled_to: int = 0) -> None:
+    def checksums(self) -> list[tuple[str, int, int, bytes]]:
+        """Return (topic, queue id, first covered offset, checksums) for the entries in files, for a checkpoint."""
+        return [
+            (queue.topic, queue.queue_id, queue.checksums_from, bytes(queue.checksums))
+            for queue in self.all()
+            if queue.checksums and queue.min_offset < queue.tail_offset
+        ]
+
+    async def add_checksums(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
+        """Compute some of the checksums that the checkpoint of an earlier release lacked. Raises OSError."""
+        for _ in range(CHECKSUM_STEPS):
+            if not self._lack_checksums:
+                return
+            queue = self._lack_checksums[-1]
+            if queue.gone or queue.checksums_from <= queue.min_offset:
+                self._lack_checksums.pop()
+                continue
+            try:
+                await self.files.add_checksums(queue, run_in_thread)
+            except UnitsLost:
+                return
+
+    def restore(
+        self,
+        bounds: list[list[Any]],
+        tails: list[list[Any]] | None = None,
+        settled_to: int = 0,
+        checksums: Iterable[list[Any]] = (),
+    ) -> None:
         """Load the queues from a checkpoint, and delete the files of topics that the checkpoint does not list.
 
         Call this before using the table. The arguments come from the checkpoint:
@@ -426,6 +459,7 @@ class QueueTable:
         - `bounds` holds each queue's offset range.
         - `tails` holds the index entries that had not been written to files.
         - `settled_to` is a log position. The offset ranges already exclude all messages before it.
+        - `checksums` covers the entries in files. Releases before 0.7.0 saved none.
 
         Raises QueueFilesShort, before deleting anything, if the files hold fewer entries than the checkpoint says.
         """
@@ -433,6 +467,7 @@ class QueueTable:
         wanted: dict[str, dict[int, QueueState]] = {}
         in_files: list[QueueState] = []
         in_memory = {(topic, queue_id): units for topic, queue_id, units in tails or ()}
+        covered = {(topic, queue_id): (start, crcs) for topic, queue_id, start, crcs in checksums}
         for topic, queue_id, minimum, maximum, last_position in bounds:
             folder = folder_name(topic)
             siblings = wanted.get(folder)
@@ -450,8 +485,10 @@ class QueueTable:
                 queue.tail = units
                 queue.tail_offset -= len(units) // UNIT_BYTES
                 queue.dirty = True
+            queue.checksums_from, queue.checksums[:] = covered.get((topic, queue_id), (queue.tail_offset, b""))
             if minimum < queue.tail_offset:
                 in_files.append(queue)
+        self._lack_checksums = [queue for queue in in_files if queue.min_offset < queue.checksums_from]
         if len(in_files) > OPENED_AT_START and DOUBT not in folders:
             self._verify_newest(in_files)
         else:
@@ -543,10 +580,7 @@ class QueueTable:
         low = max(queue.min_offset, min(high, self.floor(queue.topic, queue.queue_id)))
         try:
             if first_position:
-                found = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
-                if found > low:
-                    self.files.checked_position(queue, found - 1)
-                low = found
+                low = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
             queue.settled_to = first_position
         except OSError as error:
             if not is_transient(error):
@@ -627,6 +661,7 @@ class QueueTable:
         self._long.clear()
         self._due.clear()
         self._shrunk.clear()
+        self._lack_checksums.clear()
         self.trimmed_to = 0
         self.all_settled_to = 0
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
+from itertools import pairwise
 from typing import Any, Final
 
 from attrs import define
 
 from broker.errors import DISK_FULL, sync_or_stop
+from broker.storage.queue_checksums import QueueChecksums
 from broker.storage.queue_repair import LostFiles, UnitsLost
 from broker.storage.queue_state import QueueState
-from broker.storage.records import UNIT, UNIT_BYTES
+from broker.storage.records import UNIT, UNIT_BYTES, UNIT_RANGE
 from quorate.runtime.env import File, Files
 from quorate.runtime.fd_cache import UNREADABLE, OpenFiles
 from quorate.runtime.files import sync_dirs, thread_lock
@@ -28,6 +30,10 @@ If this directory exists at startup, all queue files are verified. The name is n
 
 FILE_NAME_BYTES: Final = 143
 """Longest directory name that every file system allows. Most allow 255 bytes, but eCryptfs does not."""
+CHECKSUMMED_UNITS: Final = 4_000
+"""Number of entries of an earlier release that get their checksums in one step."""
+_NEIGHBOURS: Final = 2
+"""A search by position ends beside a corrupt entry that misleads it, which then contradicts the entry after that."""
 
 
 def folder_name(topic: str) -> str:
@@ -93,7 +99,8 @@ class QueueFiles:
         self.file_units = file_units
         self._file_bytes = file_units * UNIT_BYTES
         self._open: OpenFiles[str] = OpenFiles(open_files)
-        self.lost = LostFiles(files, self._file_bytes)
+        self._checksums = QueueChecksums(file_units)
+        self.lost = LostFiles(files, self._file_bytes, self._checksums)
         self._unsynced: dict[str, QueueState] = {}
         """Files written since the last checkpoint."""
         self._have_new_names: set[str] = set()
@@ -141,25 +148,39 @@ class QueueFiles:
         in_files = self.read(queue, start, min(end, first)) if start < min(end, first) else b""
         return in_files + queue.tail[max(0, start - first) * UNIT_BYTES : max(0, end - first) * UNIT_BYTES]
 
-    def checked_position(self, queue: QueueState, offset: int) -> int:
-        """Return the log position at an existing offset, for a decision to delete.
-
-        Entries have no checksums, so this raises UnitsLost unless the position lies between those of its neighbours.
-        """
-        start, end = max(queue.min_offset, offset - 1), min(queue.max_offset, offset + 2)
-        positions: list[int] = [unit[0] for unit in UNIT.iter_unpack(self.units(queue, start, end))]
-        is_last_wrong = end == queue.tail_offset and positions[-1] != queue.last_position
-        if start < queue.tail_offset and (is_last_wrong or positions != sorted(positions)):
-            raise self.reject(queue, start, end)
-        return positions[offset - start]
-
     def read(self, queue: QueueState, start: int, end: int) -> bytes:
-        """Read the ConsumeQueue entries for the queue offsets [start, end) from disk.
+        """Read the ConsumeQueue entries for the queue offsets [start, end) from disk, and verify them.
 
         Raises UnitsLost if a file is damaged, or another OSError.
         """
         if queue.is_unread:
             self._verify_last(queue)
+        if max(start, queue.min_offset) < min(end, queue.checksums_from):
+            self._verify_order(queue, start, end)
+        low, high = self._checksums.span(queue, start, end)
+        units = self._read_unverified(queue, low, high)
+        if corrupt := self._checksums.mismatches(queue, low, units):
+            first = corrupt[0].start // self.file_units * self._file_bytes
+            raise self._lose(queue, first, self._path(queue, first))
+        return units[(start - low) * UNIT_BYTES : (end - low) * UNIT_BYTES]
+
+    def _verify_order(self, queue: QueueState, start: int, end: int) -> None:
+        """Raise UnitsLost unless the entries around [start, end), which lack checksums, are in log order."""
+        low, high = max(queue.min_offset, start - _NEIGHBOURS), min(queue.tail_offset, end + _NEIGHBOURS)
+        ranges = UNIT_RANGE.iter_unpack(self._read_unverified(queue, low, high))
+        if not all(0 <= size <= after - at for (at, size), (after, _size) in pairwise(ranges)):
+            raise self.reject(queue, low, high)
+
+    async def add_checksums(self, queue: QueueState, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
+        """Compute checksums for the newest entries that an earlier release wrote without them. Raises OSError."""
+        start = max(queue.min_offset, (queue.checksums_from - 1) // CHECKSUMMED_UNITS * CHECKSUMMED_UNITS)
+        with suppress(OSError):  # the read below handles it
+            await run_in_thread(self._prefetch, queue, start, start + CHECKSUMMED_UNITS)
+        if queue.min_offset <= start < queue.checksums_from and not queue.gone and not self.lost.has(queue):
+            start, end = self._checksums.span(queue, start, queue.checksums_from + 1)
+            self._checksums.prepend(queue, start, self.read(queue, start, end))
+
+    def _read_unverified(self, queue: QueueState, start: int, end: int) -> bytes:
         at = start * UNIT_BYTES
         stop = end * UNIT_BYTES
         parts: list[bytes] = []
@@ -273,6 +294,7 @@ class QueueFiles:
                 if not write.extends_file:
                     folder = self._folder_of(queue)
                     self._have_new_names |= {folder, folder.rpartition("/")[0], self.folder, self._data_dir}
+                self._checksums.append(queue, write.units)
                 queue.tail_offset += len(write.units) // UNIT_BYTES
                 queue.last_position = int.from_bytes(write.units[-UNIT_BYTES : 8 - UNIT_BYTES])
                 queue.tail = queue.tail[len(write.units) :]
@@ -352,20 +374,18 @@ class QueueFiles:
                 self._warm_up_one(queue, first_position)
 
     def _warm_up_one(self, queue: QueueState, first_position: int) -> None:
-        opened: dict[int, File] = {}  # not the shared cache: the event loop may delete or replace these files
-
         def position_at(offset: int) -> int:
-            at = offset * UNIT_BYTES
-            first = at - at % self._file_bytes
-            if first not in opened:
-                opened[first] = self._files.open(self._path(queue, first))
-            return int.from_bytes(opened[first].pread(UNIT_BYTES, at - first)[:8])
+            start, end = self._checksums.span(queue, offset, offset + 1)
+            return int.from_bytes(self._prefetch(queue, start, end)[(offset - start) * UNIT_BYTES :][:8])
 
-        try:
-            first_untrimmed(first_position, queue.min_offset, queue.tail_offset, position_at)
-        finally:
-            for file in opened.values():
-                file.close()
+        first_untrimmed(first_position, queue.min_offset, queue.tail_offset, position_at)
+
+    def _prefetch(self, queue: QueueState, start: int, end: int) -> bytes:
+        """Read the entries [start, end), or those in the first file, into the page cache. Runs in a thread."""
+        at = start % self.file_units * UNIT_BYTES
+        # Not through the shared cache: the event loop may delete or replace the file meanwhile.
+        with closing(self._files.open(self._path(queue, start * UNIT_BYTES - at))) as file:
+            return file.pread((end - start) * UNIT_BYTES, at)
 
     def _throw_away(self, path: str) -> None:
         """Move a directory into the trash directory, whose contents are deleted later in a background thread."""
@@ -436,6 +456,7 @@ class QueueFiles:
 
     def drop_below(self, queue: QueueState, minimum: int) -> None:
         """Move a queue's files that hold only offsets below `minimum` to the trash directory. Raises OSError."""
+        self._checksums.drop_below(queue, minimum)
         folder = self._folder_of(queue)
         unused = [
             f"{folder}/{name}"

@@ -1,7 +1,7 @@
 """Rebuilds unreadable ConsumeQueue files from the log while the node keeps serving.
 
-If a file is unreadable, missing or truncated, the read fails and the file is renamed. The repair keeps the index
-entries that are still readable. It recovers the rest by scanning the log, where every message record names its queue
+If a file is corrupt, unreadable, missing or truncated, the read fails and the file is renamed. The repair keeps the
+index entries that are intact. It recovers the rest by scanning the log, where every message record names its queue
 and offset. If the process exits before the repair, the next startup rebuilds all queues.
 """
 
@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 import trio
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken
+from broker.storage.queue_checksums import QueueChecksums
 from broker.storage.queue_state import QueueState
 from broker.storage.records import (
     HEAD_BYTES,
@@ -134,10 +135,11 @@ def _visit_records(data: bytes, base: int, visit: Visitor) -> int:
 class LostFiles:
     """Tracks damaged ConsumeQueue files, and rebuilds them from the log."""
 
-    def __init__(self, files: Files, file_bytes: int) -> None:
+    def __init__(self, files: Files, file_bytes: int, checksums: QueueChecksums) -> None:
         self.floor_of: Callable[[str, int], int] = lambda _topic, _queue_id: 0
         self._files = files
         self._file_bytes = file_bytes
+        self._checksums = checksums
         self._lost: dict[str, tuple[QueueState, int]] = {}
         self._is_repairing = False
         self.losses = 0
@@ -201,16 +203,18 @@ class LostFiles:
         first = first_byte // UNIT_BYTES
         count = min(queue.tail_offset - first, self._file_bytes // UNIT_BYTES)
         content, missing = await self._salvage(f"{path}{_ASIDE}", count * UNIT_BYTES)
+        for block in self._checksums.mismatches(queue, first, bytes(content)):
+            missing.update(range(block.start - first, block.stop - first))
 
         def position_of(offset: int) -> int | None:
             """Return the physical offset of the message at a queue offset, or None if it is unknown."""
+            if not queue.min_offset <= offset < queue.max_offset:
+                return None
             if 0 <= offset - first < count:
                 if offset - first in missing:
                     return None
                 found: int = UNIT.unpack_from(content, (offset - first) * UNIT_BYTES)[0]
                 return found
-            if not queue.min_offset <= offset < queue.max_offset:
-                return None
             try:
                 return unit(queue, offset)[0]
             except UnitsLost:
@@ -227,12 +231,13 @@ class LostFiles:
             is_trimmed = 0 < start == log.first_position
             first_kept = min(units, default=wanted[-1] + 1) if is_trimmed else wanted[0]
             first_kept = max(first_kept, self.floor_of(queue.topic, queue.queue_id))  # hidden ones may be gone
-            for offset in [offset for offset in wanted if offset >= first_kept]:
-                if offset not in units:
+            for offset in wanted:
+                if offset >= first_kept and offset not in units:
                     raise InvariantBroken(f"{queue!r} lost the unit at {offset}, and the log has no such message")
                 at = (offset - first) * UNIT_BYTES
-                content[at : at + UNIT_BYTES] = units[offset]
+                content[at : at + UNIT_BYTES] = units[offset] if offset >= first_kept else bytes(UNIT_BYTES)
         await self._write(queue, path, content, run_in_thread)
+        self._checksums.replace(queue, first, bytes(content))  # the entries of deleted messages may differ now
         return True
 
     async def _salvage(self, path: str, nbytes: int) -> tuple[bytearray, set[int]]:

@@ -17,6 +17,8 @@ class QueueState:
     __slots__ = (
         "block_bytes",
         "checked_offsets",
+        "checksums",
+        "checksums_from",
         "delay_ms",
         "dirty",
         "gap",
@@ -77,6 +79,9 @@ class QueueState:
         self.tail = b""
         self.tail_offset = 0
         """Queue offset of the first index entry that is only in memory. All earlier entries are in files."""
+        self.checksums = bytearray()
+        self.checksums_from = 0
+        """The checksums cover the entries from this offset up to `tail_offset` (`broker.storage.queue_checksums`)."""
         self.is_unread = False
         """True if the queue's files have not been verified since startup."""
         self.visible = False

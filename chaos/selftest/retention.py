@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from broker.pop.service import PopService
-from broker.retention import visible
 from broker.retention.expired import ExpiredMessages
 from broker.retention.limits import TopicRetention
 from broker.state.holds import Holds
 from broker.state.reader import MessageReader
-from broker.storage.queue_files import QueueFiles
+from broker.storage.queue_checksums import QueueChecksums
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import DAMAGED_READS, FILLING, INDEX_FLIP
 from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS
@@ -67,8 +66,7 @@ def former_filter_skips_tasks(patch: Any) -> None:
 
 def trim_trusts_index(patch: Any) -> None:
     """Injected bug: A trim rests on ConsumeQueue entries that nothing has checked."""
-    patch.setattr(QueueFiles, "checked_position", lambda files, queue, offset: files.unit(queue, offset)[0])
-    reword(patch, visible, "check_trim", ("visit_queues(queues, check)", "trio.lowlevel.checkpoint()"))
+    patch.setattr(QueueChecksums, "mismatches", lambda *_arguments: [])
 
 
 def _calm(*features: str, **changes: Any) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from attrs import evolve
 
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
+from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, decode_record
 from chaos.sim.full.cluster_checks import check_connections, check_keys, wrong_route
 from chaos.sim.full.deletion_check import DeletionChecker
@@ -446,7 +447,8 @@ class ClusterSystem(ServerSystem):
         A node only notices corruption when it reads the data, so this method reads all of the node's messages.
         """
         await trio.lowlevel.checkpoint()
-        if not (self._world.counts["flips"] or self.has_retained_damage) or self._is_readable(self.victim):
+        counts = self._world.counts
+        if not (counts["flips"] or counts["index_flips"] or self.has_retained_damage) or self._is_readable(self.victim):
             return
         with trio.move_on_at(self._world.time.now + REPAIR_SECONDS):
             while not self._is_readable(self.victim):  # noqa: ASYNC110 - the work of a node, no event to wait for
@@ -455,7 +457,10 @@ class ClusterSystem(ServerSystem):
 
     def _is_readable(self, name: str) -> bool:
         """Return whether a member can read every message in its consume queues."""
-        return name not in self.members() or self._visible.unreadable(name) is None
+        try:
+            return name not in self.members() or self._visible.unreadable(name) is None
+        except UnitsLost:
+            return False
 
     def _places(self, name: str, topic: str) -> dict[Place, int]:
         """Read a topic from the broker `name`, and map each (queue id, offset) to the id of the test message there."""

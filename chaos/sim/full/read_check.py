@@ -13,6 +13,8 @@ from typing import Final
 
 import trio
 
+from broker.storage.queue_files import folder_name
+from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT, decode_record, find_property
 from chaos.sim.full.deletion_check import DeletionChecker
 from chaos.sim.full.plan import INDEX_FLIP
@@ -114,7 +116,7 @@ class ReadChecker:
             system.transfer(name)
             with trio.move_on_at(world.time.now + TRANSFER_SECONDS):
                 await until(lambda: system.leader() == name)
-        flip = self._flip_entry if kind == INDEX_FLIP else self._flip_message
+        flip = self._flip_entries if kind == INDEX_FLIP else self._flip_message
         await until(lambda: not system.is_busy or (system.is_healthy() and flip(self._records(), rng)), PAUSE_SECONDS)
         return self._records() if system.is_busy else {}
 
@@ -144,21 +146,28 @@ class ReadChecker:
         disk.flip_bit(path, at, rng.randrange(8))
         return True
 
-    def _flip_entry(self, records: dict[int, bytes], rng: Random) -> bool:
-        world, name = self._world, self._system.victim
-        disk, queues = world.machines[name].disk, self._system.nodes[name].state.queues
+    def _flip_entries(self, records: dict[int, bytes], rng: Random) -> bool:
+        """Damage the queue of `records`, and one of each other topic, whose readers the workload checks."""
+        queues = self._system.nodes[self._system.victim].state.queues
         queue = queues.get(ARCHIVE, 0)
-        written = [each for each in records if queue is not None and each < queue.tail_offset]
-        if not written:
+        if queue is None or not (written := [each for each in records if each < queue.tail_offset]):
             return False
-        # The first and the last entry have only one neighbour to contradict them.
+        self._flip_entry(queue, written, rng)
+        others = {each.topic: each for each in queues if each.topic != ARCHIVE and each.min_offset < each.tail_offset}
+        for other in others.values():
+            self._flip_entry(other, range(other.min_offset, other.tail_offset), rng)
+        return True
+
+    def _flip_entry(self, queue: QueueState, written: Sequence[int], rng: Random) -> None:
+        world, name = self._world, self._system.victim
+        files = self._system.nodes[name].state.queues.files
+        # Retention decides by the first and the last entry.
         offset, field = rng.choice((written[0], written[-1], rng.choice(written))), rng.choice(list(FLIPPED_BYTES))
-        at = offset % queues.files.file_units * UNIT.size
-        path = f"{queues.files.folder}/{ARCHIVE}/0/{offset * UNIT.size - at:020d}"
+        at = offset % files.file_units * UNIT.size
+        path = f"{files.folder}/{folder_name(queue.topic)}/{queue.queue_id}/{offset * UNIT.size - at:020d}"
         world.note("!!", f"a bit of the {field} of entry {offset} in {path} is flipped")
         world.counts["index_flips"] += 1
-        disk.flip_bit(path, at + rng.choice(FLIPPED_BYTES[field]), rng.randrange(8))
-        return True
+        world.machines[name].disk.flip_bit(path, at + rng.choice(FLIPPED_BYTES[field]), rng.randrange(8))
 
     async def _read(self, records: dict[int, bytes], group: str, rng: Random, unread_s: float) -> None:
         decoded = {offset: decode_record(record) for offset, record in records.items()}

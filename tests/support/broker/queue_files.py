@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from broker.service import ignore_result
@@ -20,6 +21,12 @@ OPTIONS = {"segment_bytes": 65_536, "queue_flush_interval_ms": 5, "queue_file_un
 
 def all_units(broker: Broker) -> bytes:
     return broker.state.queues.units("T", 0, 0, MESSAGES * 2)
+
+
+def flip_bit(path: Path, at: int) -> None:
+    content = bytearray(path.read_bytes())
+    content[at] ^= 1
+    path.write_bytes(content)
 
 
 async def fill(broker: Broker, first: int) -> None:

@@ -1,4 +1,4 @@
-"""A ConsumeQueue entry has no checksum, so a flipped bit in one must not make retention delete messages."""
+"""A flipped bit in a ConsumeQueue entry must not make retention delete messages."""
 
 from pathlib import Path
 
@@ -55,7 +55,7 @@ async def test_a_wrong_position_does_not_mislead_the_search_for_the_minimum_offs
         for _ in range(20):
             await store(node, "jobs", 10, nbytes=SEGMENT_BYTES // 11)
         await log(node, "offsets", [["g", "jobs", 0, 70]])
-        flip(node, "jobs", 126, POSITION, 8 * SEGMENT_BYTES)
         node.group.trim_to(7 * SEGMENT_BYTES)
+        flip(node, "jobs", 126, POSITION, 8 * SEGMENT_BYTES)
         await trio.sleep(40)
         assert node.state.queues.offsets_of("jobs", 0) == (70, 200)

@@ -14,7 +14,7 @@ from broker.storage.key_index import KeysLost
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT_BYTES
 from quorate.runtime.files import RealFile, identity_of
-from tests.support.broker.queue_files import FILE_UNITS, MESSAGES, OPTIONS, all_units, fill
+from tests.support.broker.queue_files import FILE_UNITS, MESSAGES, OPTIONS, all_units, fill, flip_bit
 from tests.support.broker.state_over_raft import running
 from tests.support.env import wait_until
 
@@ -44,10 +44,14 @@ FAULTS: dict[str, Callable[[Path, pytest.MonkeyPatch], object]] = {
     "truncated": lambda path, _patch: os.truncate(path, 1001),
     "removed": lambda path, _patch: path.unlink(),
 }
+QUEUE_FAULTS = FAULTS | {
+    "wrong tag hash": lambda path, _patch: flip_bit(path, 39),
+    "wrong position, and truncated": lambda path, _patch: (flip_bit(path, 27), os.truncate(path, 1001)),
+}
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", QUEUE_FAULTS)
 async def test_units_that_cannot_be_read_are_made_again_without_a_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, number: int
 ) -> None:
@@ -59,7 +63,7 @@ async def test_units_that_cannot_be_read_are_made_again_without_a_stop(
         assert len(before) == MESSAGES * UNIT_BYTES
         path = tmp_path / "consumequeue" / "T" / "0" / f"{number * FILE_UNITS * UNIT_BYTES:020d}"
         queues.files._open.drop_all()  # as of a queue that nobody has read for long
-        FAULTS[fault](path, monkeypatch)
+        QUEUE_FAULTS[fault](path, monkeypatch)
         with pytest.raises(UnitsLost, match="being rebuilt"):
             all_units(broker)
         await broker.put_all([b"later"])  # nothing stops for it
