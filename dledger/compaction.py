@@ -173,7 +173,7 @@ class Compactor:
         self._wake_up = WakeUp()
         self.wake = store.on_retained_damage = self._wake_up.notify
         self._refusal_share = config.disk_watermarks[2]
-        store.kept_free = self._kept_free
+        store.kept_free = lambda: self._kept_free() + live.unsaved_bytes  # a round must wait for checkpoints
         self._log_checked: object = None
         self._files_checked: object = None
         """What the last fruitless measurements depended on."""

@@ -6,6 +6,7 @@ leader step down within about two seconds. The node may lead again once the disk
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 
 from attrs import frozen
@@ -104,7 +105,7 @@ class DiskMonitor:
         """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
         self.full_peer: str | None = None
         """A follower whose disk is so full that this node, as the leader, rejects new client messages."""
-        self.space_end = 0
+        self.space_end = sys.maxsize
         """The position up to which this node and a majority of the voters have space for messages."""
         self.is_reserved = False
         """Whether this node, as the leader, rejects new client messages to leave space for consuming the backlog."""

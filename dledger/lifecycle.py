@@ -483,7 +483,7 @@ class LifeCycle:
             committed=lambda: driver.applier.applied_index,
             is_sure=lambda: not (driver.core.recovering or driver.core.is_new),
             # A leader's trim can be committed only if a member that lags may copy its log.
-            has_trimmed_alone=lambda: driver.retention.lacks_messages and not driver.core.is_leader,
+            lone_trim=lambda: 0 if driver.core.is_leader else driver.retention.lone_trim,
         )
         server = FetchServer(
             env,

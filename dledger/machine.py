@@ -151,6 +151,10 @@ class LiveData(Protocol):
         """Whether the group was formed with the default that a filling disk deletes no needed message."""
 
     @property
+    def unsaved_bytes(self) -> int:
+        """An estimate of the disk space that the next checkpoint needs for what is still only in memory."""
+
+    @property
     def lone_trim(self) -> int:
         """The furthest position to which this node has trimmed without the group. Checkpoints preserve it."""
 

@@ -227,6 +227,11 @@ class Retention:
         return self._local_trim is not None
 
     @property
+    def lone_trim(self) -> int:
+        """The position up to which this node `lacks_messages`, or 0."""
+        return self._local_trim or 0
+
+    @property
     def begin_position(self) -> int:
         """The position where the retained log starts. Older segments may still be on disk, waiting to be deleted."""
         return max(self._store.begin_position, self.trimmed_position)
@@ -304,12 +309,10 @@ class Retention:
         )
         if self._compactor is not None:
             self._compactor.wake()
-        if is_large or self._disk.is_under_pressure:
+        if is_large or self._disk.is_under_pressure or self._is_near_end:
             self._machine.checkpoint_soon()
             if self.is_leader or self._disk.is_under_pressure:
                 self._decide_soon()
-        elif self.is_leader and self._is_near_end:
-            self._decide_soon()
 
     def wanted_by(self, peer: str, shortage: Shortage | int) -> None:
         """Handle the report of a follower whose disk is nearly full.
@@ -445,25 +448,30 @@ class Retention:
 
     async def _may_impose_trim(self) -> bool:
         """Return whether the group may delete what this leader has trimmed alone, which may have become needed."""
-        if self.deletes is not True and self._compactor is not None:
-            if self._applied() < self._store.last_index:
-                return False
-            others = set(self._ages.voters()) - {self._config.node_id}
-            if await self._compactor.live.needs_trimmed() and not await self._catch_up.have_trimmed(others):
-                self._log.error(
-                    "this node lacks old messages that may be needed, and waits for a member that has them",
-                    way_out="start all members and free space on them, or set delete_when_full = true to give them up",
-                )
-                return False
-        return self._local_trim is not None
+        if self.deletes is True or self._compactor is None:
+            return True
+        if self._applied() < self._store.last_index:
+            return False
+        if not await self._compactor.live.needs_trimmed():
+            return self.lacks_messages
+        found = await self._catch_up.peers_starts()
+        starts = [found.get(name) for name in self._ages.voters() if name != self._config.node_id]
+        if any(start is not None and start < self.lone_trim for start in starts):
+            self.is_unfit = True  # so that the member with more messages can be elected
+        elif None in starts:
+            self._log.error(
+                "this node lacks old messages that may be needed, and waits for a member that has them",
+                way_out="start all members and free space on them, or set delete_when_full = true to give them up",
+            )
+        return self.lacks_messages and not self.is_unfit and None not in starts
 
     @property
     def _is_near_end(self) -> bool:
-        return self._disk.space_end - self._store.position_end < DRAIN_SEGMENTS * self._segment_bytes
+        return self._disk.space_end < self._store.position_end + DRAIN_SEGMENTS * self._segment_bytes
 
     async def _is_rest_reserved(self) -> bool:
         """Return whether more needed messages would leave no space to consume them, on a disk of few segments."""
-        if self.deletes != "unneeded" or self._compactor is None or not self._is_near_end:
+        if self.deletes is True or self._compactor is None or not self._is_near_end:
             return False
         needed, end = await self._compactor.live.needed_bytes(), self._store.position_end
         freeable = max(0, self._stored(self._store.begin_position, end) - needed / LIVE_SHARE_TIGHT)
@@ -480,20 +488,14 @@ class Retention:
     async def _decide_for_group(self, wanted: dict[str, Shortage], *, is_manual: bool) -> None:
         config, live = self._config, None if self._compactor is None else self._compactor.live
         changes, now = live and live.changes, await self._situation(wanted)
-        if live is not None and (any(now.rooms(config)) or self._wanted_position):
-            if not await live.hide_finished():
-                return
+        is_settled = True
+        if live is not None and (any(now.rooms(config)) or self._wanted_position or self._disk.is_reserved):
+            is_settled = await live.hide_finished()
             changes, now = live.changes, await self._situation(wanted)
         now = await self._with_ages(now)
-        if wanted or self._disk.full_peer is None:
-            self._disk.advice = now.advice(config)
-        if (peer := now.full_peer()) is not None:
-            if self._disk.full_peer is None:
-                self._log.warning("the disk of a follower is nearly full: client messages are refused", peer=peer)
-            self._disk.full_peer = peer
-            self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
-        elif self._env.clock.monotonic() >= self._refusing_until:
-            self._disk.full_peer = None
+        self._update_rejection(now)
+        if not is_settled:
+            return
         has_garbage = now.holds - now.visible_bytes >= self._segment_bytes  # which that follower then frees too
         released, self._wanted_position = max(self._released, 0 if has_garbage else self._wanted_position), 0
         now = evolve(now, floor=self._machine.trim_floor(), released=released, has_unneeded=live is not None)
@@ -508,6 +510,17 @@ class Retention:
                 plan = decide(config, now, is_manual=is_manual)
         if plan is not None and plan.position > self.begin_position:
             self._propose(plan)
+
+    def _update_rejection(self, now: Situation) -> None:
+        if now.peers or self._disk.full_peer is None:
+            self._disk.advice = now.advice(self._config)
+        if (peer := now.full_peer()) is not None:
+            if self._disk.full_peer is None:
+                self._log.warning("the disk of a follower is nearly full: client messages are refused", peer=peer)
+            self._disk.full_peer = peer
+            self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
+        elif self._env.clock.monotonic() >= self._refusing_until:
+            self._disk.full_peer = None
 
     def _expire(self, live: LiveData, now: Situation, *, is_manual: bool) -> None:
         """Have the state machine hide the expired messages that no trim can reach."""
@@ -667,7 +680,7 @@ class Retention:
     def _removable(self) -> tuple[int, bool]:
         """Return the position before which `_remove` may delete, and whether later segments wait for a checkpoint."""
         store = self._store
-        position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
+        position = max(self.trimmed_at(store.durable_index), self.lone_trim)
         covered = min(self._checkpoints)
         position = min(at for at in (position, self._first_in_use()) if at is not None)
         target = min(position, store.first_position)

@@ -156,6 +156,8 @@ class TopicRetention:
             if self._is_new_group and not self.keeps_needed and not state.raft.older_members(KEEP_NEEDED_SINCE):
                 await self._hider.log([("keep_needed",)])  # the first proposal was rejected
             is_enabled = await self._enable()
+            if is_enabled:
+                await self._record_trims()
             await self._hide_finished()
             await self._apply_topic_limits()
             if is_enabled and expiry is not None:
@@ -164,6 +166,16 @@ class TopicRetention:
             needed = holds.floor()  # a release is final, but a topic may cease to be a work queue and keep its tasks
             if kept := await holds.run_steps(self._first_kept()):
                 state.raft.release_before(min(kept, needed))
+
+    async def _record_trims(self) -> None:
+        """Raise floors over what the group trimmed before it was needed. `needs_trimmed` then finds only lone trims."""
+        state, queues, ops = self._state, self._state.queues, []
+        for topic in sorted(state.holds.trimmed)[:TOPICS_PER_ENTRY]:
+            lows = {each: queues.min_offset(topic, each) for each in queues.queues_of(topic)}
+            rows = {each: low for each, low in lows.items() if low > queues.floor(topic, each)}
+            if rows and state.is_ready_leader and not state.topics.is_pending(topic):
+                ops.append(floor_operation(topic, rows, is_purge=False))
+        await self._hider.log(ops)
 
     async def _enable(self) -> bool:
         """Enable pins and compaction once every member supports them, and return whether they are enabled.
@@ -395,6 +407,10 @@ class TopicRetention:
     @property
     def keeps_needed(self) -> bool:
         return self._state.tables.keep_needed.is_set
+
+    @property
+    def unsaved_bytes(self) -> int:
+        return self._state.checkpoints.unsaved_bytes
 
     @property
     def lone_trim(self) -> int:

@@ -53,6 +53,8 @@ _LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",)
 """The lists that are restored row by row. Decoded at once, they would take several times the memory of their tables."""
 BYTES_AT_ONCE: Final = 16 * 1024
 """Number of checkpoint bytes that are encoded before other tasks get to run."""
+INDEX_BYTES: Final = 68
+"""What a message with one key takes in the ConsumeQueue, the key index and the deduplication window."""
 SOON_INTERVAL_S: Final = 0.75
 """Minimum interval between two explicitly requested checkpoints. It is below the second between two rounds of
 maintenance, or jitter would skip every other round."""
@@ -169,6 +171,7 @@ class Checkpoints:
         self._raft = raft
         self.lone_trim = 0
         """See `dledger.machine.LiveData.lone_trim`."""
+        self._saved_messages = 0
         self.runs = 0
         """Number of times the tables have been loaded. A checkpoint in progress is abandoned if this changes."""
         self.covered_index = 0
@@ -228,7 +231,7 @@ class Checkpoints:
         except (LookupError, TypeError, ValueError, msgspec.MsgspecError) as error:
             raise CheckpointUnusable(f"checkpoint has a table in an unexpected format: {error}") from error
         self._staging.last_store_ms = contents.get("last_store_ms", 0)
-        self._tables.put_messages = contents.get("put_messages", 0)
+        self._tables.put_messages = self._saved_messages = contents.get("put_messages", 0)
         self.lone_trim = contents.get("lone_trim", 0)
 
     def _load_files(self, contents: dict[str, Any]) -> None:
@@ -249,6 +252,11 @@ class Checkpoints:
         indexes.dedup.take_up(window)
 
     # --------------------------------------------------------------------------------------------- taking a checkpoint
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """About how much the next checkpoint adds to the indexes' files, at most."""
+        return INDEX_BYTES * (self._tables.put_messages - self._saved_messages)
 
     def soon(self) -> None:
         """Request a checkpoint at the next periodic maintenance, even if little has changed since the last one."""
@@ -328,7 +336,7 @@ class Checkpoints:
             raise
         if not is_saved or self.runs != run:
             return  # the group has stopped meanwhile, so an older checkpoint and its files stay valid
-        self.saved_index = index
+        self.saved_index, self._saved_messages = index, contents["put_messages"]
         unused = [*indexes.dedup_files.unused(saved), *filter(self._env.files.exists, dropped)]
         indexes.queues.files.throw_away_files(unused)
         await indexes.queues.drop_files(shrunk)
@@ -344,7 +352,7 @@ class Checkpoints:
     def reset(self) -> None:
         """Invalidate any checkpoint in progress. Call this before reloading the tables."""
         self.runs += 1
-        self.lone_trim = 0
+        self.lone_trim = self._saved_messages = 0
         self.covered_index = self.saved_index = 0
         self._rebuild_bounds = None
         self._visible_from = {}

@@ -74,6 +74,8 @@ class Holds:
         """The holds at the last `refresh`, by topic and queue id."""
         self.oldest: tuple[Hold, int | None] | None = None
         """The oldest of them, and its store time if that could be read."""
+        self.trimmed: set[str] = set()
+        """The topics that, at the last `refresh`, would have needed a message before the start of the log."""
         self.long_lived: set[str] = set()
         """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
         self.started: dict[str, dict[int, int]] = {}
@@ -444,10 +446,11 @@ class Holds:
     async def refresh(self) -> None:
         """Update `found` and `oldest`, and let other tasks run meanwhile. Raises OSError."""
         found: dict[tuple[str, int], Hold] = {}
+        trimmed: set[str] = set()
         self.needed_since = self._raft.committed_position
-        if (floor := await self.run_steps(self._search(found, set()))) is None:
+        if (floor := await self.run_steps(self._search(found, trimmed))) is None:
             return
-        self._known, self.found = min(floor, self.needed_since), found
+        self._known, self.found, self.trimmed = min(floor, self.needed_since), found, trimmed
         oldest = min(found.values(), default=None)
         head = None if oldest is None else await self._raft.read_cold(oldest.position, STORE_TIMESTAMP_END)
         self.oldest = None if oldest is None else (oldest, None if head is None else store_timestamp_of(head))

@@ -30,7 +30,7 @@ _SKIPPING_S: Final = 1.0
 """After this long, the caller gets to hide what has been skipped so far."""
 _SAMPLES_PER_SEGMENT: Final = 16
 _ROTATION_SHARE: Final = 0.1
-"""A rotation copies all waiting messages, which is worthwhile if this share of their bytes is cancelled."""
+"""A rotation copies all waiting messages, which is worthwhile if it frees this share of the queue's bytes."""
 _STALLED_S: Final = 30.0
 """A rotation that makes no progress for this long may itself need the space of other messages."""
 
@@ -107,8 +107,8 @@ class CancelledMessages:
         state, clock = self._state, self._state.env.clock
         now_s, begin, current = clock.monotonic(), state.timers.oldest_offset(state.queues), (state.term, fence)
         is_due = current != self._sampled_for or now_s >= self._sample_at
-        if not self._rotate_to and is_due and self._may_have_timers(fence):
-            if await self._cancelled_share(begin) >= _ROTATION_SHARE:
+        if not self._rotate_to and is_due:
+            if await self._is_worthwhile(begin, fence):
                 self._rotate_to, self._progress = state.queues.max_offset(TIMER_TOPIC, 0), (begin, clock.monotonic())
             self._sampled_for, self._sample_at = current, now_s + PAUSE_PER_SCAN * (clock.monotonic() - now_s)
         if begin >= self._rotate_to:
@@ -119,17 +119,18 @@ class CancelledMessages:
             self._progress = begin, now_s
         return now_s >= self._progress[1] + _STALLED_S
 
-    async def _cancelled_share(self, begin: int) -> float:
-        """Estimate which share of the bytes of the undelivered timer messages is cancelled."""
-        state = self._state
+    async def _is_worthwhile(self, begin: int, fence: int) -> bool:
+        """Estimate whether enough bytes of the timer queue are delivered or cancelled, and at least half a segment."""
+        state, may_be_cancelled = self._state, self._may_have_timers(fence)
         stride = state.config.group.segment_bytes // _SAMPLES_PER_SEGMENT
-        rest = total = cancelled = 0
+        rest = total = garbage = 0
         for offset in range(begin, state.queues.max_offset(TIMER_TOPIC, 0), _STEP_UNITS):
             delivered = state.timers.delivered
             for position, size, due_ms in self._units(TIMER_TOPIC, 0, offset):
-                if (due_ms, position) > delivered and (rest := rest + size) >= stride:
+                if (rest := rest + size) >= stride:
                     weight, rest = divmod(rest, stride)
                     total += weight
-                    cancelled += weight * await self._is_cancelled(position)
+                    if (due_ms, position) <= delivered or (may_be_cancelled and await self._is_cancelled(position)):
+                        garbage += weight
             await trio.lowlevel.checkpoint()
-        return cancelled / max(1, total)
+        return garbage >= max(_ROTATION_SHARE * total, _SAMPLES_PER_SEGMENT / 2)

@@ -468,11 +468,11 @@ class TimerService:
         """Copy up to 256 KiB of the oldest undelivered messages to the end of the timer queue."""
         begin = self._begin
         units: list[Unit] = []
-        total = 0
+        total, most = 0, min(_ROTATION_BYTES, self._state.config.group.entry_bytes_max // 2)
         for position, size, due_ms in UNIT.iter_unpack(self._units(begin, min(_BATCH_UNITS, self._rotate_to - begin))):
             is_waiting = (due_ms, position) > self._timers.delivered
             total += size if is_waiting else 0
-            if (is_waiting and due_ms <= now_ms + _SOON_MS) or (units and total > _ROTATION_BYTES):
+            if (is_waiting and due_ms <= now_ms + _SOON_MS) or (units and total > most):
                 break
             units.append((position, size, due_ms))
         if not units:

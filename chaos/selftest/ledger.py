@@ -102,7 +102,7 @@ def entries_deleted_during_install(patch: Any) -> None:
 
 def trimmed_log_offered(patch: Any) -> None:
     """Injected bug: A node that has trimmed alone offers its log for an install."""
-    reword(patch, LogSource, "_manifest", ("self._has_trimmed_alone()", "False"))
+    reword(patch, LogSource, "_manifest", ("self._lone_trim()", "0"))
 
 
 def install_forgets_vote(patch: Any) -> None:

@@ -354,9 +354,10 @@ class Leadership:
 
     def update_space(self) -> None:
         """Tell the peers how far this node has space for messages, and take their reports into account."""
+        if not self._disk.usage.total:  # a starting node has not measured its disk yet
+            return
         own = self._disk.last_fitting_base(self._core.config.segment_bytes, self._store.kept_free())
-        if self._disk.usage.total:  # a starting node has not measured its disk yet
-            self._peers.announce_space(own, is_urgent=self._disk.is_under_pressure)
+        self._peers.announce_space(own, is_urgent=self._disk.is_under_pressure)
         voters = self._core.membership.voting_peers
         ends = sorted(self._peers.space_ends(voters), reverse=True)
         self._disk.space_end = min([own, *ends[: majority(len(voters) + 1) - 1]])

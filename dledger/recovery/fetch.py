@@ -111,14 +111,14 @@ class LogSource:
         committed: Callable[[], int],
         is_sure: Callable[[], bool],
         faults: Sequence[FaultyRange] = (),
-        has_trimmed_alone: Callable[[], bool] = lambda: False,
+        lone_trim: Callable[[], int] = int,
     ) -> None:
         """Create a source that reads from the log `store`.
 
         `committed()` returns the index up to which segments may be served. `is_sure()` returns whether this node
         certainly still has every entry that it acknowledged. `faults` lists the log's damaged ranges. A damaged log
-        serves its intact entries and retained data, but no segments or checkpoints. `has_trimmed_alone()` returns
-        whether this node lacks old data that the group still keeps. It then offers no copy of its log.
+        serves its intact entries and retained data, but no segments or checkpoints. `lone_trim()` returns up to
+        where this node lacks old data that the group still keeps, or 0. It then offers no copy of its log.
         """
         self._env = env
         self._folder = folder
@@ -127,7 +127,7 @@ class LogSource:
         self._committed = committed
         self._is_sure = is_sure
         self._faults = faults
-        self._has_trimmed_alone = has_trimmed_alone
+        self._lone_trim = lone_trim
         self._monotonic = env.clock.monotonic
         self._checkpoints: dict[str, _Sent] = {}
         """The checkpoint that each peer is fetching. Peers with the same checkpoint share its bytes."""
@@ -182,8 +182,8 @@ class LogSource:
 
     async def _manifest(self) -> FetchResponse:
         await trio.lowlevel.checkpoint()
-        if self._has_trimmed_alone():
-            return FetchResponse(FetchStatus.BUSY, reason=TRIMMED_ALONE)
+        if position := self._lone_trim():
+            return FetchResponse(FetchStatus.BUSY, total=position, reason=TRIMMED_ALONE)
         manifest = committed_manifest(self._store, self._segment_bytes, self._committed())
         if manifest is None:
             return FetchResponse(FetchStatus.BUSY, reason="nothing is committed yet")

@@ -25,7 +25,7 @@ import trio
 from attrs import evolve, frozen
 
 from dledger.errors import LogDamaged
-from dledger.recovery.fetch import CHUNK_BYTES_MAX, PER_PEER_MAX, TRIMMED_ALONE, FetchClient, FetchResponse
+from dledger.recovery.fetch import CHUNK_BYTES_MAX, PER_PEER_MAX, FetchClient, FetchResponse
 from dledger.store.checkpoint import Checkpoint, unpack_checkpoint
 from dledger.store.incoming import (
     INCOMING_FOLDER,
@@ -58,6 +58,14 @@ PAUSE_SECONDS_MAX = 2.0
 
 class _Failed(Exception):
     """A peer cannot supply the segments now. The message gives the reason."""
+
+
+class _TrimmedAlone(_Failed):
+    """The peer lacks what the group still keeps before `position`."""
+
+    def __init__(self, reason: str, position: int) -> None:
+        super().__init__(reason)
+        self.position = position
 
 
 class _Outdated(_Failed):
@@ -205,16 +213,17 @@ class Installer:
         self._offered = offered if is_whole else None
         return offered
 
-    async def offers(self) -> dict[str, Manifest | None]:
-        """Return the list of files of each peer that serves and has all of its files, or None if it trimmed alone."""
-        offers: dict[str, Manifest | None] = {}
+    async def offers(self) -> dict[str, Manifest | int]:
+        """Return the list of files of each peer that serves and has all of them, or how far it has trimmed alone."""
+        offers: dict[str, Manifest | int] = {}
         for source in self._client.sources():
             try:
                 if (offer := await self._ask_for_offer(source)) is self._offered:
                     offers[source] = offer
-            except _Failed as error:
-                if str(error).endswith(TRIMMED_ALONE):
-                    offers[source] = None
+            except _TrimmedAlone as error:
+                offers[source] = error.position
+            except _Failed:
+                continue
         self._release_leases()
         return offers
 
@@ -469,13 +478,15 @@ class SegmentCatchUp:
 
     async def compare_with_peers(self) -> None:
         """Show the peers' logs to `adopt`, on a node that replication cannot bring to their state."""
-        offers = await self._make_installer().offers()
+        found = await self._make_installer().offers()
+        offers = {name: None if isinstance(each, int) else each for name, each in found.items()}
         if any(offers.values()) and not self._downloading.locked():
             self._adopt(offers)
 
-    async def have_trimmed(self, peers: set[str]) -> bool:
-        """Return whether all of `peers` respond that they have trimmed alone."""
-        return peers <= {name for name, offer in (await self._make_installer().offers()).items() if offer is None}
+    async def peers_starts(self) -> dict[str, int]:
+        """Return the position at which the log of each responding peer begins."""
+        offers = await self._make_installer().offers()
+        return {name: each if isinstance(each, int) else each.retained_range[0] for name, each in offers.items()}
 
     def need(self, first_index: int) -> None:
         """Start fetching the entries before `first_index` in the background, as whole segments.
@@ -567,7 +578,8 @@ def _end_of_switch(files: Files, folder: str) -> int | None:
 
 def _checked(response: FetchResponse, segment_bytes: int) -> Manifest:
     if not response.is_ok:
-        raise _Failed(f"manifest: {response.reason}")
+        reason = f"manifest: {response.reason}"
+        raise _TrimmedAlone(reason, response.total) if response.total else _Failed(reason)
     try:
         manifest = decode_manifest(response.data)
     except ValueError as error:

@@ -228,7 +228,8 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     crc: Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)] = 0
     """crc32 of this piece."""
     total: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
-    """The size of the whole checkpoint, if this response carries part of one."""
+    """The size of the whole checkpoint, if this response carries part of one. If a manifest is refused because the
+    responder has trimmed alone, the position at which its log begins."""
     identity: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
     """The checksum of the whole checkpoint, if this response carries part of one."""
     reason: Annotated[str, msgspec.Meta(max_length=500)] = ""

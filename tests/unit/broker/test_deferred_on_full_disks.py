@@ -10,7 +10,7 @@ import quorate
 from dledger.errors import DiskNearlyFull
 from quorate.remoting.codes import TIMER_TOPIC
 from tests.support.broker.compaction import NO_WINDOW
-from tests.support.broker.small_disks import PART, fill_to, interleave, small_disks
+from tests.support.broker.small_disks import DELETING, PART, fill_to, interleave, small_disks
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL
 from tests.support.client.jobs import WORK, declare, expire, finish_all, out, receive
 from tests.support.client.whole_cluster import whole_cluster
@@ -173,3 +173,46 @@ async def test_a_rotation_without_space_does_not_block_deletion(tmp_path, monkey
         with no_space(node):
             fill_to(foreign, node, 0.91)
             await wait_until(lambda: node.state.queues.min_offset("events", 0), limit=45)
+
+
+async def test_a_rotation_keeps_waiting_timers(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("events", queues=1)
+        for _ in range(15):
+            await mq.send("jobs", BODY, delay=55)
+        for _ in range(30):
+            await mq.send("events", BODY, delay=2.5)
+        await trio.sleep(70)
+        assert (len(await finish_all(mq, "g")), cluster.nodes["n0"].broker.expired.of("g", "jobs")) == (15, 0)
+
+
+async def test_deleting_the_topic_of_the_timers_ends_the_rejection(tmp_path, monkeypatch):
+    small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("reminders", queues=1)
+        with suppress(quorate.SendFailed):
+            while True:
+                await mq.send("reminders", BODY, delay=86_400)
+                await trio.sleep(0.05)
+        await mq.admin.delete_topic("reminders")
+        await wait_until(lambda: not node.group.statistics().disk_rejection, limit=60, every=1)
+
+
+async def test_delivered_timers_go_before_tasks(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("soon", queues=1, attributes=WORK)
+        await mq.admin.create_group("h", topics=["soon"])
+        await interleave(node, 3, jobs=10)
+        for number in range(130):
+            await (mq.send("jobs", BODY, delay=86_400) if number < 70 else mq.send("soon", BODY, delay=2.5))
+        assert len(await finish_all(mq, "h", "soon")) == 60
+        await trio.sleep(45)
+        fill_to(foreign, node, 0.88)
+        await trio.sleep(45)
+        assert node.broker.expired.of("g", "jobs") == 0

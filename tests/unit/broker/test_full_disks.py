@@ -7,6 +7,7 @@ import pytest
 import trio
 
 import quorate
+from broker.storage.records import UNIT_BYTES
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
 from tests.support.broker.compaction import NO_WINDOW, after_scans
@@ -212,8 +213,9 @@ async def test_a_new_group_keeps_needed_messages_although_its_first_proposal_was
         assert not rejections
 
 
-async def test_a_small_disk_that_sends_have_filled_has_space_for_the_copies_of_due_messages(tmp_path, foreign):
-    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, _cluster):
+@pytest.mark.parametrize("deletes", ["auto", False])
+async def test_a_small_disk_that_sends_have_filled_has_space_for_the_copies_of_due_messages(tmp_path, foreign, deletes):
+    async with whole_cluster(tmp_path, group={**SMALL, "delete_when_full": deletes}, **NO_WINDOW) as (mq, _, _cluster):
         await declare(mq, 0, WORK, "g")
         rng, sent = random.Random(0), 0
         with suppress(quorate.SendFailed):
@@ -244,3 +246,14 @@ async def test_no_trim_may_pass_a_pop_that_is_not_committed_yet(tmp_path, orderl
             await receive(inbox)
             assert floors[0] == node.state.queues.first_position("jobs", 0, 0)
         assert not node.state.holds.popping
+
+
+async def test_the_log_leaves_space_for_the_indexes_that_are_only_in_memory(tmp_path, foreign):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await store(node, "jobs", 300, nbytes=1)
+        kept_free = node.group._driver.store.kept_free
+        before = kept_free()
+        await node.state.checkpoints.save()
+        assert before - kept_free() >= 300 * UNIT_BYTES

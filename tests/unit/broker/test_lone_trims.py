@@ -5,7 +5,7 @@ import trio
 
 import quorate
 from dledger.store.log_store import LogStore
-from tests.support.broker.compaction import NO_WINDOW, after_scans
+from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
 from tests.support.client.jobs import HELD, WORK, declare, finish_all
@@ -212,3 +212,60 @@ async def test_the_group_follows_its_trim_unless_the_messages_are_held_by_then(t
         await cluster.start(first)
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()))
         assert (cluster.nodes[await cluster.leader()].state.queues.min_offset("jobs", 0) == 0) == is_held
+
+
+async def test_an_old_trim_of_the_group_does_not_block_a_lone_trim(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, other = (each for each in cluster.nodes if each != first)
+        node, leader = cluster.nodes[name], cluster.nodes[first]
+        await declare(mq, 0, {}, "g")
+        await mq.admin.create_topic("audit", queues=1)
+        await cluster.kill(other)
+        await interleave(leader, 1, audit=3)
+        await interleave(leader, 5, jobs=10)
+        leader.group.trim_to(SEGMENT_BYTES, is_forced=False)  # as retention_hours does
+        await after_scans(lambda: node.group.first_position)
+        await mq.admin.create_topic("audit", attributes=KEPT)
+        await trio.sleep(12)
+        await interleave(leader, 16, jobs=10)
+        await cluster.kill(first)
+        await trim_alone(foreign, node)
+        foreign.clear()
+        await cluster.start(other)
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=200)
+
+
+async def test_a_member_that_trimmed_less_keeps_the_held_messages(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        names = [each for each in cluster.nodes if each != first]
+        await declare(mq, 0, {}, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(cluster.nodes[first], 2, events=10)
+        await interleave(cluster.nodes[first], 18, jobs=10)
+        await trio.sleep(12)
+        for name in names:
+            cluster.nodes[name].group._driver.disk.is_full = True
+        await trio.sleep(1)
+        await cluster.kill(first)
+        await trim_alone(foreign, *(cluster.nodes[name] for name in names))
+        foreign.clear()
+        node = await cluster.start(first)
+        await after_scans(lambda: node.group.is_ready_leader)
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        for name in names:
+            await cluster.kill(name)
+        await trio.sleep(5)
+        await trim_alone(foreign, node)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 180)
+        await cluster.kill(first)
+        foreign.clear()
+        for name in names:
+            await cluster.start(name)
+        await trio.sleep(60)
+        node = await cluster.start(first)
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=400)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 180), node.broker.expired.of("g", "jobs")
