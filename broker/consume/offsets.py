@@ -14,6 +14,7 @@ from broker.consume.long_poll import LongPollTable
 from broker.consume.pop_waits import PopWaits
 from broker.consume.recreated_topics import RecreatedTopics
 from broker.consume.subscribers import Subscribers
+from broker.consume.task_reads import TaskReads
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
 from broker.service import LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure, is_backpressure
@@ -133,8 +134,7 @@ class OffsetService:
         self._flush_pops = flush_pops
         self._jobs = jobs
         self._subscribers = subscribers
-        self._pulled_with: dict[tuple[str, QueueKey], int] = {}
-        """By client address and queue of a work queue, a hash of the filters of the latest pull. Oldest first."""
+        self.tasks = TaskReads(state, clients, subscribers)
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
@@ -164,31 +164,10 @@ class OffsetService:
     # --------------------------------------------------------------------------------------------------- committing
 
     def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> None:
-        """Record the filters of a pull from a work queue. After a change, each reader starts at the group's offset."""
-        self._subscribers.note_filter(*key[:2], filters)
-        reader, used, offsets = (caller.peer_text, key), hash(str(filters)), self._state.offsets
-        is_new = self._pulled_with.pop(reader, None) != used
-        if is_new and self._subscribers.is_changing(*key) and self.resets.get(*key) is None:
-            reached = offsets.uncommitted(*key) or offsets.query(*key)
-            if reached is not None and offset > reached:
-                self.resets.put(*key, reached)
-        self._pulled_with[reader] = used
-        if len(self._pulled_with) > PULLED_MAX:
-            del self._pulled_with[next(iter(self._pulled_with))]
-
-    def validate_advance(self, caller: Caller, key: QueueKey, offset: int) -> Failure | None:
-        """Reject an offset in a work queue that the caller may have reached with one of its group's former filters.
-
-        The log would attribute it to the present filter, so that the skipped tasks would count as received.
-        """
-        state, (group, topic, _queue_id) = self._state, key
-        is_changing = state.holds.is_work_queue(topic) and self._subscribers.is_changing(*key)
-        if not is_changing or offset <= (state.offsets.query(*key) or 0):
-            return None
-        if self._pulled_with.get((caller.peer_text, key)) == hash(str(self._subscribers.filter_of(group, topic))):
-            return None
-        message = f"group {group} now reads the work queue {topic} with another filter: pull with that, then commit"
-        return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
+        """Record the filters of a pull from a work queue. After a change, each member starts at the group's offset."""
+        start = self.tasks.note_pull(caller, key, offset, filters)
+        if start is not None and self.resets.get(*key) is None:
+            self.resets.put(*key, start)
 
     def update(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
@@ -203,17 +182,18 @@ class OffsetService:
         if offset < 0:  # the Node client sends -1 before its first message
             return True
         if self._state.holds.is_work_queue(topic):
-            key = group, topic, queue_id
-            return self.validate_advance(caller, key, offset) or self._update_work_queue(*key, offset) or True
+            return self._update_work_queue(caller, group, topic, queue_id, offset) or True
         self._state.offsets.update(group, topic, queue_id, offset)
         return True
 
-    def _update_work_queue(self, group: str, topic: str, queue_id: int, offset: int) -> Failure | None:
+    def _update_work_queue(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> Failure | None:
         """Buffer an offset so that it neither repeats finished tasks nor skips those that are yet to be sent."""
         state, key = self._state, (group, topic, queue_id)
         if offset > (end := self._queues.max_offset(topic, queue_id)):
             message = f"queue {queue_id} of the work queue {topic} ends at {end}: commit at most that, not {offset}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        if (failure := self.tasks.advance(caller, key, offset)) is not None:
+            return failure
         offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)
         if stored is None:
             self._subscribers.subscribe(group, topic)  # or it would read its other queues from their first messages

@@ -38,6 +38,7 @@ from broker.service import LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
+from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
 from broker.stats import BrokerStats
 from broker.storage.queue_repair import UnitsLost
@@ -58,6 +59,7 @@ RANGE_WORTH_ITS_OWN_WRITE: Final = 16_384
 
 Copying small pieces is cheaper than writing each one to the socket.
 """
+_NOT_LATEST: Final = Failure(ErrorCode.SUBSCRIPTION_OUTDATED, "the consumer's subscription not latest")
 
 
 class PullRequest(Struct, gc=False):
@@ -162,8 +164,6 @@ class _Pull(Struct):
     low: int = 0
     high: int = 0
     """The queue's minimum and maximum offset at the start of the current attempt."""
-    has_own_filter: bool = True
-    """False if the filter is another member's, because the caller has sent none."""
 
 
 class PullService:
@@ -220,17 +220,32 @@ class PullService:
         key = request.group, request.topic, request.queue_id
         self._offsets.pulled[key] = request.offset
         filters, subscribers = None, self._groups.subscribers
-        if request.has_subscription and self._state.holds.is_work_queue(request.topic):
+        if request.has_subscription and self._takes_tasks(request):
             used = as_filters(request.expression_type, request.expression)
-            if self._raft.is_ready_leader and pull.has_own_filter:
+            if self._raft.is_ready_leader:
                 self._offsets.note_pull(caller, key, request.offset, used)
-            elif subscribers.is_new_filter(*key[:2], used) or (pull.has_own_filter and subscribers.is_changing(*key)):
-                subscribers.note_filter(*key[:2], filters := used)
+                pull.done = partial(self._tasks_served, caller, key, used, done)
+            elif subscribers.is_new_filter(*key[:2], used) or subscribers.is_changing(*key):
+                filters = used
         if request.commit_offset >= 0 and self._raft.is_ready_leader:
             self._offsets.update(caller, *key, request.commit_offset)
         if self._raft.is_ready_leader or not self._ask_leader(pull, filters):
             self._attempt(pull)
         return Filtering.TAGS if pull.sql92 is None else Filtering.SQL92
+
+    def _takes_tasks(self, request: PullRequest) -> bool:
+        """Return whether a pull reads a work queue for a group whose offsets the broker keeps."""
+        if not self._state.holds.is_work_queue(request.topic):
+            return False
+        group = self._groups.clients.consumer_group(request.group)
+        return group is None or group.message_model != "BROADCASTING"
+
+    def _tasks_served(
+        self, caller: Caller, key: QueueKey, filters: Filters, done: Callback[PullResult], result: PullResult | Failure
+    ) -> None:
+        if isinstance(result, PullResult) and result.status is not PullStatus.MOVED:
+            self._offsets.tasks.note_served(caller, key, result.next_offset, filters)
+        done(result)
 
     def resume(
         self,
@@ -321,7 +336,7 @@ class PullService:
                 f"queueId[{request.queue_id}] is illegal, topic:[{request.topic}] "
                 f"topicConfig.readQueueNums:[{topic.read_queue_nums}] consumer:[{pull.caller.peer_text}]",
             )
-        if self._state.holds.is_work_queue(request.topic) and (failure := self._agree_on_filter(pull)) is not None:
+        if self._takes_tasks(request) and (failure := self._agree_on_filter(pull)) is not None:
             return failure
         if not request.has_subscription:
             return self._use_subscription(pull, group)
@@ -339,27 +354,27 @@ class PullService:
         Any other member's pull gets that member's own filter, because clients drop what that does not match.
         """
         request, group = pull.request, self._groups.clients.consumer_group(pull.request.group)
-        if group is not None and group.message_model == "BROADCASTING":
-            return None
-        own = group.reported_by(pull.caller, request.topic) if group else None
-        reported, subscribers = group.newest_reported(request.topic) if group else [], self._groups.subscribers
-        used = own or next(iter(reported), None)
+        key, subscribers = (request.group, request.topic), self._groups.subscribers
+        own, reported = group.reported_by(pull.caller, request.topic) if group else None, subscribers.reported(*key)
         members: Iterable[Filters] = (each.filters for each in reported)
-        if used and (own or not request.has_subscription):
-            filters = used.filters
-        elif request.has_subscription and (reported or request.subscription_version):  # no heartbeat has come yet
+        if not request.has_subscription:
+            if own is None:  # its filter is unknown until its heartbeat
+                return _NOT_LATEST if any(members) or self._state.tables.task_readers.has_had_filter(*key) else None
+            if own.version < request.subscription_version:
+                return _NOT_LATEST
+            request.has_subscription = request.has_reported_filter = True
+            request.expression_type, request.expression = own.expression_type, own.expression
+        elif own and request.has_reported_filter and own.expression != request.expression:
+            return _NOT_LATEST
+        if own and reported:
+            filters = own.filters
+        elif reported or (request.subscription_version and subscribers.is_deployed(*key)):  # no heartbeat has come yet
             members = chain([filters := as_filters(request.expression_type, request.expression)], members)
         else:
             return None  # a program that pulls by hand may choose any filter for each pull
-        if filters != subscribers.agreed_filter(request.group, request.topic, members):
+        if filters != subscribers.agreed_filter(*key, members):
             message = f"a newer member reads the work queue {request.topic} with another filter: give all the same"
             return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, message)
-        if used and request.has_reported_filter and used.expression != request.expression:
-            return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, "the consumer's subscription not latest")
-        if used and not request.has_subscription and used.version >= request.subscription_version:
-            request.has_subscription = request.has_reported_filter = True
-            pull.has_own_filter = own is not None
-            request.expression_type, request.expression = used.expression_type, used.expression
         return None
 
     def _use_subscription(self, pull: _Pull, config: SubscriptionGroupConfig) -> Failure | None:
@@ -380,7 +395,7 @@ class PullService:
                 request.expression = ALL
                 return None
             # Clients do not evaluate SQL92, and the older expression could skip messages that the newer one matches.
-            return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, "the consumer's subscription not latest")
+            return _NOT_LATEST
         if is_tag_type(subscription.expression_type):
             request.expression = subscription.expression
             return None

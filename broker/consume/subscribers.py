@@ -21,6 +21,7 @@ from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
+    from broker.consume.subscriptions import Subscription
     from broker.state.machine import BrokerState
 
 RETRY_S: Final = 0.5
@@ -96,6 +97,19 @@ class Subscribers:
         noting = self._noting.get((group, topic))
         return noting[1] if noting else self._state.tables.task_readers.is_changing(group, topic, queue_id)
 
+    def reported(self, group: str, topic: str) -> list[Subscription]:
+        """Return the subscriptions by which a group's members read a topic, newest first."""
+        if (connected := self._clients.consumer_group(group)) is None:
+            return []
+        # Java's manual pull consumer reports `*` without a version, whatever it pulls.
+        is_pushed = connected.consume_type != "CONSUME_ACTIVELY"
+        return [each for each in connected.newest_reported(topic) if is_pushed or each.version or each.filters]
+
+    def is_deployed(self, group: str, topic: str) -> bool:
+        """Return whether members read a work queue. Unlike programs that pull by hand, they can wait and go back."""
+        is_logged = (group, topic) not in self._noting and self._state.tables.task_readers.is_deployed(group, topic)
+        return is_logged or bool(self.reported(group, topic))
+
     def agreed_filter(self, group: str, topic: str, used: Iterable[Filters]) -> Filters:
         """Return which of the filters that a group's members use, newest first, may pull from a work queue.
 
@@ -136,7 +150,7 @@ class Subscribers:
             self._noting[key] = filters, is_change
             self._clients.changes += 1  # a cached pull would continue with a former filter unnoticed
             state.proposer.log_offsets()  # these were reached with the former filters
-            state.proposer.propose_op(("task_filter", *key, filters, *ends), logged)
+            state.proposer.propose_op(("task_filter", *key, filters, bool(self.reported(*key)), *ends), logged)
 
     def resize(self, topic: str, old: int, new: int) -> str | None:
         """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.

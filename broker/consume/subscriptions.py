@@ -72,9 +72,12 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
 
 
 def as_filters(kind: str | None, expression: str | None) -> Filters:
-    """Return a consumer's filter as [[type, expression]], or an empty list if it matches everything."""
+    """Return a consumer's filter as [[type, expression]], or an empty list if it matches everything.
+
+    Remoting clients take the `*` in `a || *` for a tag, and drop the other messages that the broker sends them.
+    """
     is_tags = is_tag_type(kind)
-    if not expression or (is_tags and tag_hashes(expression) is None):
+    if not expression or (is_tags and set(split_tags(expression)) <= {ALL}):
         return []
     return [[TAG, "||".join(sorted(set(split_tags(expression))))] if is_tags else [SQL92, expression]]
 

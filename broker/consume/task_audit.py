@@ -5,6 +5,7 @@ The floors of a filtered work queue wait until its skipped tasks have been count
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,11 +21,28 @@ from quorate.runtime.clock import next_tick
 if TYPE_CHECKING:
     from broker.state.holds import Steps
     from broker.state.machine import BrokerState
+    from broker.state.task_readers import Credit
 
 INTERVAL_S: Final = 10.0
 SUCCESSOR_WAIT_MS: Final = 600_000
 """A waiting task keeps the finished ones behind it, which a new group repeats, so the wait is short."""
 COMPARISONS_AT_ONCE: Final = 1_024
+_EVERYTHING: Final = AnyFilter([])
+
+
+class _Reader:
+    """The filters with which one group has read a queue from `first` on."""
+
+    def __init__(self, passed: Iterable[Credit], first: int) -> None:
+        self._spans: list[tuple[range, set[int], AnyFilter | None]] = []
+        for start, end, filters, excluded in passed:
+            if end > first:
+                used = None if filters is None else AnyFilter(filters) if filters else _EVERYTHING
+                self._spans.append((range(start, end), set(excluded), used))
+        self.size = sum(used.size if used else 1 for _span, _excluded, used in self._spans)
+
+    def filter_at(self, offset: int) -> AnyFilter | None:
+        return next((used for span, excluded, used in self._spans if offset in span and offset not in excluded), None)
 
 
 class TaskAudit:
@@ -108,22 +126,21 @@ class TaskAudit:
         """
         state, count = self._state, 0
         groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
-        spans = [each for group in groups for each in self._table.spans(group, topic, queue_id)]
-        unfiltered = [span for span, filters in spans if not filters]
-        filtered = [(span, AnyFilter(filters)) for span, filters in spans if filters and span.stop > offsets.start]
+        readers = [_Reader(self._table.credits(group, topic, queue_id), offsets.start) for group in groups]
         now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None) or 0
         is_awaited = now_ms < self._table.deleted_ms.get(topic, 0) + SUCCESSOR_WAIT_MS
         departed = [AnyFilter(self._table.filter_of(each, topic)) for each in state.holds.departed(topic) if is_awaited]
-        step = max(1, COMPARISONS_AT_ONCE // (1 + len(unfiltered) + sum(each.size for _span, each in filtered)))
+        step = max(1, COMPARISONS_AT_ONCE // (1 + sum(each.size for each in readers)))
         for offset in offsets:
             if not offset % step:
                 await trio.lowlevel.checkpoint()
-            if any(offset in span for span in unfiltered):
+            used = [each for reader in readers if (each := reader.filter_at(offset)) is not None]
+            if _EVERYTHING in used:
                 continue
             if not (data := await state.reader.read_queued(state.queues, topic, queue_id, offset)):
                 return count, offset
             properties = data, properties_start(data, 0), len(data)
-            if not any(offset in span and each.matches(*properties) for span, each in filtered):
+            if not any(each.matches(*properties) for each in used):
                 if any(each.matches(*properties) for each in departed):
                     return count, offset
                 count += 1

@@ -7,6 +7,7 @@ are, and nothing is read or returned before that.
 from __future__ import annotations
 
 import struct
+from collections.abc import Collection
 from errno import EIO
 from itertools import accumulate, pairwise
 from operator import itemgetter
@@ -44,6 +45,8 @@ class MessageFilter:
     sql92: Filter | None = None
     own: Filter | None = None
     """If set, `sql92` covers the whole group, and the pop stops in front of a message that only others want."""
+    offsets: Collection[int] = ()
+    """The queue offsets of messages that match whatever `codes` says."""
 
 
 @define
@@ -209,7 +212,7 @@ class Selector:
             if wanted.sql92 is not None:
                 self._select_by_sql92(selection, wanted.sql92, messages_max, bytes_max)
             else:
-                self._select_by_tags(selection, wanted.codes, messages_max, bytes_max, queue, end)
+                self._select_by_tags(selection, wanted, messages_max, bytes_max, queue, end)
         except OSError as error:
             if error.errno not in TRANSIENT_ERRNOS and error.errno != EIO:
                 raise
@@ -230,14 +233,14 @@ class Selector:
     def _select_by_tags(
         self,
         selection: Selection,
-        codes: frozenset[int] | None,
+        wanted: MessageFilter,
         messages_max: int,
         bytes_max: int,
         queue: QueueState,
         end: int,
     ) -> None:
         scan_end = min(selection.next_offset + UNITS_SCANNED_MAX, end)
-        messages = selection.messages
+        messages, codes = selection.messages, wanted.codes
         step = messages_max
         nbytes = 0
         pending = self._state.in_flight.units_of(queue) if scan_end > queue.max_offset else b""
@@ -250,7 +253,7 @@ class Selector:
                 count = min(count, -staged)
                 units = self._queues.units(selection.topic, selection.queue_id, first, count)
             for offset, (position, size, tags_code) in enumerate(UNIT.iter_unpack(units), first):
-                if codes is None or (tags_code & 0xFFFFFFFF) in codes:
+                if codes is None or (tags_code & 0xFFFFFFFF) in codes or offset in wanted.offsets:
                     nbytes += size
                     if nbytes > bytes_max and messages:
                         selection.next_offset = offset
@@ -319,7 +322,9 @@ class OrderedSelector:
     expires.
     """
 
-    def __init__(self, state: BrokerState, waits: PopWaits, selector: Selector) -> None:
+    def __init__(self, state: BrokerState, waits: PopWaits, selector: Selector, resets: PendingResets) -> None:
+        self._state = state
+        self._resets = resets
         self._order = state.tables.pop_order
         self._waits = waits
         self._monotonic = state.env.clock.monotonic
@@ -356,8 +361,20 @@ class OrderedSelector:
         """
         if not self.is_open((group, topic, queue_id), attempt_id):
             return None
+        if wanted != MessageFilter() and (owed := self._owed((group, topic, queue_id))):
+            wanted, messages_max = MessageFilter(codes=frozenset(), offsets=owed), min(messages_max, len(owed))
         selection = self._selector.select(group, topic, queue_id, wanted, messages_max, bytes_max)
         return selection if selection is None else self.reconcile(selection, attempt_id)
+
+    def _owed(self, queue: QueueKey) -> list[int]:
+        """Return the offsets of held messages that the group has received and not finished. No filter skips them."""
+        state, window = self._state, self._order.get(queue)
+        if window is None or queue[1] not in state.holds:
+            return []
+        if self._resets.get(*queue) is not None or state.offsets.has_unlogged(*queue):  # these discard the window
+            return []
+        low = state.queues.min_offset(*queue[1:])
+        return [each.offset for each in window.messages if not each.is_acknowledged and each.offset >= low]
 
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:
         """Remove already acknowledged messages from `selection`, and set the redelivery counts of the rest.

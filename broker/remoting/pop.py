@@ -87,7 +87,8 @@ class PopProcessor:
             tags = AnyFilter(as_filters(None, pop.expression) if is_tag_type(pop.expression_type) else [])
             is_shared = self._state.holds.is_work_queue(pop.topic)
             others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))
-            for key, messages, _times in (batch for batch in result.batches if batch.key.topic != pop.topic):
+            retries = (batch for batch in result.batches if pop.is_ordered or batch.key.topic != pop.topic)
+            for key, messages, _times in retries:
                 for offset, record in [(offset, decode_record(data)) for offset, data in messages.items()]:
                     properties = record.properties, 0, len(record.properties)
                     if not tags.matches(*properties):

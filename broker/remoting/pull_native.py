@@ -295,7 +295,7 @@ class NativePulls:
         group, topic, queue_id = queue_key = request.group, request.topic, request.queue_id
         # A new group is not logged yet. Pulls of a recreated topic, and those with a rate, are checked every time.
         is_stable = group in state.groups.committed and not state.offsets.was_recreated(topic)
-        is_stable = is_stable and not broker.rates.of(group)
+        is_stable = is_stable and not broker.rates.of(group) and not broker.offsets.tasks.is_changing(queue_key)
         queue = self._queues.get(topic, queue_id)
         found = hot.pull_key(frame[0], frame[1])
         if not is_stable or broker.settings.slave_read_enable or queue is None or found is None or frame[2]:

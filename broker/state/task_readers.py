@@ -2,34 +2,55 @@
 
 An offset does not show that: a group may have joined late, and its filter skips tasks. `broker.consume.task_audit`
 counts the tasks that no group has received.
+
+A range of offsets is credited only to the filter that it was read with. That is normally the group's filter at the time
+of the commit. Any other range has a `Credit`, and one whose filter is unknown counts as skipped.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.state.table import Operation
 
 if TYPE_CHECKING:
     from broker.state.offsets import OffsetTable
+    from broker.state.pop_batches import QueueKey
+    from broker.state.pop_order import PopOrder
+    from broker.state.windows import WindowTable
 
 Filters = list[list[str]]
 """The [type, expression] of each filter that a group's members use at once. Empty if the group receives everything."""
 FILTERS_KEPT: Final = 8
 """How many of a group's successive filters are remembered. What it passed before them counts as skipped."""
+CREDITS_KEPT: Final = 32
+"""How many credits a group may have in one queue. The oldest are merged into one with an unknown filter."""
+
+
+class Credit(NamedTuple):
+    """The filters with which a group has read a range of offsets, or None if they are unknown."""
+
+    start: int
+    end: int
+    filters: Filters | None
+    excluded: list[int]
 
 
 class TaskReaders:
     """Holds rows only for existing topics, and for groups that exist or have left their offsets."""
 
-    def __init__(self, offsets: OffsetTable) -> None:
+    def __init__(self, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable) -> None:
+        self._pop_order = pop_order
+        self._windows = windows
         self._offsets = offsets
         self.on_skipped: list[Callable[[str, int], None]] = []
         """Called as (topic, count) for the tasks that no group's filter has matched."""
         self._filters: dict[str, dict[str, list[list[Any]]]] = {}
-        """By topic and group, each [filters, {queue id: first offset}, *ends], oldest first."""
+        """By topic and group, each [filters, {queue id: first offset}, is deployed, *ends], oldest first."""
+        self._credits: dict[str, dict[str, dict[int, list[list[Any]]]]] = {}
+        """By topic, group and queue id, the fields of each `Credit` above `checked_to`, oldest first."""
         self._checked: dict[str, dict[int, int]] = {}
         self._complete: dict[str, list[str]] = {}
         self.deleted_ms: dict[str, int] = {}
@@ -51,16 +72,22 @@ class TaskReaders:
     def has_had_filter(self, group: str, topic: str) -> bool:
         return group in self._filters.get(topic, ())
 
+    def is_deployed(self, group: str, topic: str) -> bool:
+        """Return whether a group's latest filters came from members, and not from a program that pulls by hand."""
+        return self.has_had_filter(group, topic) and self._filters[topic][group][-1][2]
+
     def is_changing(self, group: str, topic: str, queue_id: int) -> bool:
         """Return whether a consumer may have got ahead of its group's offset with a former filter."""
-        ends = self._filters[topic][group][-1][2:] if self.has_had_filter(group, topic) else []
+        ends = self._filters[topic][group][-1][3:] if self.has_had_filter(group, topic) else []
         return queue_id < len(ends) and (self._offsets.query(group, topic, queue_id) or 0) <= ends[queue_id]
 
-    def spans(self, group: str, topic: str, queue_id: int) -> Iterator[tuple[range, Filters]]:
-        """Yield each range of offsets that a group has passed, with its filters there."""
+    def credits(self, group: str, topic: str, queue_id: int) -> Iterator[Credit]:
+        """Yield the ranges of offsets that a group has passed. The first one that has an offset applies to it."""
         end = self._offsets.query(group, topic, queue_id) or 0
-        for filters, starts, *_ends in reversed(self._filters.get(topic, {}).get(group, [[[], {}]])):
-            yield range(start := min(end, starts.get(queue_id, 0)), end), filters
+        for start, stop, *rest in self._credits.get(topic, {}).get(group, {}).get(queue_id, ()):
+            yield Credit(start, min(stop, end), *rest)
+        for filters, starts, *_rest in reversed(self._filters.get(topic, {}).get(group, [[[], {}]])):
+            yield Credit(start := min(end, starts.get(queue_id, 0)), end, filters, [])
             end = start
 
     def checked_to(self, topic: str, queue_id: int) -> int:
@@ -74,46 +101,70 @@ class TaskReaders:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
 
-        - ["task_filter", group, topic, filters, *ends] sets a group's filters from its present offsets on. Former
-          filters, if any, may have been used up to the queues' `ends`.
+        - ["task_filter", group, topic, filters, is deployed, *ends] sets a group's filters from its present offsets
+          on. Former filters, if any, may have been used up to the queues' `ends`.
+        - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
         - ["task_readers", topic, groups] names the groups that have missed nothing by joining late.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
+            "tasks_read": Operation(apply=lambda _term, *row: self._credit(row[:3], Credit._make([*row[3:], []]))),
             "tasks_checked": Operation(apply=self._advance),
             "task_readers": Operation(apply=lambda _term, topic, groups: self._complete.update({topic: groups})),
             "group_del": Operation(apply=self._group_deleted),
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
-    def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, *ends: int) -> None:
+    def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, is_deployed: bool, *ends: int) -> None:
         rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
         starts = self._offsets.of_topic(group, topic)
         if rows[-1][0] != filters:
+            for queue_id, start in starts.items():  # a window records progress beyond the offset
+                if popped := self._pop_order.get(key := (group, topic, queue_id)):
+                    self._credit(key, Credit(start, popped.messages[-1].offset + 1, rows[-1][0], []))
+                elif (window := self._windows.get(key)) and window.unfinished:
+                    self._credit(key, Credit(start, window.end, rows[-1][0], window.unfinished))
             if len(rows) > 2 and rows[-2][1] == rows[-1][1]:  # nothing was passed with these
                 del rows[-2]
             rows.append([filters, starts])
-        rows[-1][2:] = ends
+        rows[-1][2:] = is_deployed, *ends
         del rows[:-FILTERS_KEPT]
+
+    def _credit(self, key: QueueKey, new: Credit) -> None:
+        group, topic, queue_id = key
+        if not self.has_had_filter(group, topic):  # one of them has been deleted
+            return
+        rows = self._credits.setdefault(topic, {}).setdefault(group, {}).setdefault(queue_id, [])
+        if rows and (last := Credit(*rows[-1]))[2:] == new[2:] and last.start <= new.start <= last.end:
+            rows[-1][1] = max(last.end, new.end)
+        else:
+            rows.append(list(new))
+        if len(rows) > CREDITS_KEPT:
+            rows[:2] = [[min(rows[0][0], rows[1][0]), max(rows[0][1], rows[1][1]), None, []]]
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)
+        for queues in self._credits.get(topic, {}).values():
+            for queue_id, kept in queues.items():
+                kept[:] = [row for row in kept if Credit(*row).end > self.checked_to(topic, queue_id)]
         for listener in self.on_skipped:
             listener(topic, count)
 
     def _group_deleted(self, _term: int, group: str, clean: bool, wall_ms: int) -> None:
         self.deleted_ms |= dict.fromkeys(self._offsets.topics_of(group), wall_ms)
         self._complete = {topic: [each for each in row if each != group] for topic, row in self._complete.items()}
-        for filters in self._filters.values() if clean else ():
+        for topic, filters in self._filters.items() if clean else ():
             filters.pop(group, None)
+            self._credits.get(topic, {}).pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
-        for table in (self._filters, self._checked, self._complete, self.deleted_ms):
+        for table in (self._filters, self._credits, self._checked, self._complete, self.deleted_ms):
             table.pop(topic, None)
 
     def snapshot(self) -> list[Any]:
-        return deepcopy([self._filters, self._checked, self._complete, self.deleted_ms])
+        return deepcopy([self._filters, self._credits, self._checked, self._complete, self.deleted_ms])
 
     def restore(self, snapshot: list[Any] | None) -> None:
-        self._filters, self._checked, self._complete, self.deleted_ms = deepcopy(snapshot) or ({}, {}, {}, {})
+        tables = deepcopy(snapshot or [{}, {}, {}, {}, {}])
+        self._filters, self._credits, self._checked, self._complete, self.deleted_ms = tables

@@ -111,6 +111,7 @@ class TaskGroups:
         history, kind = self._context.history, self._rng.choice(KINDS)
         # A later group has no filter, and so takes the tasks that wait for this group's successor.
         former, self._group.tag = self._rng.choice(DEPLOYMENTS)
+        self._group.is_ordered = kind == "pop" and self._context.rng("tasks/ordered").random() < 0.5
         tags = tuple(tag for tag in TAGS if tag in (self._group.tag or _EITHER))
         old = self._start(evolve(self._group, tag=former), "former", kind)
         await self._context.clock.sleep(self._rng.uniform(STEP_S / 2, STEP_S))

@@ -24,7 +24,7 @@ from quorate.errors import AccessDenied, InvalidArgument, NoRoute, PullFailed, R
 from quorate.pull import matches, query_offset, update_offset
 from quorate.remoting.bodies import GetConsumerStatusBody, SubscriptionData, encode_body
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
-from quorate.remoting.message import MessageQueue
+from quorate.remoting.message import MessageExt, MessageQueue, java_hash
 
 if TYPE_CHECKING:
     from quorate._consume.message import MessageOwner, ReceivedMessage
@@ -402,13 +402,20 @@ class PopMember(Member):
             self._batches[batch] = None
             for lease in leases:
                 # A retry has matched the group's filter before, which may have changed since.
-                if batch.queue.topic == poller.topic and not matches(lease.popped.message, poller.subscription):
+                if batch.queue.topic == poller.topic and not self._wants(lease.popped.message, poller.subscription):
                     batch.forget(lease)
                     self._ack_soon(batch, lease)
             if self.is_stopped:
                 self.release(batch, batch.withhold())
             else:
                 self._offer(batch)
+
+    def _wants(self, message: MessageExt, subscription: SubscriptionData) -> bool:
+        """Return whether a message matches the filter, or is an ordered one that has matched a former filter."""
+        if matches(message, subscription):
+            return True
+        is_selected_by_filter = "*" in subscription.tags_set or java_hash(message.tags or "") in subscription.code_set
+        return self.orderly and (message.reconsume_times > 0 or not is_selected_by_filter)
 
     def finished(self, batch: PopBatch, lease: Lease | None) -> None:
         """Acknowledge a message of `batch` that user code has finished.

@@ -3,6 +3,7 @@
 import quorate
 from quorate.pull import pull_from, subscription_of
 from tests.support.client.jobs import WORK, declare, send_tagged
+from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import whole_cluster
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
@@ -23,5 +24,17 @@ async def test_a_repeated_pull_with_a_former_filter_is_not_attributed_to_the_new
         await pull(new, 1, "mail || video")
         await pull(mq, 3, "mail")
         assert await mq.pull_consumer("g").query(QUEUE) == 3
-        spans = cluster.nodes["n0"].state.tables.task_readers.spans("g", "jobs", 0)
-        assert [filters for span, filters in spans if 1 in span] == [[["TAG", "mail"]]]
+        spans = cluster.nodes["n0"].state.tables.task_readers.credits("g", "jobs", 0)
+        assert next(each.filters for each in spans if each.start <= 1 < each.end) == [["TAG", "mail"]]
+
+
+async def test_a_member_commits_what_repeated_pulls_with_its_new_filter_have_received(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, *["video"] * 5)
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        await member.pull(0)
+        await member.subscribe("video")
+        for offset in range(4):
+            await member.pull(offset, count=1)
+        assert [await member.commit(offset) for offset in (4, 5)] == [True, False]

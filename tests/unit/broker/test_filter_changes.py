@@ -1,13 +1,13 @@
 """No task of a work queue is skipped while the members of its group have different filters."""
 
-import json
-
+import pytest
 import trio
 
 import quorate
 from broker.consume.subscribers import ROLLBACK_S
-from quorate.remoting.codes import PULL_SUSPEND, RequestCode, ResponseCode
-from tests.support.client.jobs import WORK, declare, expired, finish_all, send_tagged, work
+from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive, send_tagged, work
+from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -82,48 +82,17 @@ async def test_a_stopped_pop_does_not_spin_on_cold_reads(tmp_path, monkeypatch):
 async def test_a_waiting_stock_pull_ends_when_its_member_changes_its_filter(tmp_path):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g", queues=2)
-        remoting, address, results = mq._instance.remoting, cluster.address("n0"), {}
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
 
-        async def call(code, fields, body=b""):
-            return await remoting.invoke(address, remoting.request(code, fields, body), 30)
+        async def wait():
+            assert await member.pull(0, wait_ms=15_000) == ResponseCode.SUBSCRIPTION_NOT_LATEST
 
-        async def beat(expression, version):
-            data = {"topic": "jobs", "subString": expression, "subVersion": version, "expressionType": "TAG"}
-            consumer = {
-                "groupName": "g",
-                "consumeType": "CONSUME_PASSIVELY",
-                "messageModel": "CLUSTERING",
-                "consumeFromWhere": "CONSUME_FROM_FIRST_OFFSET",
-                "subscriptionDataSet": [data],
-            }
-            body = json.dumps({"clientID": "java", "consumerDataSet": [consumer], "producerDataSet": []})
-            assert (await call(RequestCode.HEART_BEAT, {}, body.encode())).code == ResponseCode.SUCCESS
-
-        async def pull(number, version, wait_ms):
-            results[number] = await call(
-                RequestCode.PULL_MESSAGE,
-                {
-                    "consumerGroup": "g",
-                    "topic": "jobs",
-                    "queueId": number,
-                    "queueOffset": 0,
-                    "maxMsgNums": 32,
-                    "sysFlag": PULL_SUSPEND,
-                    "commitOffset": 0,
-                    "suspendTimeoutMillis": wait_ms,
-                    "subVersion": version,
-                    "expressionType": "TAG",
-                },
-            )
-
-        await beat("mail", 1)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(pull, 0, 1, 15_000)
+            nursery.start_soon(wait)
             await trio.sleep(1)
-            await beat("mail || video", 2)  # Java: consumer.subscribe(...) while it runs
-            await pull(1, 2, 100)
+            await member.subscribe("mail||video")
+            await member.pull(0, queue_id=1)
             await mq.send("jobs", "video", tag="video", queue=queue(0))
-        assert results[0].code == ResponseCode.SUBSCRIPTION_NOT_LATEST
 
 
 async def test_an_old_member_that_reconnects_does_not_become_the_newest(tmp_path):
@@ -161,3 +130,138 @@ async def test_a_new_leader_serves_the_former_filter_only_once_the_present_one_h
         await send_tagged(mq, "mail")
         async with mq.subscribe("jobs", group="g", filter="mail") as inbox:  # the deploy is rolled back
             assert await inbox.receive(timeout=2 * ROLLBACK_S) is not None
+
+
+async def test_a_member_commits_only_what_it_has_been_served_with_its_new_filter(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "video", "mail")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        await member.pull(0)
+        await member.subscribe("mail||video")
+        assert await member.pull(3) == ResponseCode.PULL_OFFSET_MOVED
+        assert not await member.commit(3)  # Java 4.9 and Go move only after 10 s
+        await member.pull(0, count=1)
+        assert not await member.commit(3)  # Java's lite pull consumer keeps its consumed offset
+        await member.pull(1)
+        assert await member.commit(3)
+        assert (member.got.count(b"video"), await expired(mq)) == (2, {"g": 0})
+
+
+@pytest.mark.parametrize(
+    ("tags", "code"), [("video", ResponseCode.SUBSCRIPTION_NOT_LATEST), ("*", ResponseCode.SUCCESS)]
+)
+async def test_only_a_group_with_a_filter_waits_for_each_members_heartbeat(tmp_path, tags, code):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as other:
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video")
+        await StockMember(other, cluster.address("n0"), "new").subscribe(tags)
+        assert await StockMember(mq, cluster.address("n0"), "old").pull(0) == code
+
+
+async def test_a_pull_with_a_newer_subscription_waits_for_its_heartbeat(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        member.version += 1
+        assert await member.pull(0) == ResponseCode.SUBSCRIPTION_NOT_LATEST
+        await member.beat()
+        assert await member.pull(0) == ResponseCode.SUCCESS
+
+
+async def test_a_task_that_an_ordered_pop_in_flight_has_skipped_is_counted(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "mail", "video", "mail")
+        member = StockMember(mq, cluster.address("n0"), "one")
+        ext = (await member.pop_in_order("mail")).ext
+        assert not (await member.pop_in_order("mail||video")).body
+        for offset in (0, 2):
+            receipt = f"0 {ext['popTime']} 60000 {ext['reviveQid']} 0 broker-a 0 {offset}"
+            await member.call(RequestCode.ACK_MESSAGE, extraInfo=receipt, offset=offset)
+        assert await expired(mq) == {"g": 1}
+
+
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+@pytest.mark.parametrize("is_stock", [False, True])
+async def test_a_new_filter_does_not_skip_a_failed_ordered_message(tmp_path, attributes, is_stock):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, attributes, "g")
+        await send_tagged(mq, "video")
+        async with mq.subscribe("jobs", group="g", filter="video", pop=True, orderly=True) as inbox:
+            await (await receive(inbox)).nak(delay=30)
+        await trio.sleep(100)
+        if is_stock:
+            assert not (await StockMember(mq, cluster.address("n0"), "one").pop_in_order("mail")).body
+        else:
+            assert await finish_all(mq, "g", filter="mail", pop=True, orderly=True) == [b"video"]
+        assert (await expired(mq), len(await mq.admin.dead_letters("g"))) == ({"g": 0}, is_stock)
+
+
+@pytest.mark.parametrize(("tags", "got", "count"), [("mail || video", [b"0"], 1), ("video", [], 2)])
+async def test_what_was_finished_by_key_is_credited_to_the_former_filter(tmp_path, tags, got, count):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        for number, tag in enumerate(["mail", "video", "mail"]):
+            await mq.send("jobs", str(number), tag=tag, order_key=str(number))
+        async with mq.subscribe("jobs", group="g", filter="mail", order_by="key") as inbox:
+            await receive(inbox)
+            await (await receive(inbox)).ack()
+        assert (await finish_all(mq, "g", filter=tags, order_by="key"), await expired(mq)) == (got, {"g": count})
+
+
+@pytest.mark.parametrize("is_java", [False, True])
+async def test_a_program_may_pull_each_queue_with_another_filter(tmp_path, is_java):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g", queues=2)
+        if is_java:
+            await StockMember(mq, cluster.address("n0"), "one").beat(consumeType="CONSUME_ACTIVELY")
+        consumer, queues = mq.pull_consumer("g"), {"mail": queue(0), "video": queue(1)}
+        for offset in range(40):
+            for tag, each in queues.items():
+                await mq.send("jobs", tag, tag=tag if offset else "video", queue=each)
+                await consumer.pull(each, offset, filter=tag)
+            for each in queues.values():
+                await consumer.commit(each, offset + 1)
+        assert await expired(mq) == {"g": 1}
+
+
+@pytest.mark.parametrize("commits_elsewhere", [False, True])
+async def test_what_a_program_commits_after_pulls_with_several_filters_is_counted(tmp_path, commits_elsewhere):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as other:
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail", "video")
+        for offset, tag in [(0, "mail"), (2, "video")]:
+            assert (await mq.pull_consumer("g").pull(queue(0), offset, filter=tag)).status == "FOUND"
+        await (other if commits_elsewhere else mq).pull_consumer("g").commit(queue(0), 3)
+        assert await expired(mq) == {"g": 3}
+
+
+@pytest.mark.parametrize(("reported", "count"), [(True, 0), (False, 1)])
+async def test_a_member_may_commit_on_another_connection(tmp_path, reported, count):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as other:
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video")
+        puller, committer = (StockMember(each, cluster.address("n0"), "one") for each in (mq, other))
+        for tags in ("mail", "video"):
+            await (await puller.subscribe(tags)).pull(0)
+        if reported:
+            await committer.subscribe("video")
+        assert (await committer.commit(1), await expired(mq)) == (True, {"g": count})
+
+
+async def test_an_asterisk_among_tags_does_not_count_as_receiving_everything(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        assert (await finish_all(mq, "g", filter="mail || *"), await expired(mq)) == ([b"mail"], {"g": 1})
+
+
+async def test_the_filters_of_broadcasting_members_are_not_logged(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await StockMember(mq, cluster.address("n0"), "one").beat(messageModel="BROADCASTING")
+        await mq.pull_consumer("g").pull(queue(0), 0, filter="mail")
+        await send_tagged(mq, "mail")
+        assert not cluster.nodes["n0"].state.tables.task_readers.is_filtered("jobs")

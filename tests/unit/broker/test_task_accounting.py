@@ -25,6 +25,7 @@ from tests.support.client.jobs import (
     send_tagged,
     work,
 )
+from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
@@ -390,7 +391,9 @@ async def test_an_offset_that_was_reached_with_a_former_filter_is_not_committed(
         await declare(mq, 0, WORK, "g")
         await send_tagged(mq, "video", "mail")
         assert (await mq.pull_consumer("g").pull(QUEUE, 0, filter="mail")).next_offset == 2
-        await new.pull_consumer("g").pull(QUEUE, 0, filter="mail || video")
+        member = await StockMember(new, cluster.address(await cluster.leader()), "new").subscribe("mail||video")
+        await member.pull(0, count=1)
+        await member.leave()
         if by == "a new leader":
             await mq.send("jobs", "commits the filter")
             await cluster.kill(await cluster.leader())
@@ -434,8 +437,10 @@ async def test_a_consumer_that_changes_its_filter_returns_to_the_committed_offse
         leader = await cluster.leader()
         address = cluster.address(leader if at_leader else min(set(cluster.nodes) - {leader}))
         assert await pull(0, "mail") == (2, [b"mail"])
+        await StockMember(mq, cluster.address(leader), "one").subscribe("video")
         assert await pull(2, "video") == (0, [])
         assert await pull(0, "video") == (2, [b"video"])
+        assert await pull(2, "video") == (2, [])
         await commit_at(mq, address, 2)
 
 

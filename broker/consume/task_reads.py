@@ -1,0 +1,108 @@
+"""Decides, on the leader, to which filter a commit in a work queue is credited while its group's filter changes.
+
+The only evidence is what the broker has served. Without it, a commit is rejected if members will read the tasks again,
+and otherwise its tasks are counted as skipped.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from attrs import define
+
+from broker.consume.clients import ClientTable
+from broker.consume.subscribers import Subscribers
+from broker.service import Caller, ErrorCode, Failure
+from broker.state.machine import BrokerState
+from broker.state.pop_batches import QueueKey
+from broker.state.task_readers import Filters
+
+QUEUES_MAX: Final = 50_000
+READERS_MAX: Final = 4
+"""How many connections are remembered for a group in one queue."""
+FILTERS_MAX: Final = 256
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+@define
+class _Read:
+    """The range that a connection has been served since it last changed its filter."""
+
+    filter_hash: int
+    start: int
+    end: int
+
+
+class TaskReads:
+    """Remembers the latest pulls from work queues. Each table drops its least recently used row when it is full."""
+
+    def __init__(self, state: BrokerState, clients: ClientTable, subscribers: Subscribers) -> None:
+        self._state = state
+        self._clients = clients
+        self._subscribers = subscribers
+        self._reads: dict[QueueKey, dict[str, _Read]] = {}
+        """By queue and client address."""
+        self._filters: dict[int, Filters] = {}
+        """By hash, because a filter may be too long to keep for each read."""
+
+    def is_changing(self, key: QueueKey) -> bool:
+        """Return whether commits need evidence. No pull may bypass the pull service then."""
+        return self._state.holds.is_work_queue(key[1]) and self._subscribers.is_changing(*key)
+
+    def _reached(self, key: QueueKey) -> int:
+        offsets = self._state.offsets
+        return max(offsets.uncommitted(*key) or offsets.query(*key) or 0, self._state.queues.min_offset(*key[1:]))
+
+    def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> int | None:
+        """Record a pull. Return the offset to which it must go back, if it may be ahead because of a former filter."""
+        self._subscribers.note_filter(*key[:2], filters)
+        _put(self._filters, used := hash(str(filters)), filters, FILTERS_MAX)
+        _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
+        read = reads.get(caller.peer_text)
+        if read is None or read.filter_hash != used or offset < read.start:
+            read = _Read(used, offset, offset)
+        read.end = max(read.end, offset)
+        _put(reads, caller.peer_text, read, READERS_MAX)
+        is_ahead = self.is_changing(key) and read.start > self._reached(key)
+        return self._reached(key) if is_ahead and self._subscribers.is_deployed(*key[:2]) else None
+
+    def note_served(self, caller: Caller, key: QueueKey, end: int, filters: Filters) -> None:
+        read = self._reads.get(key, {}).get(caller.peer_text)
+        if read is not None and read.filter_hash == hash(str(filters)):
+            read.end = max(read.end, end)
+
+    def advance(self, caller: Caller, key: QueueKey, offset: int) -> Failure | None:
+        """Account for the tasks that a commit of `offset` passes, or return why it must not be stored."""
+        (group, topic, _queue_id), is_changing = key, self.is_changing(key)
+        is_filtered = self._state.holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
+        if not (is_changing or is_filtered) or offset <= (start := self._reached(key)):
+            return None
+        reads, present = self._reads.get(key, {}), hash(str(self._subscribers.filter_of(group, topic)))
+        served = {peer: each.filter_hash for peer, each in reads.items() if each.start <= start and offset <= each.end}
+        own = served.get(caller.peer_text)
+        if not is_changing and own in (None, present):  # a waiting pull may have outlasted the change
+            return None
+        if is_changing and self._subscribers.is_deployed(group, topic):
+            connected = self._clients.consumer_group(group)
+            reported = connected.reported_by(caller, topic) if connected else None
+            # A client may commit on another connection than it pulls on.
+            used = hash(str(reported.filters)) if own is None and reported else own
+            if used == present and present in served.values():
+                return None
+            if used is not None or present not in served.values():
+                self._clients.changes += 1  # a pull that was cached before a rewind would leave no evidence
+                problem = f"group {group} now reads the work queue {topic} with another filter"
+                return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, f"{problem}: pull with that, then commit")
+        outcome: list[Failure | None] = []
+        filters = None if own is None else self._filters.get(own)
+        self._state.proposer.propose_op(("tasks_read", *key, start, offset, filters), outcome.append)
+        return outcome[0] if outcome else None
+
+
+def _put(table: dict[_Key, _Value], key: _Key, value: _Value, limit: int) -> None:
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > limit:
+        del table[next(iter(table))]
