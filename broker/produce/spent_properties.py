@@ -10,6 +10,7 @@ client writes the usual spelling, which removes the mark.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from broker.storage.records import Record, int_or_zero, join_properties, properties_dict
@@ -80,13 +81,15 @@ def without_error(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
     return {name: value for name, value in pairs.items() if name not in (ERROR_TYPE, ERROR_TEXT)}
 
 
-def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
+def pairs_of_retry(record: Record, held: Container[str]) -> dict[bytes, bytes]:
     """Return the properties for redelivering the message `record`, which a consumer failed to process.
 
     RETRY_TOPIC, the property that names a retried message's original topic, is kept only if `record` is in a retry or
-    dead-letter topic. In any other topic, the property is left over from an earlier delivery.
+    dead-letter topic. In any other topic, the property is left over from an earlier delivery. So it is in a `held`
+    dead-letter topic, whose retries must not depend on what happens to the original topic.
     """
     pairs = without_error(properties_dict(record.properties))
-    if not record.topic.startswith(_GROUP_TOPICS):
+    is_held_letter = record.topic.startswith(DLQ_TOPIC_PREFIX.encode()) and record.topic.decode() in held
+    if is_held_letter or not record.topic.startswith(_GROUP_TOPICS):
         pairs.pop(b"RETRY_TOPIC", None)
     return pairs

@@ -23,9 +23,10 @@ from broker.state.pop_batches import QueueKey, offsets_of
 from broker.state.retry_topics import owner_of
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import is_transient
-from broker.storage.records import UNIT, decode_record
+from broker.storage.records import UNIT, decode_record, find_property
 from dledger.wake_up import WakeUp
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
+from quorate.remoting.pop_info import normal_topic
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -187,7 +188,10 @@ class ExpiredMessages:
                     purged = state.tables.floors.purged_to(topic, queue_id)
                     batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
                     offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
-                    self._add(group, topic, sum(at in deleted and (at >= purged or at in pins) for at in offsets))
+                    count = sum(at in deleted and (at >= purged or at in pins) for at in offsets)
+                    self._add(group, topic, count)
+                    if group in state.holds.departed(origin := normal_topic(group, topic)):
+                        self._tasks_skipped(origin, count)
                     self._in_flight[queue] = low
             yield
 
@@ -205,7 +209,9 @@ class ExpiredMessages:
                             record = decode_record(data)
                             name, properties = real_topic(record).encode(), record.properties
                             is_dropped = state.tables.is_dropped(name, properties, position)
-                            lost[name.decode()] += not is_dropped and not state.timers.is_recalled(name, properties)
+                            origin = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode(errors="replace")
+                            topic = origin if owner_of(name.decode()) in state.holds.departed(origin) else name.decode()
+                            lost[topic] += not is_dropped and not state.timers.is_recalled(name, properties)
             finally:
                 state.raft.keep_files_from(None)
             for topic, count in lost.items():

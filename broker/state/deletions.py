@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import is_shared, owner_of
-from broker.state.topics import retry_topic
+from broker.state.topics import dlq_topic, retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.remoting.attributes import HOLD_UNREAD
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
@@ -26,6 +29,8 @@ def delete_topic(state: BrokerState, name: str, done: Done) -> None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
         topics += _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = _kept_topics(group, _work_queues_left(state, group))
+        if name in state.holds and range(*state.queues.offsets_of(name, 0)):  # see `_topics_to_hold`
+            kept.add(name)
         topics = [topic for topic in topics if topic not in kept]
     _propose(state, [], topics, done)
 
@@ -41,8 +46,20 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
     if work_queues and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
+    for config in filter(None, map(state.topics.get_pending, () if work_queues else _topics_to_hold(state, name))):
+        ops.insert(
+            0, ("topic_put", replace(config, attributes={**(config.attributes or {}), HOLD_UNREAD.name: "true"}))
+        )
+        kept.add(config.topic_name)
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    _propose(state, ops, [topic for topic in topics if topic not in kept], done)
+    _propose(state, ops, [topic for topic in topics if topic not in kept and topic not in state.holds], done)
+
+
+def _topics_to_hold(state: BrokerState, group: str) -> list[str]:
+    """Return the topics that may have tasks of a group which leaves nothing to a work queue of this Raft group."""
+    if group in state.tables.holders_elsewhere.sources:
+        return [dlq_topic(group), retry_topic(group)]
+    return [dlq_topic(group)] if any(map(state.holds.is_work_queue, state.offsets.topics_of(group))) else []
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:

@@ -50,6 +50,7 @@ T = TypeVar("T", bound=ReplicatedTable)
 
 RESERVED_NAMES: Final = frozenset(
     {"version", "index", "position", "queues", "key_index", "last_store_ms", "put_messages", "dedup"}
+    | {"queue_tails", "queue_starts", "queue_checksums", "queues_trimmed_to", "lone_trim"}
 )
 """Top-level keys that a checkpoint uses for other data. No table may have one of these names."""
 SKIPPED_FILE: Final = "skipped-entries"

@@ -228,7 +228,7 @@ class LostFiles:
             if units is None or queue.gone:
                 return queue.gone
             # The minimum offset may not reflect the latest trim yet. Zeroed units sort before any position.
-            is_trimmed = 0 < start == log.first_position
+            is_trimmed = log.first_position >= max(start, 1)
             first_kept = min(units, default=wanted[-1] + 1) if is_trimmed else wanted[0]
             first_kept = max(first_kept, self.floor_of(queue.topic, queue.queue_id))  # hidden ones may be gone
             for offset in wanted:

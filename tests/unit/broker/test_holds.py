@@ -135,7 +135,7 @@ async def test_a_forced_trim_counts_delayed_messages_dead_letters_and_messages_w
         await wait_until(
             lambda: all(node.broker.expired.counts == expected for node in nodes), limit=2 * SCAN_INTERVAL_S
         )
-        assert all(node.group.first_position > 0 for node in nodes)
+        await wait_until(lambda: all(node.group.first_position > 0 for node in nodes))  # files stay for the count
         (row,) = await mq.admin.group_lags(["g"])
         assert (row.expired, row.expired_by_topic) == (5, (("%DLQ%g", 2), ("jobs", 3)))
 

@@ -1,0 +1,146 @@
+"""Retries and dead letters of tasks are kept or counted, wherever they lie and whatever happens to their group."""
+
+import pytest
+import trio
+
+from quorate._consume.pop import pop
+from quorate.pull import subscription_of
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.compaction import (
+    NO_WINDOW,
+    after_scans,
+)
+from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
+from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.jobs import WORK, declare, finish_all, receive, reject
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
+
+
+@pytest.mark.parametrize("then", ["purge", "delete", "rename", "pop", "resend"])
+async def test_a_retry_of_a_task_in_a_dead_letter_work_queue_is_delivered(tmp_path, then):
+    topic = "%DLQ%g"
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        await mq.admin.create_topic(topic, queues=1, attributes=WORK)
+        await mq.admin.create_group("h", topics=[topic])
+        await trio.sleep(2)
+        async with mq.subscribe(topic, group="h", pop=then == "resend") as inbox:
+            message = await receive(inbox)
+            message.reject() if then == "resend" else message.retry()
+        group = "h"
+        if then == "purge":
+            await mq.admin.purge_topic("jobs")
+        elif then == "delete":
+            await mq.admin.delete_topic("jobs")
+        elif then == "rename":
+            await mq.admin.delete_group("h")
+            await mq.admin.create_group(group := "h2", topics=[topic])
+        elif then == "resend":
+            assert await mq.admin.resend_dead_letters("h") == 1
+        await trio.sleep(70)
+        got = await finish_all(mq, group, topic, pop=then in ("pop", "resend"))
+        node = cluster.nodes["n0"]
+        assert got == [b"0"], str((list(node.state.queues), node.broker.expired.counts))
+
+
+@pytest.mark.parametrize("attempts", [4, 1], ids=["letter", "retry"])
+async def test_a_deleted_group_keeps_its_tasks_in_a_raft_group_without_the_work_queue(tmp_path, attempts):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            node = second.nodes["n0"]
+            await wait_until(lambda: node.state.tables.raft_groups.names, limit=30, every=1)
+            send = {
+                "a": "p",
+                "b": "%RETRY%g",
+                "c": "TBW102",
+                "d": 4,
+                "e": 0,
+                "f": 0,
+                "g": 0,
+                "h": 0,
+                "j": attempts,
+                "l": 3,
+                "i": "RETRY_TOPIC\x01jobs\x02",
+            }
+            await mq.admin.create_group("g")
+            await mq.admin.call(second.address("n0"), RequestCode.SEND_MESSAGE_V2, send, b"0")
+            await wait_until(lambda: node.state.holds.is_holder("g"), limit=30, every=1)
+            await mq.admin.delete_group("g")
+            await pass_traffic(node)
+            await mq.admin.create_group("g", topics=["jobs"])
+            found = [*await mq.admin.dead_letters("g"), *await finish_all(mq, "g")]
+            assert len(found) == 1, node.broker.expired.counts
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["existing", "renamed"])
+async def test_a_forced_trim_counts_a_deleted_groups_retry(tmp_path, monkeypatch, is_deleted):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, WORK, "g")
+        async with mq.subscribe("jobs", group="g") as inbox:
+            (await receive(inbox)).retry(5)
+        if is_deleted:
+            await mq.admin.delete_group("g")
+            await mq.admin.create_group("new", topics=["jobs"])
+        await trio.sleep(12)
+        await interleave(node, 10, jobs=10)
+        fill_to(foreign, node, 0.91)
+        await after_scans(lambda: node.group.first_position)
+        foreign.clear()
+        await trio.sleep(60)
+        got = await finish_all(mq, "new" if is_deleted else "g")
+        counts = node.broker.expired.counts
+        assert len(got) + sum(each.total() for each in counts.values()) == 101, (len(got), counts)
+
+
+@pytest.mark.parametrize("order", ["alone", "both"])
+async def test_a_deleted_groups_dead_letters_stay_held(tmp_path, order):
+    """Deleting a group keeps its dead letters held, also beside another subscriber."""
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g", *["other"] * (order == "both"))
+        await trio.sleep(22)
+        await mq.send("jobs", b"0")
+        await reject(mq, "g")
+        if order == "both":
+            await finish_all(mq, "other")
+        await mq.admin.delete_group("g")
+        await pass_traffic(node)
+        assert len(await mq.admin.dead_letters("g")) == 1
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["existing", "renamed"])
+async def test_a_forced_trim_counts_a_deleted_groups_pop(tmp_path, monkeypatch, is_deleted):
+
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node, client = cluster.nodes["n0"], mq._instance
+        await declare(mq, 1, WORK, "g")
+        assert await pop(
+            client,
+            cluster.address("n0"),
+            "g",
+            "jobs",
+            "broker-a",
+            subscription_of("jobs", "*", 0),
+            max_messages=1,
+            invisible_ms=60_000,
+            suspend_s=1,
+            attempt_id=None,
+        )
+        if is_deleted:
+            await mq.admin.delete_group("g")
+            await mq.admin.create_group("new", topics=["jobs"])
+        await trio.sleep(12)
+        await interleave(node, 10, jobs=10)
+        fill_to(foreign, node, 0.91)
+        await after_scans(lambda: node.group.first_position)
+        foreign.clear()
+        await trio.sleep(60)
+        got = await finish_all(mq, "new" if is_deleted else "g", pop=True)
+        counts = node.broker.expired.counts
+        assert len(got) + sum(each.total() for each in counts.values()) == 101, (len(got), counts)
