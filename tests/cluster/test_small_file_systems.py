@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorate
+from dledger.limits import DRAIN_SEGMENTS
 from quorate import blocking
 from tests.support.cluster.harness import BROKERS, cluster, config_with, wait_for
 from tests.support.cluster.harness import quorate as command
@@ -134,7 +135,8 @@ def test_by_default_a_full_disk_rejects_sends_loses_nothing_and_accepts_them_onc
         for tool in ("status", "doctor"):
             said = command(tool, "--data", str(running.data), check=False).stdout
             assert "let the consumers catch up" in said and "consumer group held" in said, said
-        assert sent["held"] * MESSAGE_BYTES > 0.75 * DISK_BYTES
+        # A disk this small keeps space for consuming, beside the last segment and what compaction needs.
+        assert sent["held"] * MESSAGE_BYTES > DISK_BYTES - (DRAIN_SEGMENTS + 4) * SEGMENT_BYTES
         assert consume(mq, "held", sent["held"]) == set(range(sent["held"]))
         wait_for(lambda: is_accepted(mq, "held", sent), WAIT_S, "an accepted send", 0.5)
 

@@ -397,11 +397,11 @@ async def test_a_node_that_trimmed_alone_and_leads_after_all_trims_the_group_fir
         free[0] = 50
         await wait_until(lambda: lone.running.statistics().disk_ok, what="the end of its patience")
         trimmed = lone.machine.trims[-1]
+        stalled = property(lambda disk: None if disk is driver_of(lone).disk else "a sync")
+        monkeypatch.setattr("dledger.disk_health.DiskMonitor.stalled", stalled)  # so that no other member can lead
         for node in rest:
             await node.start()
-        with trio.fail_after(15):
-            while (leader := await toy.leader()) is not lone:
-                await leader.running.transfer_and_wait(lone.node_id)
+        assert await toy.leader() is lone
         await wait_until(lambda: all(node.machine.trims[-1:] == [trimmed] for node in rest), what="the group's trim")
 
 
@@ -555,11 +555,12 @@ async def test_a_note_for_which_there_is_no_space_follows_the_removal(
         write_lone_trim(files, folder, position)
 
     monkeypatch.setattr(retention, "write_lone_trim", write)
-    one_disk(monkeypatch, [10], 100)
+    one_disk(monkeypatch, free := [50 * SEGMENT], 100 * SEGMENT)
     lonely_at_once(monkeypatch)
     monkeypatch.setattr("dledger.disk_health.USAGE_SECONDS", 60.0)
     async with cluster(tmp_path, disk_watermarks=(0.75, 0.85, 1.0)) as toy:
         lone, *_ = await all_but_one_killed(toy)
+        free[0] = 10 * SEGMENT
         await wait_until(lambda: lone.running.first_position > 0, what="segments to go")
         await wait_until(lambda: (lone.folder / LONE_TRIM_FILE).exists(), what="the note")
 
