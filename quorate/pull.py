@@ -184,6 +184,8 @@ class PullConsumer:
         """
         client, clock = self._client, self._client.clock
         subscription = subscription_of(queue.topic, filter, clock.wall_ms())
+        if subscription.expression_type == "TAG":
+            subscription.sub_version = 0  # as in Java, which tells the broker that this is no member of the group
         await client.routes.get(queue.topic)
         deadline = clock.monotonic() + suspend + timeout
         tried: list[str] = []

@@ -34,7 +34,7 @@ from broker.consume.subscriptions import (
     waiting_slots,
 )
 from broker.loop import NodeLoop
-from broker.service import LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
+from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
@@ -224,11 +224,17 @@ class PullService:
             used = as_filters(request.expression_type, request.expression)
             if self._raft.is_ready_leader:
                 self._offsets.note_pull(caller, key, request.offset, used)
+                if subscribers.is_new_filter(*key[:2], used):  # the log has rejected it
+                    done(BUSY)
+                    return None
                 pull.done = partial(self._tasks_served, caller, key, used, done)
             elif subscribers.is_new_filter(*key[:2], used) or subscribers.is_changing(*key):
                 filters = used
         if request.commit_offset >= 0 and self._raft.is_ready_leader:
             self._offsets.update(caller, *key, request.commit_offset)
+        if subscribers.is_noting(request.group, request.topic):  # another leader would not know this filter
+            self._state.proposer.after_in_flight(partial(self._checked, pull))
+            return None
         if self._raft.is_ready_leader or not self._ask_leader(pull, filters):
             self._attempt(pull)
         return Filtering.TAGS if pull.sql92 is None else Filtering.SQL92

@@ -97,6 +97,10 @@ class Subscribers:
         noting = self._noting.get((group, topic))
         return noting[1] if noting else self._state.tables.task_readers.is_changing(group, topic, queue_id)
 
+    def is_noting(self, group: str, topic: str) -> bool:
+        """Return whether a group's latest filters are not committed yet."""
+        return (group, topic) in self._noting
+
     def reported(self, group: str, topic: str) -> list[Subscription]:
         """Return the subscriptions by which a group's members read a topic, newest first."""
         if (connected := self._clients.consumer_group(group)) is None:

@@ -75,7 +75,7 @@ class WindowService:
             done("stored")
         elif window.offset < row.window.offset and not self._reserve(key, window.offset):
             done("ignored")
-        elif (failure := self._offsets.tasks.advance(caller, key, window.end)) is not None:
+        elif window.end > row.window.end and (failure := self._offsets.tasks.advance(caller, key, window.end)):
             done(failure)
         elif window.size - row.window.size > max(0, WINDOW_ROWS - self._table.size):
             self._log(key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))

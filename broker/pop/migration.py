@@ -221,6 +221,8 @@ class RetryMigration:
         if topic == retry_topic(group):
             origin = properties_dict(record.properties).get(b"RETRY_TOPIC", b"").decode(errors="replace")
         config = state.topics.get_pending(origin)
+        if config is None and topic in state.holds:  # its work queue is in another Raft group
+            return self._for_pops(group, topic, data, needed)
         if config is None or group not in state.holds.departed(origin):
             # It waits for a group of the same name, if the offsets do.
             is_kept = config is not None and state.offsets.has_offsets(group, origin)

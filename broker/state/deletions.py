@@ -46,20 +46,24 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
     if work_queues and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
-    for config in filter(None, map(state.topics.get_pending, () if work_queues else _topics_to_hold(state, name))):
-        ops.insert(
-            0, ("topic_put", replace(config, attributes={**(config.attributes or {}), HOLD_UNREAD.name: "true"}))
-        )
+    for config in filter(None, map(state.topics.get_pending, _topics_to_hold(state, name, work_queues))):
+        attributes = {**(config.attributes or {}), HOLD_UNREAD.name: "true"}
+        ops.insert(0, ("topic_put", replace(config, attributes=attributes)))
         kept.add(config.topic_name)
+        if config.topic_name == retry_topic(name):  # its offsets may go, and a finished retry must not run again
+            offsets = state.offsets.of_topic(name, config.topic_name).items()
+            floors = {at: min(offset, state.queues.max_offset(config.topic_name, at)) for at, offset in offsets}
+            ops.insert(0, floor_operation(config.topic_name, floors, is_purge=True))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, ops, [topic for topic in topics if topic not in kept and topic not in state.holds], done)
 
 
-def _topics_to_hold(state: BrokerState, group: str) -> list[str]:
-    """Return the topics that may have tasks of a group which leaves nothing to a work queue of this Raft group."""
+def _topics_to_hold(state: BrokerState, group: str, left: list[str]) -> list[str]:
+    """Return the topics that may have a group's tasks from other work queues than those in `left`."""
     if group in state.tables.holders_elsewhere.sources:
         return [dlq_topic(group), retry_topic(group)]
-    return [dlq_topic(group)] if any(map(state.holds.is_work_queue, state.offsets.topics_of(group))) else []
+    others = (topic for topic in state.offsets.topics_of(group) if topic not in left)
+    return [dlq_topic(group)] if any(map(state.holds.is_work_queue, others)) else []
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:

@@ -335,6 +335,9 @@ class Holds:
         return first
 
     def _holders(self, topic: str) -> Iterator[str]:
+        owner = topic.removeprefix(DLQ_TOPIC_PREFIX)
+        if owner != topic and not self.is_work_queue(topic) and self._tables.groups.get(owner) is None:
+            return iter(())  # reading a deleted group's dead letters does not finish them
         return self.subscribers(topic) if self.are_subscribers_known(topic) else iter(())
 
     def _unfinished(

@@ -110,6 +110,7 @@ class TaskReaders:
         return {
             "task_filter": Operation(apply=self._add_filter),
             "tasks_read": Operation(apply=lambda _term, *row: self._credit(row[:3], Credit._make([*row[3:], []]))),
+            "pop_ordered_ack": Operation(apply=self._acknowledged),
             "tasks_checked": Operation(apply=self._advance),
             "task_readers": Operation(apply=lambda _term, topic, groups: self._complete.update({topic: groups})),
             "group_del": Operation(apply=self._group_deleted),
@@ -122,7 +123,8 @@ class TaskReaders:
         if rows[-1][0] != filters:
             for queue_id, start in starts.items():  # a window records progress beyond the offset
                 if popped := self._pop_order.get(key := (group, topic, queue_id)):
-                    self._credit(key, Credit(start, popped.messages[-1].offset + 1, rows[-1][0], []))
+                    unfinished = [each.offset for each in popped.messages if not each.is_acknowledged]
+                    self._credit(key, Credit(start, popped.messages[-1].offset + 1, rows[-1][0], unfinished))
                 elif (window := self._windows.get(key)) and window.unfinished:
                     self._credit(key, Credit(start, window.end, rows[-1][0], window.unfinished))
             if len(rows) > 2 and rows[-2][1] == rows[-1][1]:  # nothing was passed with these
@@ -142,6 +144,11 @@ class TaskReaders:
             rows.append(list(new))
         if len(rows) > CREDITS_KEPT:
             rows[:2] = [[min(rows[0][0], rows[1][0]), max(rows[0][1], rows[1][1]), None, []]]
+
+    def _acknowledged(self, _term: int, group: str, topic: str, queue_id: int, _pop_ms: int, offset: int) -> None:
+        """Credit a task of an ordered pop to the former filter that matched it, now that it is finished."""
+        for row in self._credits.get(topic, {}).get(group, {}).get(queue_id, ()):
+            row[3] = [each for each in row[3] if each != offset]
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)

@@ -1,5 +1,7 @@
 """No task of a work queue is skipped while the members of its group have different filters."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
@@ -265,3 +267,65 @@ async def test_the_filters_of_broadcasting_members_are_not_logged(tmp_path):
         await mq.pull_consumer("g").pull(queue(0), 0, filter="mail")
         await send_tagged(mq, "mail")
         assert not cluster.nodes["n0"].state.tables.task_readers.is_filtered("jobs")
+
+
+@pytest.mark.parametrize("kind", [{"pop": True}, {"orderly": True}, {"order_by": "key"}], ids=str)
+async def test_a_failed_ordered_task_is_delivered_or_counted_if_the_kind_of_consumer_changes(tmp_path, kind):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video")
+        async with mq.subscribe("jobs", group="g", filter="video", pop=True, orderly=True) as inbox:
+            await (await receive(inbox)).nak(delay=30)
+        await trio.sleep(100)
+        await send_tagged(mq, "mail")
+        got = await finish_all(mq, "g", filter="mail", **kind)
+        assert b"mail" in got
+        assert got.count(b"video") + (await expired(mq))["g"] == 1
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_leader_serves_no_filter_that_it_cannot_commit(tmp_path, is_lost):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "video", "mail")
+        leader, consumer, result = await cluster.leader(), mq.pull_consumer("g"), None
+        await trio.sleep(1)
+        followers = [name for name in cluster.nodes if name != leader and is_lost]
+        for name in followers:
+            await cluster.kill(name)
+        with suppress(quorate.QuorateError), trio.move_on_after(1):
+            result = await consumer.pull(queue(0), 0, filter="mail")
+        await trio.sleep(0.2)
+        await cluster.kill(leader)
+        for name in followers:
+            await cluster.start(name)
+        await cluster.leader()
+        await trio.sleep(5)
+        result = result or await consumer.pull(queue(0), 0, filter="mail")
+        await consumer.commit(queue(0), result.next_offset)
+        assert await expired(mq) == {"g": 2}
+
+
+@pytest.mark.parametrize("tags", ["mail", "mail || video"])
+async def test_progress_by_key_is_stored_after_a_deploy_with_a_smaller_buffer(tmp_path, tags):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        for number in range(150):
+            await mq.send("jobs", str(number).ljust(1000), tag="mail", order_key="a" if number < 149 else "b")
+        async with mq.subscribe("jobs", group="g", filter="mail", order_by="key") as inbox:
+            await receive(inbox)
+            await (await receive(inbox)).ack()
+        async with mq.subscribe("jobs", group="g", filter=tags, order_by="key", max_buffered_bytes=10_000) as inbox:
+            for _ in range(20):
+                await (await receive(inbox, within_s=60)).ack()
+        assert len(await finish_all(mq, "g", filter=tags, order_by="key")) == 129
+
+
+@pytest.mark.parametrize("former", ["mail", "video"])
+async def test_a_program_pulls_by_hand_after_the_members_have_left(tmp_path, former):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        for tags in (former, "mail || video"):
+            await finish_all(mq, "g", filter=tags)
+        await send_tagged(mq, "mail")
+        assert (await mq.pull_consumer("g").pull(queue(0), 0, filter="mail")).status == "FOUND"

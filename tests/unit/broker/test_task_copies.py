@@ -12,9 +12,16 @@ from tests.support.broker.compaction import (
 )
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import WORK, declare, finish_all, receive, reject
+from tests.support.client.jobs import WORK, declare, expired, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
+
+
+async def send_retry(mq, cluster, attempts=1):
+    """Send a retry as a stock client does after a failed send-back."""
+    send = {"a": "p", "b": "%RETRY%g", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "l": 3}
+    send |= {"i": "RETRY_TOPIC\x01jobs\x02", "j": attempts}
+    await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send, b"0")
 
 
 @pytest.mark.parametrize("then", ["purge", "delete", "rename", "pop", "resend"])
@@ -52,21 +59,8 @@ async def test_a_deleted_group_keeps_its_tasks_in_a_raft_group_without_the_work_
         async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
             node = second.nodes["n0"]
             await wait_until(lambda: node.state.tables.raft_groups.names, limit=30, every=1)
-            send = {
-                "a": "p",
-                "b": "%RETRY%g",
-                "c": "TBW102",
-                "d": 4,
-                "e": 0,
-                "f": 0,
-                "g": 0,
-                "h": 0,
-                "j": attempts,
-                "l": 3,
-                "i": "RETRY_TOPIC\x01jobs\x02",
-            }
             await mq.admin.create_group("g")
-            await mq.admin.call(second.address("n0"), RequestCode.SEND_MESSAGE_V2, send, b"0")
+            await send_retry(mq, second, attempts)
             await wait_until(lambda: node.state.holds.is_holder("g"), limit=30, every=1)
             await mq.admin.delete_group("g")
             await pass_traffic(node)
@@ -144,3 +138,56 @@ async def test_a_forced_trim_counts_a_deleted_groups_pop(tmp_path, monkeypatch, 
         got = await finish_all(mq, "new" if is_deleted else "g", pop=True)
         counts = node.broker.expired.counts
         assert len(got) + sum(each.total() for each in counts.values()) == 101, (len(got), counts)
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+async def test_a_finished_retry_does_not_run_again_after_its_group_is_created_again(tmp_path, is_elsewhere):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            tables = second.nodes["n0"].state.tables
+            await wait_until(lambda: tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_group("g")
+            await send_retry(mq, second if is_elsewhere else cluster)
+            await wait_until(lambda: tables.holders_elsewhere.sources, limit=30, every=1)
+            assert await finish_all(mq, "g") == [b"0"]
+            await mq.admin.delete_group("g")
+            await trio.sleep(35)
+            await mq.admin.create_group("g", topics=["jobs"])
+            assert await finish_all(mq, "g") == []
+
+
+@pytest.mark.parametrize("has_other_queue", [False, True])
+async def test_a_deleted_groups_retry_stays_in_a_raft_group_with_another_work_queue(tmp_path, has_other_queue):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            node = second.nodes["n0"]
+            await wait_until(lambda: node.state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_topic("mails", queues=1, attributes=WORK)
+            await mq.admin.create_group("g", topics=["mails"] * has_other_queue)
+            await wait_until(lambda: node.state.tables.holders_elsewhere.sources, limit=30, every=1)
+            await send_retry(mq, second)
+            await mq.admin.delete_group("g")
+            await trio.sleep(35)
+            await mq.admin.create_group("g", topics=["jobs"])
+            assert len([*await mq.admin.dead_letters("g"), *await finish_all(mq, "g")]) == 1, await expired(mq)
+
+
+@pytest.mark.parametrize("case", ["watched", "other queue deleted"])
+async def test_a_deleted_groups_dead_letters_depend_on_no_other_group_or_queue(tmp_path, case):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g", "other")
+        await mq.admin.create_topic("mails", queues=1, attributes=WORK)
+        if case == "other queue deleted":
+            await mq.admin.create_group("g", topics=["mails"])
+        await trio.sleep(22)
+        await mq.send("jobs", b"0")
+        await reject(mq, "g")
+        await finish_all(mq, "other")
+        if case == "watched":
+            assert await finish_all(mq, "alerts", "%DLQ%g", start="first") == [b"0"]
+        await mq.admin.delete_group("g")
+        await mq.admin.delete_topic("mails")
+        await pass_traffic(cluster.nodes["n0"])
+        assert len(await mq.admin.dead_letters("g")) == 1, cluster.nodes["n0"].broker.expired.counts
