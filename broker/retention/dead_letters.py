@@ -58,10 +58,11 @@ class ResentLetters:
         return floors
 
     def _is_unread(self, queue: QueueState, offset: int) -> bool:
-        """Return whether a dead-letter topic that is itself held keeps the message at `offset` for a subscriber."""
+        """Return whether the dead letter at `offset` may be in flight, or is held for a subscriber."""
         holds, pops, topic = self._state.holds, self._state.tables.pop, queue.topic
-        return topic in holds and any(
-            (holds.offset_of(group, topic, queue.queue_id) or 0) <= offset or pops.first_in_flight(group, topic)
+        return any(
+            (topic in holds and (holds.offset_of(group, topic, queue.queue_id) or 0) <= offset)
+            or pops.first_in_flight(group, topic)
             for group in holds.subscribers(topic)
         )
 

@@ -21,6 +21,7 @@ from broker.access.service import real_topic
 from broker.delay_levels import MAX_LEVEL
 from broker.state.pop_batches import QueueKey, offsets_of
 from broker.state.retry_topics import owner_of
+from broker.state.topics import dlq_topic
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, decode_record, find_property
@@ -147,7 +148,9 @@ class ExpiredMessages:
             # Only an earlier scan shows that the messages were needed at the time of the trim.
             has_begun = offsets.has_offsets(group, topic) or group == self._keeper_of(topic)
             offset = offset if has_begun and self._scanned_to is not None else None
-        offset = low if offset is None else offset
+        elif self._scanned_to is not None and group == self._state.holds.owner_of_letters(topic):
+            offset = 0  # reading dead letters does not finish them
+        offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id))
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
         purged = self._state.tables.floors.purged_to(topic, queue_id)
         self._add(group, topic, low - max(offset, scanned, purged, ahead.get(group, 0)))
@@ -158,7 +161,7 @@ class ExpiredMessages:
         holds = self._state.holds
         if (owner := holds.owner_of_letters(topic)) is not None:
             return owner if self._state.groups.get(owner) else NO_GROUP
-        return NO_GROUP if topic in holds and next(holds.subscribers(topic), None) is None else None
+        return NO_GROUP if topic in holds and next(holds.holders(topic), None) is None else None
 
     def _floor_rising(self, topic: str) -> None:
         """Count a forced trim's losses before a floor covers them, below which nothing counts."""
@@ -169,6 +172,8 @@ class ExpiredMessages:
     def _needed_deleted(self, delayed: Iterator[int | None]) -> None:
         if self._is_in_log_order or self._state.raft.has_trimmed_alone:
             self._lost_to = self._state.queues.trimmed_to
+            for topic in filter(self._state.tables.task_readers.is_filtered, self._state.holds.topics):
+                self._floor_rising(topic)  # before the audit passes the deleted tasks
             for _ in self._count_in_flight():
                 pass  # without a pause, because the next entry may remove them from the table
             self._state.raft.keep_files_from(self._state.raft.first_position)
@@ -262,7 +267,8 @@ class ExpiredMessages:
                 low = queue.min_offset
                 if low > self._scanned.get(topic, {}).get(queue_id, 0):
                     for group in self._groups_of(topic):
-                        if (query(group, topic, queue_id) or 0) < low and not queue.gone:
+                        is_behind = (query(group, topic, queue_id) or 0) < low or topic == dlq_topic(group)
+                        if is_behind and not queue.gone:
                             self._count_up_to(low, group, topic, queue_id)
                         yield
                     if not queue.gone:

@@ -266,7 +266,7 @@ class Holds:
                 if low < high
             )
             offset = min(received, default=reached)
-            offset = min(offset, self._checked_to(topic, queue_id)) if is_new else offset
+            offset = min(offset, self.checked_to(topic, queue_id)) if is_new else offset
             offset = min(offset, self.polled_to(topic, queue_id)) if may_be_late else offset
             found[queue_id] = min(high, max(low, offset))
         return found
@@ -276,7 +276,7 @@ class Holds:
         is_shared = self.is_work_queue(topic) and bool(self._tables.raft_groups.names and self._tables.config.namesrv)
         return self.polled.get(topic, {}).get(queue_id, 0) if is_shared else NOTHING_NEEDED
 
-    def _checked_to(self, topic: str, queue_id: int) -> int:
+    def checked_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which filters may have skipped tasks that have not been counted."""
         readers = self._tables.task_readers
         is_filtered = self.is_work_queue(topic) and readers.is_filtered(topic)
@@ -294,7 +294,7 @@ class Holds:
 
     def passed(self, topic: str) -> Steps[dict[int, int]]:
         """Find the offset in each queue of a held topic that all subscribers have passed, also those just starting."""
-        first = yield from self._unfinished(topic, self._holders(topic), can_pin=True)
+        first = yield from self._unfinished(topic, self.holders(topic), can_pin=True)
         started = self.started.get(topic, {})
         return {queue_id: min(offset, started.get(queue_id, offset)) for queue_id, (offset, _group) in first.items()}
 
@@ -304,8 +304,8 @@ class Holds:
         This leaves out what is needed only as a retry or as a dead letter, and with `can_pin` what a pin can keep.
         """
         if topic in self.topics:
-            unfinished = yield from self._unfinished(topic, self._holders(topic), can_pin=can_pin)
-            return {at: (min(offset, self._checked_to(topic, at)), group) for at, (offset, group) in unfinished.items()}
+            unfinished = yield from self._unfinished(topic, self.holders(topic), can_pin=can_pin)
+            return {at: (min(offset, self.checked_to(topic, at)), group) for at, (offset, group) in unfinished.items()}
         first: dict[int, tuple[int, str | None]] = {}
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
@@ -334,10 +334,12 @@ class Holds:
             yield
         return first
 
-    def _holders(self, topic: str) -> Iterator[str]:
-        owner = topic.removeprefix(DLQ_TOPIC_PREFIX)
-        if owner != topic and not self.is_work_queue(topic) and self._tables.groups.get(owner) is None:
-            return iter(())  # reading a deleted group's dead letters does not finish them
+    def holders(self, topic: str) -> Iterator[str]:
+        """Yield the groups whose offsets release a held topic's messages. Without any, all of them stay."""
+        tables, owner = self._tables, topic.removeprefix(DLQ_TOPIC_PREFIX)
+        has_letters = owner != topic and not self.is_work_queue(topic)
+        if has_letters and not (tables.groups.get(owner) and tables.offsets.topics_of(owner)):
+            return iter(())  # a deleted group's dead letters stay until it has returned, whoever else reads them
         return self.subscribers(topic) if self.are_subscribers_known(topic) else iter(())
 
     def _unfinished(

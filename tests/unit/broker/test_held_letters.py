@@ -1,0 +1,103 @@
+"""Held dead letters and waiting tasks are kept or counted."""
+
+import pytest
+import trio
+
+from tests.support.broker.compaction import NO_WINDOW, after_scans
+from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
+from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject, send_tagged
+from tests.support.client.whole_cluster import whole_cluster
+
+
+async def leave_letter(mq, *, is_watched):
+    await declare(mq, 0, WORK, "g", "other")
+    await trio.sleep(22)
+    await mq.send("jobs", b"0")
+    await reject(mq, "g")
+    await finish_all(mq, "other")
+    if is_watched:
+        assert await finish_all(mq, "alerts", "%DLQ%g", start="first") == [b"0"]
+    await mq.admin.delete_group("g")
+
+
+async def force_trim(mq, node, foreign):
+    await mq.admin.create_topic("backlog", queues=1, attributes=HELD)
+    await trio.sleep(12)
+    await interleave(node, 10, backlog=10)
+    fill_to(foreign, node, 0.91)
+    await after_scans(lambda: node.group.first_position)
+    foreign.clear()
+    await trio.sleep(30)
+
+
+def counted(node, topic):
+    return sum(node.broker.expired.counts.get(topic, {}).values())
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+async def test_dead_letters_stay_when_their_group_is_created_again(tmp_path, is_watched):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await leave_letter(mq, is_watched=is_watched)
+        await pass_traffic(node)
+        assert len(await mq.admin.dead_letters("g")) == 1
+        await mq.admin.create_group("g")
+        await pass_traffic(node)
+        assert (len(await mq.admin.dead_letters("g")), counted(node, "%DLQ%g")) == (1, 0)
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+async def test_a_forced_trim_counts_a_deleted_groups_dead_letter(tmp_path, monkeypatch, is_watched):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await leave_letter(mq, is_watched=is_watched)
+        await force_trim(mq, node, foreign)
+        assert (len(await mq.admin.dead_letters("g")), counted(node, "%DLQ%g")) == (0, 1)
+
+
+async def test_a_forced_trim_counts_a_task_that_waits_for_a_new_group(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g", "other")
+        await send_tagged(mq, "a")
+        assert await finish_all(mq, "g", filter="a") == [b"a"]
+        await send_tagged(mq, "a", "b")
+        assert await finish_all(mq, "other", filter="b") == [b"b"]
+        await mq.admin.delete_group("g")
+        await force_trim(mq, node, foreign)
+        await mq.admin.create_group("new", topics=["jobs"])
+        got = await finish_all(mq, "new", filter="a")
+        await trio.sleep(30)
+        assert got or counted(node, "jobs")
+
+
+async def test_a_forced_trim_counts_a_dead_letter_that_its_own_group_has_read(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        assert await finish_all(mq, "g", "%DLQ%g", start="first") == [b"0"]
+        await trio.sleep(12)
+        assert ("%DLQ%g", 0) in node.state.holds.found
+        await force_trim(mq, node, foreign)
+        assert (len(await mq.admin.dead_letters("g")), counted(node, "%DLQ%g")) == (0, 1)
+
+
+@pytest.mark.parametrize("is_resent", [False, True])
+async def test_a_popped_dead_letter_stays_until_it_is_acknowledged(tmp_path, is_resent):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        async with mq.subscribe("%DLQ%g", group="alerts", start="first", pop=True) as inbox:
+            message = await receive(inbox)
+            if is_resent:
+                assert await mq.admin.resend_dead_letters("g") == 1
+            await pass_traffic(node)
+            message.retry()
+        await trio.sleep(70)
+        assert await finish_all(mq, "alerts", "%DLQ%g", pop=True) == [b"0"]
