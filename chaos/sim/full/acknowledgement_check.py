@@ -76,8 +76,9 @@ class AcknowledgementChecker:
     def _grants(self, voter: BaseProcess, request: Vote, reply: VoteReply) -> None:
         member = self._members[voter]
         term, *last = member.acknowledged
-        # A later leader may have truncated the acknowledged entry.
-        is_binding = term == member.offered_term and request.term == reply.term and not _may_have_lost(voter)
+        # A later leader may have truncated the acknowledged entry. And a vote waits for the disk, so it can be sent
+        # after the acknowledgement of an entry that the winner of this same election has appended since.
+        is_binding = term == member.offered_term < request.term == reply.term and not _may_have_lost(voter)
         if is_binding and [request.last_term, request.last_index] < last:
             self._world.fail(f"{voter.machine.name} votes for a log without entry {last[1]}, which it acknowledged")
 
