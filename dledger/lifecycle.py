@@ -498,7 +498,7 @@ class LifeCycle:
             lambda: self._new_installer(log, client, partial(space.make_space, driver), store),
             lambda: driver.core.verified_index,
             lambda offers: space.adopt(driver, offers),
-            client if self.counters["installs"] else None,
+            client if self.counters["reopened"] else None,
         )
         driver = Driver(
             env,

@@ -379,6 +379,7 @@ class Retention:
                 await self._wake_up.wait()
             if self._is_due or clock.monotonic() >= decide_at:
                 self._is_due = False
+                await self._catch_up.delete_outdated()
                 await self._decide()
                 if self._compactor is not None:
                     self._compactor.wake()

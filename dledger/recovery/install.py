@@ -455,10 +455,12 @@ class SegmentCatchUp:
         """`verified_index()` returns the index up to which the local log `store` is known to match the leader's log.
         `adopt` is given the peers' lists of files, by `compare_with_peers`.
 
-        Pass a client as `installed_by` if this process has installed segments before.
+        Pass a client as `installed_by` if this process may have begun an install before.
         """
         self._installed_by = installed_by
         self._store = store
+        self._opened_at: int | None = store.last_index
+        """The log's last index at the start, for as long as an earlier download may be left."""
         self._make_installer = make_installer
         self._verified_index = verified_index
         self._needed = 0
@@ -474,7 +476,13 @@ class SegmentCatchUp:
             return False
         async with self._downloading:
             await self._make_installer().discard()
+        self._opened_at = None
         return True
+
+    async def delete_outdated(self) -> None:
+        """Delete what an earlier run has downloaded, once ordinary replication has taken over."""
+        if self._opened_at is not None and self._store.last_index > self._opened_at and not self._is_needed():
+            await self.delete_abandoned()
 
     async def compare_with_peers(self) -> None:
         """Show the peers' logs to `adopt`, on a node that replication cannot bring to their state."""

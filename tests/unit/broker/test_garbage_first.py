@@ -68,6 +68,17 @@ async def test_an_abandoned_install_is_deleted_before_any_message(tmp_path):
         assert leader.state.queues.offsets_of("jobs", 0) == (0, 150) and used_bytes(folder) <= before
 
 
+async def test_an_abandoned_install_is_deleted_once_the_log_grows_by_replication(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        _leader, name = await leader_and_follower(cluster)
+        folder = folder_of(cluster.nodes[name])
+        await cluster.kill(name)
+        leave_download(folder, 100)
+        await cluster.start(name)
+        await declare(mq, 1, HELD, "g")
+        await after_scans(lambda: not Path(folder, INCOMING_FOLDER).exists())
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_finished_tasks_between_unread_messages_are_freed_first(tmp_path, foreign, role):
     async with whole_cluster(tmp_path, 1 if role == "leader" else 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -16,7 +17,7 @@ from dledger.group import AddLearner, Promote, Remove, Role
 from dledger.recovery.fetch import FetchClient, FetchResponse, LogSource
 from dledger.recovery.install import FetchedLog, Installer, SegmentCatchUp, end_switch
 from dledger.store.incoming import INCOMING_FOLDER, INSTALL_MARK, IncomingLog, decode_manifest, encode_manifest
-from dledger.store.log_store import LogStore, format_folder
+from dledger.store.log_store import format_folder
 from dledger.store.meta import MetaFile
 from dledger.transport.wire import Fetch, Fetched, FetchKind
 from quorate.runtime.files import RealFile
@@ -368,7 +369,9 @@ async def test_segments_that_replication_has_overtaken_are_not_installed(monkeyp
             discarded.append(wanted[-1])
 
     monkeypatch.setattr("dledger.recovery.install.is_useful", lambda store, pulled: next(are_useful))
-    catch_up = SegmentCatchUp(cast(LogStore, None), lambda: cast(Installer, Puller()), lambda: 0, lambda offer: None)
+    catch_up = SegmentCatchUp(
+        SimpleNamespace(last_index=0), lambda: cast(Installer, Puller()), lambda: 0, lambda offer: None
+    )
     async with trio.open_nursery() as nursery:
         catch_up.need(5)
         nursery.start_soon(wait_for, catch_up)
