@@ -5,7 +5,7 @@ normally pulls from the leader, but a group address can keep it connected to a f
 with such an address, a follower therefore checks one pull per second of each queue with the leader. The messages
 themselves always come from the follower's log.
 
-In any Raft group, a follower also tells the leader of a new filter on a work queue before it skips tasks by it.
+In any Raft group, a follower also has the leader commit a new filter on a work queue before it skips tasks by it.
 """
 
 from __future__ import annotations
@@ -84,8 +84,9 @@ class LeaderChecks:
     """Sends a follower's checks, and responds to them on the leader with the result of `decide`."""
 
     def __init__(
-        self, state: BrokerState, forwarder: Forwarder, decide: Callable[[Caller, Position], Move | None]
+        self, state: BrokerState, forwarder: Forwarder, decide: Callable[[Caller, Position], Move | Failure | None]
     ) -> None:
+        self._state = state
         self._raft = state.raft
         self._monotonic = state.env.clock.monotonic
         self._forwarder = forwarder
@@ -116,4 +117,16 @@ class LeaderChecks:
         except DECODE_ERRORS as error:
             raise ValueError(str(error)) from error
         move = self._decide(caller, position)
-        caller.write(b"" if move is None else msgspec.msgpack.encode(move))
+
+        def respond(failure: Failure | None) -> None:
+            if failure is None:
+                caller.write(b"" if move is None else msgspec.msgpack.encode(move))
+            else:
+                caller.bounce()
+
+        if isinstance(move, Failure):
+            respond(move)
+        elif position.filters is None:
+            respond(None)
+        else:
+            self._state.proposer.after_in_flight(respond)

@@ -163,11 +163,15 @@ class OffsetService:
 
     # --------------------------------------------------------------------------------------------------- committing
 
-    def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> None:
-        """Record the filters of a pull from a work queue. After a change, each member starts at the group's offset."""
+    def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> bool:
+        """Record the filters of a pull from a work queue. Return False if the log has rejected them.
+
+        After a change, each member starts at the group's offset.
+        """
         start = self.tasks.note_pull(caller, key, offset, filters)
         if start is not None and self.resets.get(*key) is None:
             self.resets.put(*key, start)
+        return not self._subscribers.is_new_filter(*key[:2], filters)
 
     def update(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.

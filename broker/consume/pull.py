@@ -223,8 +223,7 @@ class PullService:
         if request.has_subscription and self._takes_tasks(request):
             used = as_filters(request.expression_type, request.expression)
             if self._raft.is_ready_leader:
-                self._offsets.note_pull(caller, key, request.offset, used)
-                if subscribers.is_new_filter(*key[:2], used):  # the log has rejected it
+                if not self._offsets.note_pull(caller, key, request.offset, used):
                     done(BUSY)
                     return None
                 pull.done = partial(self._tasks_served, caller, key, used, done)
@@ -297,13 +296,14 @@ class PullService:
         pull.low, pull.high = self._queues.offsets_of(*queue)
         pull.done(self._empty(pull, PullStatus.MOVED, *move))
 
-    def _move_for(self, caller: Caller, position: Position) -> Move | None:
+    def _move_for(self, caller: Caller, position: Position) -> Move | Failure | None:
         """On the leader, decide whether a consumer that pulls from a follower must move to another offset."""
         if self._state.topics.get(position.topic) is None:
             return None
         self._offsets.pulled[position[:3]] = position.offset
-        if position.filters is not None:
-            self._offsets.note_pull(caller, position[:3], position.offset, position.filters)
+        filters = position.filters
+        if filters is not None and not self._offsets.note_pull(caller, position[:3], position.offset, filters):
+            return BUSY
         results: list[PullResult | Failure] = []
         self._attempt(_Pull(caller, PullRequest(*position[:4], 0), results.append, None, None), may_read=False)
         moves = (each for each in results if isinstance(each, PullResult) and each.status is PullStatus.MOVED)

@@ -7,10 +7,13 @@ import trio
 
 import quorate
 from broker.consume.subscribers import ROLLBACK_S
+from broker.service import BUSY
 from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.small_disks import leader_and_follower
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive, send_tagged, work
 from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 
 def queue(number):
@@ -329,3 +332,18 @@ async def test_a_program_pulls_by_hand_after_the_members_have_left(tmp_path, for
             await finish_all(mq, "g", filter=tags)
         await send_tagged(mq, "mail")
         assert (await mq.pull_consumer("g").pull(queue(0), 0, filter="mail")).status == "FOUND"
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+async def test_a_follower_serves_a_filter_only_once_it_is_committed(tmp_path, monkeypatch, is_rejected):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        leader, name = await leader_and_follower(cluster)
+        member = await StockMember(mq, cluster.address(name), "one").subscribe("mail")
+        await wait_until(lambda: cluster.nodes[name].state.queues.max_offset("jobs", 0) == 2)
+        if is_rejected:
+            monkeypatch.setattr(leader.state.proposer, "propose_op", lambda _op, done: done(BUSY))
+        await member.pull(0)
+        is_logged = leader.state.tables.task_readers.is_filtered("jobs")
+        assert (member.got, is_logged) == (([], False) if is_rejected else ([b"mail"], True))
