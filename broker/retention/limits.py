@@ -150,6 +150,7 @@ class TopicRetention:
         state, holds = self._state, self._state.holds
         expiry, self._expiry = self._expiry, None
         self._started, holds.started = holds.started, {}
+        holds.needed_again.clear()
         if state.raft.is_serving:
             await holds.refresh()
         if state.is_ready_leader and not state.raft.older_members(FLOORS_SINCE):
@@ -223,6 +224,7 @@ class TopicRetention:
                 hider.lowered(op, self._starts(topic) if is_finished else hider.popped_meanwhile(op))
                 for topic, config, op in found
                 if state.topics.get(topic) is config and not state.topics.is_pending(topic)
+                if is_finished or topic not in state.holds.needed_again
             ]
             is_whole &= len(ops) == len(found)
             found.clear()
@@ -367,6 +369,7 @@ class TopicRetention:
     async def _hide_oldest(self, room: int) -> bool:
         """Hide the messages that only the log's limits keep, and then the long-lived ones."""
         state = self._state
+        state.holds.needed_again.clear()
         await state.holds.refresh()
         limit, before = state.raft.trim_limit(), self._hidings
         for is_long_lived in (False, True):

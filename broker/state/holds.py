@@ -80,6 +80,8 @@ class Holds:
         """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
         self.started: dict[str, dict[int, int]] = {}
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
+        self.needed_again: set[str] = set()
+        """The topics in which older messages have become needed, which outdates a decision to hide any of theirs."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
         self.popping: dict[int, int] = {}
@@ -118,6 +120,7 @@ class Holds:
                 self.long_lived.discard(name)
             elif name not in self.long_lived:
                 self.long_lived.add(name)
+                self.needed_again.add(name)
                 self.note_needed(0)
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
             if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
@@ -128,11 +131,13 @@ class Holds:
             self.topics[name] = is_work_queue
 
     def _groups_changed(self, names: list[str]) -> None:
-        if any(map(self.is_holder, names)):  # a deleted group may have returned to the offsets that it left
+        for group in filter(self.is_holder, names):  # a deleted group may have returned to the offsets that it left
+            self.needed_again.update(self._tables.offsets.topics_of(group), (retry_topic(group), dlq_topic(group)))
             self.note_needed(0)
 
-    def _offset_moving(self, _group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
+    def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         if distance <= 0 and self._raft.is_serving and (topic in self.topics or topic.startswith(RETRY_TOPIC_PREFIX)):
+            self.needed_again.update((topic, retry_topic(group), dlq_topic(group)))
             try:
                 position = self._queues.first_position(topic, queue_id, 0)
             except OSError:

@@ -1,12 +1,13 @@
 """Floors and deletions that coincide with pops, starts and a returning group."""
 
+import pytest
 import trio
 
 import quorate
 from broker.service import ignore_result
-from tests.support.broker.compaction import read_all
+from tests.support.broker.compaction import KEPT, read_all
 from tests.support.broker.trims import log, store
-from tests.support.client.jobs import WORK, declare, finish_all
+from tests.support.client.jobs import HELD, WORK, declare, finish_all
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -50,3 +51,35 @@ async def test_polling_the_offset_of_another_group_does_not_keep_finished_tasks(
                 assert len(await finish_all(mq, "g", pop=True)) == 1
             await trio.sleep(4)
         assert await read_all(mq, "jobs") == []
+
+
+@pytest.mark.parametrize("limit", ["age", "size"])
+@pytest.mark.parametrize("change", ["longer retention", "reset", "new subscriber"])
+async def test_a_limit_spares_what_becomes_needed_while_it_is_being_applied(tmp_path, monkeypatch, limit, change):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        topics = ["other", "jobs"] if change == "longer retention" else ["jobs", "other"]
+        await declare(mq, 2, HELD, "g")
+        await mq.send("other", "x")
+        await log(node, "compaction")
+        await log(node, "offsets", [["g", "jobs", 0, 2]])
+        retention = node.broker.topic_retention
+        operations, rounds = retention._hider.operations, ["measured"] * (limit == "size")
+
+        async def slow(topic, *rest, **options):
+            if topic != "other" or (rounds and rounds.pop()):
+                pass
+            elif change == "reset":
+                await mq.admin.reset_offsets("g", "jobs", "earliest")
+            elif change == "new subscriber":
+                await mq.admin.create_group("new", topics=["jobs"])
+            else:
+                await mq.admin.create_topic("jobs", attributes=KEPT)
+            return await operations(topic, *rest, **options)
+
+        async with retention._hiding:
+            monkeypatch.setattr(retention._hider, "operations", slow)
+            monkeypatch.setattr(type(node.state.queues), "topics", lambda _: topics)
+            monkeypatch.setattr(type(node.group), "trim_limit", lambda group: group.committed_position)
+            await (retention._apply_age_limit(1 << 40, 1 << 60) if limit == "age" else retention._hide_oldest(0))
+            assert (node.state.queues.min_offset("jobs", 0), "other" in node.state.queues.floors) == (0, True)
