@@ -32,6 +32,7 @@ from broker.state.machine import BrokerState
 from broker.state.maintenance import Maintenance
 from dledger.errors import LedgerError
 from dledger.group import RaftGroup
+from dledger.store.format import read_format
 from quorate._native import hot
 from quorate.access.admin_file import AdminFile
 from quorate.remoting.connection import Limits
@@ -40,6 +41,7 @@ from quorate.runtime.boundaries import Boundaries, leaves
 from quorate.runtime.clock import next_tick
 from quorate.runtime.env import Env, Listener, Net
 from quorate.runtime.files import Locked
+from quorate.runtime.group_settings import DEFAULT_MESSAGE_BYTES, SEGMENT_SPARE_BYTES
 from quorate.runtime.logs import Logger, get_logger
 
 TRANSFER_WAIT_S: Final = 1.0
@@ -47,6 +49,18 @@ TRANSFER_WAIT_S: Final = 1.0
 TRANSFER_POLL_S: Final = 0.01
 RECOVERY_STATES: Final = frozenset({"repairing", "installing"})
 RECOVERY_POLL_S: Final = 0.05
+
+
+def _with_stored_segments(env: Env, config: BrokerConfig) -> BrokerConfig:
+    """Return the settings with the data directory's segment size, and a limit on messages that fits it."""
+    try:
+        found = read_format(env.files, config.group.data_dir)
+    except (LedgerError, OSError):  # opening the log reports it
+        return config
+    if found is None or found.segment_bytes == config.group.segment_bytes:
+        return config
+    fitting = min(config.max_message_bytes, max(DEFAULT_MESSAGE_BYTES, found.segment_bytes - SEGMENT_SPARE_BYTES))
+    return evolve(config, group=evolve(config.group, segment_bytes=found.segment_bytes), max_message_bytes=fitting)
 
 
 class BrokerNode:
@@ -71,7 +85,8 @@ class BrokerNode:
         vip_listen: tuple[str, int] | None = None,
         log: Logger | None = None,
     ) -> None:
-        self.config = config
+        group_config = config.group  # the log warns if its own segments have another size
+        self.config = config = _with_stored_segments(env, config)
         self.log = log or get_logger("broker", node=config.node_id, group=config.broker_name)
         tls, peer_env, self._metrics_net = None, env, env.net
         if config.tls is not None:
@@ -84,7 +99,7 @@ class BrokerNode:
         self.env = env
 
         def make_group(state: BrokerState, failures: Boundaries) -> RaftGroup:
-            return RaftGroup(peer_env, config.group, state, self.log, listener=peer_listener, boundaries=failures)
+            return RaftGroup(peer_env, group_config, state, self.log, listener=peer_listener, boundaries=failures)
 
         self.broker = BrokerContext(
             env, config, self.log, make_group, ReplyCommand.decode, push_check_back, store_host=store_host, tls=tls

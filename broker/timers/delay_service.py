@@ -287,11 +287,8 @@ class DelayService:
         except DiskFull:
             self._paused_until[level] = now + NO_SPACE_PAUSE_S
             return None
-        except (NotLeader, Overloaded):
+        except (NotLeader, Overloaded, TooLarge):
             return None
-        except TooLarge:
-            # Not expected, because the message was stored once. If it happens, it must not block the level.
-            state.proposer.propose_ops(ops, self._done)
         return next_due
 
     def _count_due(self, level: int, offset: int, units: bytes, now: float) -> tuple[int, float | None]:

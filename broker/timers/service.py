@@ -408,23 +408,17 @@ class TimerService:
         # If that unit has been trimmed, a later delivery logs the start of the queue.
         if self._begin >= timers.begin[0] + _BEGIN_UNITS and (before := self._units(self._begin - 1, 1)):
             ops.append(("timer_begin", self._begin, UNIT.unpack(before)[0] + 1))
-        self._log(partial(state.proposer.propose_drafts, drafts), len(drafts), ops)
+        self._log(partial(state.proposer.propose_drafts, drafts), ops)
 
-    def _log(
-        self, propose: Callable[[list[tuple[object, ...]], Done], None], count: int, ops: list[tuple[object, ...]]
-    ) -> None:
-        """Call `propose(ops, done)`, which proposes a log entry with `count` messages and the operations `ops`."""
+    def _log(self, propose: Callable[[list[tuple[object, ...]], Done], None], ops: list[tuple[object, ...]]) -> None:
+        """Call `propose(ops, done)`, which proposes a log entry with messages and the operations `ops`."""
         state = self._state
         try:
             propose(ops, self._done)
         except DiskFull:
             self._paused_until = state.env.clock.monotonic() + NO_SPACE_PAUSE_S
-        except (NotLeader, Overloaded):
+        except (NotLeader, Overloaded, TooLarge):
             return
-        except TooLarge:
-            # Not expected, because the messages were stored once. If it happens, it must not block later ones.
-            state.log.warning("due messages are too large to be delivered", messages=count)
-            state.proposer.propose_ops(ops, self._done)
 
     def _done(self, _failure: Failure | None) -> None:
         self._wake.set()
@@ -491,7 +485,7 @@ class TimerService:
                 return  # the record is corrupt or the log is unavailable; retry later
         # A full disk may have taken these units from the queue meanwhile.
         ops: list[tuple[object, ...]] = [("timer_begin", begin + len(units), units[-1][0] + 1)]
-        self._log(partial(propose_reappends, self._state, messages), len(messages), ops)
+        self._log(partial(propose_reappends, self._state, messages), ops)
 
 
 def _properties_of(record: bytearray) -> bytes:

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 import trio
+from attrs import evolve
 
 import quorate
 from broker.storage.records import UNIT_BYTES
@@ -257,3 +258,17 @@ async def test_the_log_leaves_space_for_the_indexes_that_are_only_in_memory(tmp_
         before = kept_free()
         await node.state.checkpoints.save()
         assert before - kept_free() >= 300 * UNIT_BYTES
+
+
+@pytest.mark.parametrize("delay", [5, 7])  # a delay level, and a due time
+async def test_due_messages_are_delivered_although_the_configured_segments_are_larger(tmp_path, delay):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        for _ in range(20):
+            await mq.send("jobs", random.Random(0).randbytes(PART), delay=delay)
+        await cluster.kill("n0")
+        config = cluster.configs["n0"]
+        cluster.configs["n0"] = evolve(config, group=evolve(config.group, segment_bytes=16 << 20))
+        await trio.sleep(delay)
+        node = await cluster.start("n0")
+        await after_scans(lambda: node.state.queues.max_offset("jobs", 0) == 20)
