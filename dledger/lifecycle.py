@@ -482,8 +482,8 @@ class LifeCycle:
             store,
             committed=lambda: driver.applier.applied_index,
             is_sure=lambda: not (driver.core.recovering or driver.core.is_new),
-            # A leader's trim can be committed only if a member that lags may copy its log.
-            lone_trim=lambda: 0 if driver.core.is_leader else driver.retention.lone_trim,
+            lone_trim=lambda: driver.retention.lone_trim,
+            is_leader=lambda: driver.core.is_leader,
         )
         server = FetchServer(
             env,

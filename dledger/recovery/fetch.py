@@ -112,13 +112,15 @@ class LogSource:
         is_sure: Callable[[], bool],
         faults: Sequence[FaultyRange] = (),
         lone_trim: Callable[[], int] = int,
+        is_leader: Callable[[], bool] = bool,
     ) -> None:
         """Create a source that reads from the log `store`.
 
         `committed()` returns the index up to which segments may be served. `is_sure()` returns whether this node
         certainly still has every entry that it acknowledged. `faults` lists the log's damaged ranges. A damaged log
         serves its intact entries and retained data, but no segments or checkpoints. `lone_trim()` returns up to
-        where this node lacks old data that the group still keeps, or 0. It then offers no copy of its log.
+        where this node lacks old data that the group still keeps, or 0. It then offers no copy of its log, unless it
+        `is_leader()`: a leader's trim can be committed only if a member that lags may copy its log.
         """
         self._env = env
         self._folder = folder
@@ -128,6 +130,7 @@ class LogSource:
         self._is_sure = is_sure
         self._faults = faults
         self._lone_trim = lone_trim
+        self._is_leader = is_leader
         self._monotonic = env.clock.monotonic
         self._checkpoints: dict[str, _Sent] = {}
         """The checkpoint that each peer is fetching. Peers with the same checkpoint share its bytes."""
@@ -182,13 +185,15 @@ class LogSource:
 
     async def _manifest(self) -> FetchResponse:
         await trio.lowlevel.checkpoint()
-        if position := self._lone_trim():
+        if (position := self._lone_trim()) and not self._is_leader():
             return FetchResponse(FetchStatus.BUSY, total=position, reason=TRIMMED_ALONE)
         manifest = committed_manifest(self._store, self._segment_bytes, self._committed())
         if manifest is None:
             return FetchResponse(FetchStatus.BUSY, reason="nothing is committed yet")
         start, end = manifest.retained_range
-        return FetchResponse(FetchStatus.OK, encode_manifest(manifest), leased_position=start, has_retained=start < end)
+        return FetchResponse(
+            FetchStatus.OK, encode_manifest(manifest), total=position, leased_position=start, has_retained=start < end
+        )
 
     async def _retained(self, file_id: int, offset: int, nbytes: int) -> FetchResponse:
         if not nbytes:

@@ -60,14 +60,6 @@ class _Failed(Exception):
     """A peer cannot supply the segments now. The message gives the reason."""
 
 
-class _TrimmedAlone(_Failed):
-    """The peer lacks what the group still keeps before `position`."""
-
-    def __init__(self, reason: str, position: int) -> None:
-        super().__init__(reason)
-        self.position = position
-
-
 class _Outdated(_Failed):
     """The peers have deleted the segments that this node was fetching, so it must start over with a new list of
     segments."""
@@ -206,9 +198,9 @@ class Installer:
         self._release_leases()
         return pulled
 
-    async def _ask_for_offer(self, source: str) -> Manifest:
-        """Return a peer's list of files. That creates a lease on the peer, which must be released later."""
-        offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
+    def _offer_in(self, response: FetchResponse) -> Manifest:
+        """Return a peer's list of files. The request has created a lease on the peer, which must be released later."""
+        offered = _checked(response, self._segment_bytes)
         is_whole = all(info.nbytes for info in cover(offered.retained, *offered.retained_range))
         self._offered = offered if is_whole else None
         return offered
@@ -217,11 +209,12 @@ class Installer:
         """Return the list of files of each peer that serves and has all of them, or how far it has trimmed alone."""
         offers: dict[str, Manifest | int] = {}
         for source in self._client.sources():
+            response = await self._client.ask(source, FetchKind.MANIFEST)
             try:
-                if (offer := await self._ask_for_offer(source)) is self._offered:
+                if response.total:  # even a leader's log is then no model, because the group may need what it lacks
+                    offers[source] = response.total
+                elif (offer := self._offer_in(response)) is self._offered:
                     offers[source] = offer
-            except _TrimmedAlone as error:
-                offers[source] = error.position
             except _Failed:
                 continue
         self._release_leases()
@@ -232,7 +225,7 @@ class Installer:
         begun = await env.run_in_thread(self._begun)
         self._resumed_bytes = 0 if begun is None else begun.manifest.nbytes
         fresh = await self._pull_checkpoint(source) if begun is None else None
-        offered = await self._ask_for_offer(source)
+        offered = self._offer_in(await self._client.ask(source, FetchKind.MANIFEST))
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
         own = {file.info for file in self._retained()}
         needed = pulled.manifest.nbytes - sum(info.nbytes for info in pulled.manifest.retained if info in own)
@@ -586,8 +579,7 @@ def _end_of_switch(files: Files, folder: str) -> int | None:
 
 def _checked(response: FetchResponse, segment_bytes: int) -> Manifest:
     if not response.is_ok:
-        reason = f"manifest: {response.reason}"
-        raise _TrimmedAlone(reason, response.total) if response.total else _Failed(reason)
+        raise _Failed(f"manifest: {response.reason}")
     try:
         manifest = decode_manifest(response.data)
     except ValueError as error:

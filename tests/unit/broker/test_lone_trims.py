@@ -269,3 +269,31 @@ async def test_a_member_that_trimmed_less_keeps_the_held_messages(tmp_path, monk
         node = await cluster.start(first)
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=400)
         assert node.state.queues.offsets_of("jobs", 0) == (0, 180), node.broker.expired.of("g", "jobs")
+
+
+async def test_a_full_follower_keeps_the_held_messages_that_its_leader_has_trimmed_alone(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, other = (each for each in cluster.nodes if each != first)
+        node = cluster.nodes[name]
+        await declare(mq, 0, {}, "g")
+        await interleave(cluster.nodes[first], 20, jobs=10)
+        for each in (other, first):
+            await cluster.kill(each)
+        await trim_alone(foreign, node)
+        fill_to(foreign, node, 0.8)  # no room to fetch them again
+        complete = [await cluster.start(each) for each in (first, other)]
+        leader = cluster.nodes[await cluster.leader()]
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        assert leader.state.queues.min_offset("jobs", 0) == 0
+        for each in complete:
+            fill_to(foreign, each, 1)
+            each.group._driver.disk.uses_last_segment = each.group._driver.disk.is_full = True
+        await after_scans(lambda: node.group._driver.core.is_leader, limit=120)
+        await trio.sleep(30)  # longer than a follower waits before it compares its log
+        foreign.clear()
+        for each in complete:
+            each.group._driver.disk.uses_last_segment = each.group._driver.disk.is_full = False
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=120)
+        assert len(await finish_all(mq, "g")) == 200
