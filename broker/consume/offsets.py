@@ -185,17 +185,19 @@ class OffsetService:
             return False
         if offset < 0:  # the Node client sends -1 before its first message
             return True
-        if self._state.holds.is_work_queue(topic):
+        holds, end = self._state.holds, self._queues.max_offset(topic, queue_id)
+        # Such an offset, as from before a restore, would finish held messages that are yet to be sent.
+        if offset > end and (topic in holds or (topic == retry_topic(group) and holds.is_holder(group))):
+            message = f"queue {queue_id} of the held topic {topic} ends at {end}: commit at most that, not {offset}"
+            return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        if holds.is_work_queue(topic):
             return self._update_work_queue(caller, group, topic, queue_id, offset) or True
         self._state.offsets.update(group, topic, queue_id, offset)
         return True
 
     def _update_work_queue(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> Failure | None:
-        """Buffer an offset so that it neither repeats finished tasks nor skips those that are yet to be sent."""
-        state, key = self._state, (group, topic, queue_id)
-        if offset > (end := self._queues.max_offset(topic, queue_id)):
-            message = f"queue {queue_id} of the work queue {topic} ends at {end}: commit at most that, not {offset}"
-            return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        """Buffer an offset so that it repeats no finished tasks."""
+        state, key, end = self._state, (group, topic, queue_id), self._queues.max_offset(topic, queue_id)
         if (failure := self.tasks.advance(caller, key, offset)) is not None:
             return failure
         offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)

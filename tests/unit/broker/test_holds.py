@@ -1,5 +1,7 @@
 """`hold.unread` and `delete_when_full` keep messages until every consumer group has finished them."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
@@ -11,7 +13,7 @@ from quorate.cluster.layout import RunningNode
 from quorate.cluster.raft_groups import view_groups
 from quorate.cluster.status import StatusReader
 from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, delete_all, fill_segments, store
-from tests.support.client.jobs import fill, finish_all, receive, reject
+from tests.support.client.jobs import HELD, declare, fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -155,3 +157,13 @@ async def test_a_few_needed_messages_outlast_the_others_of_their_segment_on_a_fu
         assert all(node.state.queues.offsets_of("ordinary", 0) == (1, 1) for node in cluster.nodes.values())
         assert any(node.group.log_position > 0 for node in cluster.nodes.values())
         assert sorted(await finish_all(mq, "g")) == [b"0", b"1", b"2", b"delayed"]
+
+
+async def test_a_commit_beyond_the_end_finishes_no_later_message(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, HELD, "g")
+        with suppress(quorate.QuorateError):  # a consumer has outlived the restore of an older backup
+            await mq.pull_consumer("g").commit(quorate.MessageQueue("jobs", "broker-a", 0), 2)
+        for body in "abc":
+            await mq.send("jobs", body)
+        assert await finish_all(mq, "g") == [b"a", b"b", b"c"]
