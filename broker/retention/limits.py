@@ -226,7 +226,7 @@ class TopicRetention:
                 if state.topics.get(topic) is config and not state.topics.is_pending(topic)
                 if is_finished or topic not in state.holds.needed_again
             ]
-            is_whole &= len(ops) == len(found)
+            is_whole &= ops == [op for _topic, _config, op in found]
             found.clear()
             return await hider.log(ops)
 

@@ -46,15 +46,20 @@ async def receive(inbox: quorate.Inbox, *, within_s: float = 10) -> quorate.Rece
     return message
 
 
-async def expire(mq: quorate.Client, cluster: Cluster, group: str, count: int) -> None:
-    """Pop jobs as a worker that then dies, and wait until the broker has taken them back."""
+async def abandon(mq: quorate.Client, group: str, count: int, invisible_ms: int = 100) -> int:
+    """Pop up to `count` jobs as a worker that then dies, and return their number."""
     client = mq._instance
     await client.routes.get("jobs")
     taken = await pop(
         client, client.routes.leader_addresses()[0], group, "jobs", "broker-a", subscription_of("jobs", "*", 0),
-        max_messages=count, invisible_ms=100, suspend_s=1, attempt_id=None,
+        max_messages=count, invisible_ms=invisible_ms, suspend_s=1, attempt_id=None,
     )  # fmt: skip
-    assert len(taken) == count
+    return len(taken)
+
+
+async def expire(mq: quorate.Client, cluster: Cluster, group: str, count: int) -> None:
+    """Abandon jobs, and wait until the broker has taken them back."""
+    assert await abandon(mq, group, count) == count
     await wait_until(lambda: out(cluster) == 0)
 
 

@@ -1,5 +1,6 @@
 """No visible message is deleted for space that a member can free by itself, or for the way its files lie."""
 
+import itertools
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -8,6 +9,7 @@ import pytest
 import trio
 
 from broker.retention import visible
+from broker.retention.hiding import Hider
 from dledger.store.format import RETAINED_FOLDER
 from dledger.store.incoming import INCOMING_FOLDER
 from dledger.store.retained import RetainedFiles
@@ -25,7 +27,7 @@ from tests.support.broker.small_disks import (
     used_bytes,
 )
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, log, store
-from tests.support.client.jobs import HELD, WORK, declare
+from tests.support.client.jobs import HELD, WORK, abandon, declare
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -226,3 +228,24 @@ async def test_garbage_is_freed_before_the_position_of_a_follower_of_0_6_is_trim
         assert node.state.queues.min_offset("events", 0) == 0
         retention.wanted_by("n1", 2 * SEGMENT_BYTES)
         await after_scans(lambda: node.state.queues.min_offset("events", 0) > 0)
+
+
+async def test_a_pop_during_the_decision_costs_no_long_lived_messages(tmp_path, foreign, monkeypatch):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node, choose, calls = cluster.nodes["n0"], Hider.operations, itertools.count(1)
+        await declare(mq, 0, {}, "g")
+        await mq.admin.create_topic("audit", queues=1, attributes=KEPT)
+        await interleave(node, 12, audit=10)
+        await interleave(node, 3, jobs=10)
+        await interleave(node, 3, audit=10)
+
+        async def pop_meanwhile(self, topic, floors, **options):
+            operations = await choose(self, topic, floors, **options)
+            if topic == "jobs" and operations and next(calls) <= 3:  # the first two only measure
+                assert await abandon(mq, "g", 1, invisible_ms=600_000)
+            return operations
+
+        monkeypatch.setattr(Hider, "operations", pop_meanwhile)
+        fill_to(foreign, node, 0.975)
+        await after_scans(lambda: node.state.queues.min_offset("audit", 0))
+        assert node.state.queues.min_offset("jobs", 0) == 30
