@@ -41,6 +41,7 @@ from broker.service import (
 from broker.settings import BrokerSettings
 from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
+from broker.state.holds import Hold
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey
 from broker.state.pop_leases import Owner, Receiver
@@ -428,7 +429,9 @@ class PopService:
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
         self._rates.charge(request.group, sum(len(selection.messages) for selection in selections))
-        self._state.holds.popping[id(selections)] = min(selection.messages[0][1] for selection in selections)
+        self._state.holds.popping[id(selections)] = [
+            Hold(each.messages[0][1], each.topic, each.group, each.queue_id, each.start) for each in selections
+        ]
         self.early_pops += any(self._state.in_flight.holds(selection.messages[-1][1]) for selection in selections)
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
@@ -483,7 +486,8 @@ class PopService:
             state.proposer.propose_op(("pop_retry_limit", group, limit), ignore_result)
 
     def _logged(self, pop: _Pop, selections: list[Selection], pop_ms: int, failure: Failure | None) -> None:
-        self._state.holds.note_needed(self._state.holds.popping.pop(id(selections), 0))
+        for hold in self._state.holds.popping.pop(id(selections), ()):
+            self._state.holds.note_needed(hold.position)
         for selection in selections if failure is not None or pop.wanted.own else ():
             self._waits.wake(*selection.queue)  # other pops may take these messages now, or those behind them
         if failure is not None:

@@ -220,9 +220,10 @@ class TopicRetention:
 
         async def log() -> bool:
             nonlocal is_whole
+            checked = [op if is_finished else await hider.checked_again(op) for _topic, _config, op in found]
             ops = [
                 hider.lowered(op, self._starts(topic) if is_finished else hider.popped_meanwhile(op))
-                for topic, config, op in found
+                for (topic, config, _op), op in zip(found, checked, strict=True)
                 if state.topics.get(topic) is config and not state.topics.is_pending(topic)
                 if is_finished or topic not in state.holds.needed_again
             ]

@@ -84,8 +84,8 @@ class Holds:
         """The topics in which older messages have become needed, which outdates a decision to hide any of theirs."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
-        self.popping: dict[int, int] = {}
-        """The position of the first message of each pop that is not committed yet, which no search finds."""
+        self.popping: dict[int, list[Hold]] = {}
+        """The first message in each queue of each pop that is not committed yet, which no search finds."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
         self.needed_since = 0
@@ -424,7 +424,7 @@ class Holds:
             waiting.append((HALF_TOPIC, 0, tables.transactions.oldest_copy()))
             waiting.append((TIMER_TOPIC, 0, tables.timers.oldest_offset(queues)))
             positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
-            positions += self.popping.values()
+            positions += (each.position for each in chain(*self.popping.values()))
             for _ in range(STEPS_AT_ONCE):
                 next(search)
         except StopIteration as end:

@@ -7,12 +7,14 @@ import trio
 
 import quorate
 from broker.retention.expired import SCAN_INTERVAL_S
+from broker.retention.limits import TopicRetention
 from broker.storage.records import bytes_of_messages
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode
+from tests.support.broker.compaction import after_scans
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
-from tests.support.client.jobs import expire, fill, out, receive
+from tests.support.client.jobs import HELD, declare, expire, fill, finish_all, out, receive
 from tests.support.client.whole_cluster import now, whole_cluster
 from tests.support.env import wait_until
 
@@ -168,3 +170,50 @@ async def test_a_few_large_messages_do_not_make_a_topic_exceed_its_size_limit(tm
         low, high = node.state.queues.offsets_of("jobs", 0)
         kept = bytes_of_messages(node.state.queues.files.units(node.state.queues.get("jobs", 0), low, high))
         assert 0.99 * (20 << 20) < kept <= 20 << 20
+
+
+def stall_search(monkeypatch, topic):
+    """Stall the search by time in a topic, as a slow disk does. Return the events of its start and to resume it."""
+    begun, resume, search = trio.Event(), trio.Event(), TopicRetention._older_than
+
+    async def stalled(self, name, time_ms):
+        floors = await search(self, name, time_ms)
+        if name == topic and any(floors.values()):
+            begun.set()
+            await resume.wait()
+        return floors
+
+    monkeypatch.setattr(TopicRetention, "_older_than", stalled)
+    return begun, resume
+
+
+async def test_a_reset_during_a_scan_keeps_the_held_messages(tmp_path, monkeypatch):
+    begun, resume = stall_search(monkeypatch, "logs")
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, HELD | RESERVED, "g")
+        await mq.admin.create_topic("logs", queues=1, attributes=RESERVED)
+        for topic in ("jobs", "logs"):
+            await mq.send(topic, "old")
+        await mq.pull_consumer("g").commit(QUEUE, 1)
+        await after_scans(begun.is_set)
+        await mq.admin.reset_offsets("g", "jobs", "earliest")
+        assert visible(cluster) == {(0, 1)}
+        resume.set()
+        await after_scans(lambda: cluster.nodes["n0"].state.queues.min_offset("logs", 0))
+        assert await finish_all(mq, "g") == [b"old"]
+
+
+async def test_an_ordered_pop_during_a_scan_keeps_its_message(tmp_path, monkeypatch):
+    begun, resume = stall_search(monkeypatch, "logs")
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, RESERVED, "g")
+        await mq.admin.create_topic("logs", queues=1, attributes=RESERVED)
+        for topic in ("jobs", "logs"):
+            await mq.send(topic, "old")
+        await after_scans(begun.is_set)
+        async with mq.subscribe("jobs", group="g", pop=True, orderly=True) as inbox:
+            message = await receive(inbox)
+            resume.set()
+            await after_scans(lambda: cluster.nodes["n0"].state.queues.min_offset("logs", 0))
+            await message.nak(1)
+        assert await finish_all(mq, "g", pop=True, orderly=True) == [b"old"]
