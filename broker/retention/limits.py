@@ -340,14 +340,12 @@ class TopicRetention:
 
     async def _apply_age_limit(self, position: int, before_ms: int) -> None:
         async def expired(topic: str) -> Floors | None:
-            floors = await self._hider.before(topic, position)
+            floors = {} if topic in state.holds.long_lived else await self._hider.before(topic, position)
             old = floors and await self._older_than(topic, before_ms)
             return old and {queue: min(to, old.get(queue, 0)) for queue, to in floors.items()}
 
         state = self._state
-        if await self._raise(
-            [topic for topic in state.queues.topics() if topic not in state.holds.long_lived], expired
-        ):
+        if await self._raise(state.queues.topics(), expired):
             self._checked_at[_LOG] = state.env.clock.monotonic()
 
     async def hide_finished(self) -> bool:
@@ -382,6 +380,7 @@ class TopicRetention:
     async def _hide_within(self, topics: Iterable[str], room: int, end: int) -> bool:
         """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
         state, hider, hidings = self._state, self._hider, self._hidings
+        long_lived = set(state.holds.long_lived)
         limits: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
         for topic in topics:
@@ -393,10 +392,11 @@ class TopicRetention:
         floors = await visible.oldest(state.queues, limits, nbytes, end, staying)
 
         async def wanted(topic: str) -> Floors:
-            return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
+            is_promoted = topic in state.holds.long_lived and topic not in long_lived
+            return {} if is_promoted else {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
         is_done = self._hidings == hidings and await self._raise(dict.fromkeys(each.topic for each in floors), wanted)
-        return is_done and floors == limits
+        return is_done and floors == limits and long_lived == state.holds.long_lived
 
     # ------------------------------------------------------------------------------------------------------ compaction
 

@@ -11,7 +11,7 @@ from broker.retention.limits import TopicRetention
 from broker.storage.records import bytes_of_messages
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode
-from tests.support.broker.compaction import after_scans
+from tests.support.broker.compaction import KEPT, after_scans
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
 from tests.support.client.jobs import HELD, declare, expire, fill, finish_all, out, receive
@@ -217,3 +217,20 @@ async def test_an_ordered_pop_during_a_scan_keeps_its_message(tmp_path, monkeypa
             await after_scans(lambda: cluster.nodes["n0"].state.queues.min_offset("logs", 0))
             await message.nak(1)
         assert await finish_all(mq, "g", pop=True, orderly=True) == [b"old"]
+
+
+async def test_a_retention_time_that_is_raised_during_a_scan_applies(tmp_path, monkeypatch):
+    begun, resume = stall_search(monkeypatch, "events")
+    group = {**SMALL, "retention_hours": RESERVE_S / 3600, "delete_hour": -1}
+    async with whole_cluster(tmp_path, group=group) as (mq, _, cluster):
+        await mq.admin.create_topic("tasks", queues=1, attributes=HELD)  # no trim can pass it
+        await fill(mq, 1)
+        for topic in ("tasks", "events"):
+            await store(cluster.nodes["n0"], topic, 1)
+        await fill_segments(cluster.nodes["n0"])
+        await after_scans(begun.is_set)
+        await mq.admin.create_topic("jobs", attributes=KEPT)
+        assert visible(cluster) == {(0, 1)}
+        resume.set()
+        await after_scans(lambda: cluster.nodes["n0"].state.queues.min_offset("events", 0))
+        assert visible(cluster) == {(0, 1)}
