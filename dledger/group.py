@@ -180,6 +180,11 @@ class RaftGroup:
         return self._driver.store.first_position if self._driver is not None else 0
 
     @property
+    def proposed_trim_position(self) -> int:
+        """The position of the furthest trim that this leader has proposed and not applied yet, or 0."""
+        return max(self._driver.proposed_trims, default=0) if self._driver is not None else 0
+
+    @property
     def agreed_trim_position(self) -> int:
         """The position up to which the applied TRIM entries have trimmed. This node's own log may begin later."""
         driver = self._driver

@@ -123,7 +123,8 @@ class DiskNeeded(Exception):
 class Selector:
     """Selects messages for pops, and sets the initial offset of a group that is new to a queue."""
 
-    def __init__(self, state: BrokerState, batcher: PopBatcher, resets: PendingResets) -> None:
+    def __init__(self, state: BrokerState, batcher: PopBatcher, resets: PendingResets, waits: PopWaits) -> None:
+        self._waits = waits
         self._state = state
         self._queues = state.queues
         self._batcher = batcher
@@ -223,9 +224,15 @@ class Selector:
         return self.found(selection) if selection.messages or offset < queue.max_offset else None
 
     def found(self, selection: Selection) -> Selection | None:
-        """Move the group past a selection without messages. Return None if it has no further message either."""
+        """Move the group past a selection without messages. Return None if it has no further message either.
+
+        Also return None while retention removes a selected message, which could not be redelivered.
+        """
         if selection.messages:
-            return selection
+            if not self._state.holds.is_being_removed(selection.topic, selection.queue_id, *selection.messages[0][:2]):
+                return selection
+            self._waits.wake_at(self._state.env.clock.monotonic(), *selection.queue)
+            return None
         self._state.offsets.update(selection.group, selection.topic, selection.queue_id, selection.next_offset)
         has_more = selection.next_offset < self._queues.max_offset(selection.topic, selection.queue_id)
         return selection if has_more and not selection.is_stopped else None

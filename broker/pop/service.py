@@ -184,7 +184,7 @@ class PopService:
         self._jobs = jobs
         self._access = access
         self._host = host
-        self._selector = Selector(state, batcher, offsets.resets)
+        self._selector = Selector(state, batcher, offsets.resets, self._waits)
         self._ordered = OrderedSelector(state, waits, self._selector, offsets.resets)
         self._clock = state.env.clock
         self._rng = state.env.rng("broker.pop")

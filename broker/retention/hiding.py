@@ -195,6 +195,11 @@ class Hider:
         """Log `operations` in one entry, and return whether they were committed."""
         clock = self._state.env.clock
         begun_s = clock.monotonic()
-        is_done = not operations or await is_committed(partial(self._state.proposer.propose_ops, operations))
+        floors = (op for op in operations if op[0] == "topic_floor")
+        self._state.holds.rising = {(op[1], queue_id): to for op in floors for queue_id, to in op[2]}
+        try:
+            is_done = not operations or await is_committed(partial(self._state.proposer.propose_ops, operations))
+        finally:
+            self._state.holds.rising = {}
         self.waited_s += clock.monotonic() - begun_s
         return is_done

@@ -86,6 +86,8 @@ class Holds:
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
         self.popping: dict[int, list[Hold]] = {}
         """The first message in each queue of each pop that is not committed yet, which no search finds."""
+        self.rising: dict[tuple[str, int], int] = {}
+        """By topic and queue id, the floors that retention has proposed, and that are not committed yet."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
         self.needed_since = 0
@@ -145,6 +147,11 @@ class Holds:
             self.note_needed(NOTHING_NEEDED if position is None else position)
 
     # ----------------------------------------------------------------------------------------------------- definitions
+
+    def is_being_removed(self, topic: str, queue_id: int, offset: int, position: int) -> bool:
+        """Return whether it is too late to keep a message, because a floor or a trim over it has been proposed."""
+        floor = max(self.rising.get((topic, queue_id), 0), self._queues.min_offset(topic, queue_id))
+        return offset < floor or position < self._raft.proposed_trim_position
 
     def subscribers(self, topic: str) -> Iterator[str]:
         """Yield the groups that subscribe to a topic. A deleted group may have left offsets, which hold nothing."""

@@ -153,6 +153,7 @@ class Driver:
             self.peers.set_members(self.roster.addresses_of(self.roster.members))
         self.metrics = GroupMetrics()
         self.counters = self.metrics.counters
+        self.proposed_trims: list[int] = []
         self.disk = DiskMonitor(env, config, log, lambda: store.last_base)
         self._catch_up_lease = CatchUpLease(self.core, store, log)
         self.retention = self._new_retention(segment_bytes, leased_position, catch_up, fetch)
@@ -426,10 +427,12 @@ class Driver:
         body = encode_trim(plan.position, is_forced=plan.is_forced)
 
         def done(reason: str | None) -> None:
+            self.proposed_trims.remove(plan.position)
             if reason is not None:
                 self._log.warning("trim not logged", position=plan.position, reason=reason)
 
         self._log.info("trimming the log", position=plan.position, forced=plan.is_forced, reason=plan.reason)
+        self.proposed_trims.append(plan.position)
         self.leadership.log_control_entry(EntryType.TRIM, lambda: body, done)
 
     # Scheduling of iterations.

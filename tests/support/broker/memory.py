@@ -79,7 +79,7 @@ class MemoryGroup:
         self.is_serving = True
         self.has_trimmed_alone = False
         self.first_position = self.log_position = 0
-        self.agreed_trim_position = 0
+        self.agreed_trim_position = self.proposed_trim_position = 0
         self.committed_position = 0
         self.full = False
         """If True, `reserve` raises Overloaded."""

@@ -122,6 +122,7 @@ class RigGroup(MemoryGroup):
         return position // 2
 
     has_trimmed_alone = False
+    proposed_trim_position = 0
 
     def manifest(self) -> Manifest | None:
         segments = (SegmentInfo(0, 1, 2, 128, 7),)

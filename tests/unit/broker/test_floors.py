@@ -7,6 +7,7 @@ import trio
 
 import quorate
 from broker.retention.expired import SCAN_INTERVAL_S
+from broker.retention.hiding import Hider
 from broker.retention.limits import TopicRetention
 from broker.storage.records import bytes_of_messages
 from quorate.remoting.bodies import TopicConfig
@@ -14,7 +15,7 @@ from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import KEPT, after_scans
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
-from tests.support.client.jobs import HELD, declare, expire, fill, finish_all, out, receive
+from tests.support.client.jobs import HELD, abandon, declare, expire, fill, finish_all, out, receive
 from tests.support.client.whole_cluster import now, whole_cluster
 from tests.support.env import wait_until
 
@@ -234,3 +235,29 @@ async def test_a_retention_time_that_is_raised_during_a_scan_applies(tmp_path, m
         resume.set()
         await after_scans(lambda: cluster.nodes["n0"].state.queues.min_offset("events", 0))
         assert visible(cluster) == {(0, 1)}
+
+
+async def test_a_pop_takes_no_message_that_an_uncommitted_floor_hides(tmp_path, monkeypatch):
+    proposed, propose = trio.Event(), Hider.log
+
+    async def announce(self, operations):
+        if operations:
+            proposed.set()
+        return await propose(self, operations)
+
+    monkeypatch.setattr(Hider, "log", announce)
+    async with whole_cluster(tmp_path, 3) as (mq, _, _cluster):
+        await declare(mq, 0, RESERVED, "g")
+        await mq.send("jobs", "old")
+        await proposed.wait()
+        assert await abandon(mq, "g", 1) == len(await finish_all(mq, "g", pop=True))
+
+
+async def test_a_pop_takes_no_message_that_an_uncommitted_trim_deletes(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 0, {}, "g")
+        await mq.send("jobs", "old")
+        await fill_segments(node)
+        node.group.trim_to(node.group.committed_position, is_forced=False)  # as retention_hours does
+        assert await abandon(mq, "g", 1) == len(await finish_all(mq, "g", pop=True))
