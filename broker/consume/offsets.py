@@ -136,6 +136,7 @@ class OffsetService:
         self._subscribers = subscribers
         self.tasks = TaskReads(state, clients, subscribers)
         self.resets = PendingResets()
+        state.holds.resetting = self.resets.in_progress
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
         self.on_reset: list[Callable[[str, str, int], None]] = []

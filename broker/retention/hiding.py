@@ -159,13 +159,6 @@ class Hider:
                 pins.append([queue_id, offset, queues.units(topic, queue_id, offset, 1)])
         return pins
 
-    async def checked_again(self, operation: Operation) -> Operation:
-        """Lower a floor operation to what has become needed since it was chosen, as by a reset. Raises OSError."""
-        topic, rows = operation[1], dict(operation[2])
-        floors = {queue: rows[queue.queue_id] for queue in self.ends(topic) if queue.queue_id in rows}
-        unneeded = await self.unneeded(topic, floors)
-        return self.lowered(operation, ((queue.queue_id, unneeded.get(queue, 0)) for queue in floors))
-
     def popped_meanwhile(self, operation: Operation) -> Iterator[tuple[int, int]]:
         """Yield the (queue id, offset) of the visible messages in flight that a floor operation does not pin.
 
@@ -176,6 +169,7 @@ class Hider:
         batches = (each for group in state.offsets.groups_of(topic) for each in state.tables.pop.of_topic(group, topic))
         popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
         popped += [(pop.queue_id, pop.offset) for pop in chain(*state.holds.popping.values()) if pop.topic == topic]
+        popped += [(key[2], offset) for key, offset in state.holds.ordered_pops() if key[1] == topic]
         for key, batch in batches:
             if key.start < floors.get(key.queue_id, 0):
                 popped += [(key.queue_id, offset) for offset in offsets_of(key.start, batch.bits)]

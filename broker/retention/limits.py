@@ -220,12 +220,11 @@ class TopicRetention:
 
         async def log() -> bool:
             nonlocal is_whole
-            checked = [op if is_finished else await hider.checked_again(op) for _topic, _config, op in found]
             ops = [
                 hider.lowered(op, self._starts(topic) if is_finished else hider.popped_meanwhile(op))
-                for (topic, config, _op), op in zip(found, checked, strict=True)
+                for topic, config, op in found
                 if state.topics.get(topic) is config and not state.topics.is_pending(topic)
-                if is_finished or topic not in state.holds.needed_again
+                if is_finished or not state.holds.may_be_needed_again(topic)
             ]
             is_whole &= ops == [op for _topic, _config, op in found]
             found.clear()
@@ -340,12 +339,14 @@ class TopicRetention:
 
     async def _apply_age_limit(self, position: int, before_ms: int) -> None:
         async def expired(topic: str) -> Floors | None:
-            floors = {} if topic in state.holds.long_lived else await self._hider.before(topic, position)
+            floors = await self._hider.before(topic, position)
             old = floors and await self._older_than(topic, before_ms)
             return old and {queue: min(to, old.get(queue, 0)) for queue, to in floors.items()}
 
         state = self._state
-        if await self._raise(state.queues.topics(), expired):
+        if await self._raise(
+            [topic for topic in state.queues.topics() if topic not in state.holds.long_lived], expired
+        ):
             self._checked_at[_LOG] = state.env.clock.monotonic()
 
     async def hide_finished(self) -> bool:
@@ -380,7 +381,6 @@ class TopicRetention:
     async def _hide_within(self, topics: Iterable[str], room: int, end: int) -> bool:
         """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
         state, hider, hidings = self._state, self._hider, self._hidings
-        long_lived = set(state.holds.long_lived)
         limits: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
         for topic in topics:
@@ -392,11 +392,10 @@ class TopicRetention:
         floors = await visible.oldest(state.queues, limits, nbytes, end, staying)
 
         async def wanted(topic: str) -> Floors:
-            is_promoted = topic in state.holds.long_lived and topic not in long_lived
-            return {} if is_promoted else {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
+            return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
         is_done = self._hidings == hidings and await self._raise(dict.fromkeys(each.topic for each in floors), wanted)
-        return is_done and floors == limits and long_lived == state.holds.long_lived
+        return is_done and floors == limits
 
     # ------------------------------------------------------------------------------------------------------ compaction
 

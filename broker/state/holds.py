@@ -8,7 +8,7 @@ messages are needed until they are delivered, and half messages while their tran
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
@@ -82,6 +82,8 @@ class Holds:
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
         self.needed_again: set[str] = set()
         """The topics in which older messages have become needed, which outdates a decision to hide any of theirs."""
+        self.resetting: Collection[tuple[str, str]] = ()
+        """The (group, topic) of each reset that is not committed yet."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
         self.popping: dict[int, list[Hold]] = {}
@@ -147,6 +149,9 @@ class Holds:
             self.note_needed(NOTHING_NEEDED if position is None else position)
 
     # ----------------------------------------------------------------------------------------------------- definitions
+
+    def may_be_needed_again(self, topic: str) -> bool:
+        return topic in self.needed_again or any(name == topic for _group, name in self.resetting)
 
     def is_being_removed(self, topic: str, queue_id: int, offset: int, position: int) -> bool:
         """Return whether it is too late to keep a message, because a floor or a trim over it has been proposed."""
@@ -323,11 +328,11 @@ class Holds:
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
             yield
-        for (group, _topic, queue_id), offset in (each for each in self._ordered() if each[0][1] == topic):
+        for (group, _topic, queue_id), offset in (each for each in self.ordered_pops() if each[0][1] == topic):
             first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
         return first
 
-    def _ordered(self) -> list[tuple[QueueKey, int]]:
+    def ordered_pops(self) -> list[tuple[QueueKey, int]]:
         """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps.
 
         A pop that nobody repeats within the retention time is abandoned, and a purged one needs nothing.
@@ -417,7 +422,7 @@ class Holds:
         for group, topic in tables.pop.readers():
             in_flight = yield from self._first_in_flight(group, topic)
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
-        for (group, topic, queue_id), offset in self._ordered():
+        for (group, topic, queue_id), offset in self.ordered_pops():
             yield from add(topic, {queue_id: (offset, group)}, is_held=False)
         for topic in sorted(self.long_lived):
             yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
@@ -432,6 +437,7 @@ class Holds:
             waiting.append((TIMER_TOPIC, 0, tables.timers.oldest_offset(queues)))
             positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
             positions += (each.position for each in chain(*self.popping.values()))
+            positions += (0 for _group, topic in self.resetting if topic in self.topics)
             for _ in range(STEPS_AT_ONCE):
                 next(search)
         except StopIteration as end:

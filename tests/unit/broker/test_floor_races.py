@@ -1,9 +1,12 @@
 """Floors and deletions that coincide with pops, starts and a returning group."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
 import quorate
+from broker.consume.offsets import ResetRequest
 from broker.service import ignore_result
 from tests.support.broker.compaction import KEPT, read_all
 from tests.support.broker.trims import log, store
@@ -83,3 +86,20 @@ async def test_a_limit_spares_what_becomes_needed_while_it_is_being_applied(tmp_
             monkeypatch.setattr(type(node.group), "trim_limit", lambda group: group.committed_position)
             await (retention._apply_age_limit(1 << 40, 1 << 60) if limit == "age" else retention._hide_oldest(0))
             assert (node.state.queues.min_offset("jobs", 0), "other" in node.state.queues.floors) == (0, True)
+
+
+async def test_a_limit_spares_the_messages_of_a_reset_that_is_being_replicated(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 2, HELD, "g")
+        await log(node, "offsets", [["g", "jobs", 0, 2]])
+        retention = node.broker.topic_retention
+
+        async def ends(topic):
+            node.state.holds.needed_again.clear()
+            node.broker.offsets.reset(Mock(), ResetRequest("g", "jobs", offset=0), ignore_result)
+            assert node.state.holds.floor() == 0
+            return retention._hider.ends(topic)
+
+        await retention._raise(["jobs"], ends)
+        assert await finish_all(mq, "g") == [b"0", b"1"]
