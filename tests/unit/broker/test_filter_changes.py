@@ -347,3 +347,92 @@ async def test_a_follower_serves_a_filter_only_once_it_is_committed(tmp_path, mo
         await member.pull(0)
         is_logged = leader.state.tables.task_readers.is_filtered("jobs")
         assert (member.got, is_logged) == (([], False) if is_rejected else ([b"mail"], True))
+
+
+async def test_an_asterisk_with_a_blank_is_a_tag_as_it_is_for_java(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("* ")
+        await member.pull(0)
+        await member.commit(2)
+        assert (member.got, await expired(mq)) == ([], {"g": 2})
+
+
+async def test_the_first_member_with_a_filter_drops_no_task_before_its_heartbeat(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as other:
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        await StockMember(other, cluster.address("n0"), "old").subscribe("*")
+        member = StockMember(mq, cluster.address("n0"), "new")
+        member.tags, member.version = "mail", 2  # its heartbeat has reached only another Raft group
+        if is_served := await member.pull(0) == ResponseCode.SUCCESS:
+            await member.commit(2)
+        await member.beat()
+        await member.pull(2 if is_served else 0)
+        await member.commit(2)
+        assert (member.got, await expired(mq)) == ([b"mail"], {"g": 1})
+
+
+@pytest.mark.parametrize("is_used", [False, True], ids=["unused queue", "used queue"])
+async def test_what_a_waiting_pull_skips_after_a_change_is_counted_by_the_next_leader(tmp_path, is_used):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g", queues=2)
+        consumer = mq.pull_consumer("g")
+        if is_used:
+            await mq.send("jobs", "video", tag="video", queue=queue(1))
+
+        async def wait():
+            assert (await consumer.pull(queue(0), 0, filter="mail", suspend=10)).next_offset == 2
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await trio.sleep(1)
+            await consumer.pull(queue(1), 0, filter="mail || video")
+            for tag in ("video", "mail"):
+                await mq.send("jobs", tag, tag=tag, queue=queue(0))
+        await cluster.kill(await cluster.leader())
+        await cluster.leader()
+        await consumer.commit(queue(0), 2)
+        assert (await expired(mq))["g"] >= 1
+
+
+async def test_a_broadcasting_member_does_not_hide_the_filter_of_the_others(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as other:
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        listener = StockMember(other, cluster.address("n0"), "two")
+        await listener.beat(messageModel="BROADCASTING")
+        await member.pull(0)
+        await member.commit(2)
+        await listener.leave()
+        await member.beat()
+        await member.pull(2)
+        assert (member.got, await expired(mq)) == ([b"mail"], {"g": 1})
+
+
+@pytest.mark.parametrize("joins_after_s", [0.2, 2], ids=["during the read", "after it"])
+async def test_a_pop_that_waits_for_the_disk_is_not_credited_to_a_later_filter(tmp_path, monkeypatch, joins_after_s):
+    got = []
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "video", "mail")
+        group, reading = cluster.nodes["n0"].group, trio.Event()
+        read_cold = group.read_cold
+
+        async def slow(*part):
+            reading.set()
+            await trio.sleep(0.5)
+            return await read_cold(*part)
+
+        monkeypatch.setattr(group, "read_cached", lambda *_: None)  # the backlog is not in the page cache
+        monkeypatch.setattr(group, "read_cold", slow)
+        async with quorate.connect(namesrv, env=mq._instance.env) as other, trio.open_nursery() as nursery:
+            nursery.start_soon(work, mq, quorate.Sql("kind = 'mail'"), {"pop": True}, got)
+            await reading.wait()
+            await trio.sleep(joins_after_s)
+            nursery.start_soon(work, other, quorate.Sql("kind IN ('mail', 'video')"), {"pop": True}, got)
+            counted = (await expired(mq))["g"]
+            nursery.cancel_scope.cancel()
+        assert got.count(b"video") + counted == 2

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from quorate._admin.drain import DrainAdmin
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
 from tests.support.broker.trims import SHORT, pass_traffic
@@ -101,3 +102,23 @@ async def test_a_popped_dead_letter_stays_until_it_is_acknowledged(tmp_path, is_
             message.retry()
         await trio.sleep(70)
         assert await finish_all(mq, "alerts", "%DLQ%g", pop=True) == [b"0"]
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+async def test_a_drain_reports_a_deleted_groups_held_dead_letters(tmp_path, is_watched):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await leave_letter(mq, is_watched=is_watched)
+        report = await DrainAdmin(mq._instance).report("broker-a")
+        assert [(each.kind, each.messages) for each in report.remaining] == [("dead-letters", 1)]
+
+
+@pytest.mark.parametrize("topics", [[], ["jobs"]], ids=["created", "subscribed"])
+async def test_a_deleted_groups_resent_letter_returns_to_a_queue_with_another_subscriber(tmp_path, topics):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await leave_letter(mq, is_watched=False)
+        await pass_traffic(cluster.nodes["n0"])
+        await mq.admin.create_group("g", topics=topics)
+        assert await mq.admin.resend_dead_letters("g") == 1
+        await trio.sleep(22)
+        await mq.admin.delete_group("g")
+        assert await finish_all(mq, "other") == [b"0"], f"{len(await mq.admin.dead_letters('g'))} letters remain"

@@ -7,6 +7,7 @@ import quorate
 from broker.cluster.subscriptions import POLL_S
 from broker.consume.task_audit import INTERVAL_S
 from broker.retention.expired import SCAN_INTERVAL_S
+from quorate._admin.drain import DrainAdmin
 from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
 from quorate.pull import pull_from, subscription_of
@@ -516,3 +517,96 @@ async def test_an_abandoned_pop_reaches_pull_consumers_in_a_group_without_retry_
         await expire(mq, cluster, "g", 1)
         async with mq.subscribe("jobs", group="g") as inbox:
             assert (await receive(inbox, within_s=60)).body == b"0"
+
+
+async def update_with_mqadmin(mq, cluster, *, read, write):
+    fields = {"topic": "jobs", "defaultTopic": "TBW102", "perm": 6, "topicFilterType": "SINGLE_TAG", "order": "false"}
+    fields |= {"readQueueNums": read, "writeQueueNums": write}
+    await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+    assert "jobs" in cluster.nodes["n0"].state.holds
+    await trio.sleep(35)  # clients refresh their routes
+
+
+async def clone(mq, cluster, source, destination):
+    fields = {"srcGroup": source, "destGroup": destination, "topic": "jobs"}
+    await mq.admin.call(cluster.address("n0"), RequestCode.CLONE_GROUP_OFFSET, fields)
+
+
+@pytest.mark.parametrize("how", ["nothing", "clone", "reset", "conversion"])
+async def test_a_renamed_groups_backlog_is_not_credited_to_a_group_that_never_received_it(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, HELD if how == "conversion" else WORK, "mail", "old")
+        await send_tagged(mq, "video")
+        assert await finish_all(mq, "old", filter="video") == [b"video"]
+        await send_tagged(mq, "video", "video", "mail")
+        assert await finish_all(mq, "mail", filter="mail") == [b"mail"]
+        if how == "conversion":
+            await mq.admin.create_topic("jobs", attributes=WORK)
+        elif how != "nothing":
+            await mq.admin.create_group("mail2")
+            await (
+                clone(mq, cluster, "mail", "mail2")
+                if how == "clone"
+                else mq.admin.reset_offsets("mail2", "jobs", "latest")
+            )
+        assert await finish_all(mq, "mail2" if how in ("clone", "reset") else "mail", filter="mail") == []
+        await mq.admin.delete_group("old")
+        counted = (await expired(mq))["mail"]
+        assert len(await finish_all(mq, "new", filter="video")) + counted >= 2
+
+
+@pytest.mark.parametrize("is_cloned", [False, True])
+async def test_a_group_with_cloned_offsets_gets_the_retries_of_the_group_that_it_replaces(tmp_path, is_cloned):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "old", "new")
+        await trio.sleep(INTERVAL_S)
+        await expire(mq, cluster, "old", 1)
+        if is_cloned:
+            await clone(mq, cluster, "old", "new")
+        await mq.admin.delete_group("old")
+        assert (await expired(mq))["new"] + len(await finish_all(mq, "new")) == 1
+
+
+async def test_a_rename_with_mqadmin_clone_group_offset_keeps_or_counts_the_backlog(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 3, WORK, "old")
+        await mq.admin.create_group("g")
+        for row in (await mq.admin.consume_stats("old", "jobs")).offset_table.values():
+            await commit_at(mq, cluster.address("n0"), row.broker_offset)  # mqadmin commits the end of the queue
+        await mq.admin.delete_group("old")
+        assert (await expired(mq))["g"] + len(await finish_all(mq, "g")) == 3
+
+
+@pytest.mark.parametrize("attributes", [{}, HELD, WORK], ids=["ordinary", "held", "work queue"])
+async def test_a_reset_that_only_rewinds_skips_nothing_in_an_added_queue(tmp_path, attributes):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, attributes, "g")
+        await mq.admin.create_topic("jobs", queues=2, attributes=attributes)
+        for number in range(2):
+            await mq.send("jobs", str(number), queue=quorate.MessageQueue("jobs", "broker-a", number))
+        await trio.sleep(5)
+        fields = {"topic": "jobs", "group": "g", "timestamp": mq.clock.wall_ms() - 1_000, "isForce": "false"}
+        await mq.admin.call(cluster.address("n0"), RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, fields)
+        assert sorted(await finish_all(mq, "g")) == [b"0", b"1"], await expired(mq)
+
+
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+async def test_a_queue_that_opens_for_writing_first_holds_its_messages(tmp_path, attributes):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 0, attributes, "g")
+        await update_with_mqadmin(mq, cluster, read=1, write=2)
+        await mq.send("jobs", "0", queue=quorate.MessageQueue("jobs", "broker-a", 1))
+        await pass_traffic(cluster.nodes["n0"])
+        await mq.admin.create_topic("jobs", queues=2, attributes=attributes)
+        assert await finish_all(mq, "g") == [b"0"], await expired(mq)
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+async def test_a_drain_reports_the_tasks_of_a_closed_queue(tmp_path, is_renamed):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 2, WORK, *["old"] * is_renamed, queues=2)
+        await update_with_mqadmin(mq, cluster, read=1, write=1)
+        assert await finish_all(mq, "g") == [b"0"]
+        await mq.admin.delete_group("old")
+        assert await expired(mq) == {"g": 0}
+        assert (await DrainAdmin(mq._instance).report("broker-a")).remaining

@@ -17,10 +17,10 @@ from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
 
-async def send_retry(mq, cluster, attempts=1):
+async def send_retry(mq, cluster, attempts=1, level=0):
     """Send a retry as a stock client does after a failed send-back."""
     send = {"a": "p", "b": "%RETRY%g", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "l": 3}
-    send |= {"i": "RETRY_TOPIC\x01jobs\x02", "j": attempts}
+    send |= {"i": "RETRY_TOPIC\x01jobs\x02" + f"DELAY\x01{level}\x02" * bool(level), "j": attempts}
     await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send, b"0")
 
 
@@ -191,3 +191,50 @@ async def test_a_deleted_groups_dead_letters_depend_on_no_other_group_or_queue(t
         await mq.admin.delete_topic("mails")
         await pass_traffic(cluster.nodes["n0"])
         assert len(await mq.admin.dead_letters("g")) == 1, cluster.nodes["n0"].broker.expired.counts
+
+
+async def delete_with_mqadmin(mq, cluster):
+    """Send the requests of `mqadmin deleteSubGroup -c`, as far as they concern one Raft group."""
+    await mq.admin.delete_group("g", clean_offsets=False)
+    for topic in ("%RETRY%g", "%DLQ%g"):
+        await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
+
+
+async def test_mqadmin_keeps_the_dead_letters_of_a_work_queues_deleted_group(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        await delete_with_mqadmin(mq, cluster)
+        await mq.admin.create_group("g")
+        assert (await expired(mq), len(await mq.admin.dead_letters("g"))) == ({"g": 0}, 1)
+
+
+@pytest.mark.parametrize("level", [0, 4], ids=["due", "not due"])
+async def test_mqadmin_keeps_a_retry_in_a_raft_group_without_the_work_queue(tmp_path, level):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            tables = second.nodes["n0"].state.tables
+            await wait_until(lambda: tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_group("g")
+            await wait_until(lambda: tables.holders_elsewhere.sources, limit=30, every=1)
+            await send_retry(mq, second, level=level)
+            await delete_with_mqadmin(mq, second)
+            await trio.sleep(35)
+            await mq.admin.create_group("g", topics=["jobs"])
+            assert await finish_all(mq, "g") == [b"0"], await expired(mq)
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+async def test_a_renamed_group_gets_a_retry_from_a_raft_group_that_has_had_no_task(tmp_path, is_elsewhere):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await declare(mq, 1, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            await wait_until(lambda: second.nodes["n0"].state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+            assert await finish_all(mq, "g") == [b"0"]
+            await send_retry(mq, second if is_elsewhere else first)
+            await mq.admin.create_group("new", topics=["jobs"])
+            await trio.sleep(22)
+            await mq.admin.delete_group("g")
+            assert await finish_all(mq, "new") == [b"0"], await expired(mq)
