@@ -71,6 +71,7 @@ class Member:
     """Wall time of the last heartbeat, for display."""
     principal: Principal | None
     """The sender of the last heartbeat."""
+    is_broadcast: bool = False
     joined: float = Factory(lambda self: self.last_seen, takes_self=True)
     """Time of the first heartbeat, in monotonic seconds."""
 
@@ -145,7 +146,7 @@ class ConsumerGroup:
 
     def newest_reported(self, topic: str) -> list[Subscription]:
         """Return the members' subscriptions to `topic`, first of the one that has last joined or changed its filter."""
-        connected = {member.client_id for member in self.members.values()}
+        connected = {member.client_id for member in self.members.values() if not member.is_broadcast}
         return [own[topic] for name, own in reversed(self.reported.items()) if topic in own and name in connected]
 
     def version_known_of(self, conn: Caller, topic: str) -> int:
@@ -271,7 +272,10 @@ class ClientTable:
         member = group.members.get(conn)
         changed = member is None or member.client_id != client_id
         _memberships(conn).consumers[group_name] = None
-        self._renew(group.members, Member(conn, client_id, language, version, now, wall_ms, conn.principal))
+        is_broadcast = settings[1] == "BROADCASTING"
+        self._renew(
+            group.members, Member(conn, client_id, language, version, now, wall_ms, conn.principal, is_broadcast)
+        )
         reported = group.reported.get(client_id)
         affects_pulls = changed or settings != (group.consume_type, group.message_model, group.consume_from_where)
         group.consume_type, group.message_model, group.consume_from_where = settings

@@ -102,9 +102,12 @@ class GroupDrain:
                 holds_dead_letters=state.holds.owner_of_letters(name) is not None,
             )
             queue_ids = state.queues.queues_of(name)
+            needed = (yield from state.holds.first_needed(name, can_pin=True)) if name in state.holds else {}
             for queue_id in queue_ids:
                 low, high = state.queues.offsets_of(name, queue_id)
                 topic.messages += high - low + len(state.queues.pinned(name, queue_id))
+                first, holder = needed.get(queue_id, (high, None))
+                topic.unclaimed += 0 if holder else max(0, high - max(low, first))
                 yield
             if is_internal and not topic.messages:
                 continue

@@ -457,7 +457,8 @@ class OffsetService:
                     self._queues, request.topic, queue_id, request.timestamp_ms, LOWER, known
                 )
             offset = found[queue_id]
-        consumed = self._state.offsets.query(request.group, request.topic, queue_id)
+        has_begun = self._state.offsets.has_offsets(request.group, request.topic)
+        consumed = self._state.holds.offset_of(request.group, request.topic, queue_id) if has_begun else None
         return offset if request.is_forced or consumed is None else min(offset, consumed)
 
     def _store_reset(self, group: str, topic: str, offsets: dict[int, int], done: Callback[Reset]) -> None:
@@ -482,7 +483,11 @@ class OffsetService:
                     self.resets.take(group, topic, queue_id)
             done(failure or Reset(offsets, is_stored=True))
 
-        self._state.proposer.propose_op(("offsets", rows), logged)
+        self._log_moves(rows, logged)
+
+    def _log_moves(self, rows: list[OffsetRow], done: Done, *, is_clone: bool = False) -> None:
+        skips = [op for row in rows for op in self.tasks.skipping(tuple(row[:3]), row[3], is_clone=is_clone)]
+        self._state.proposer.propose_ops([*skips, ("offsets", rows)], done)
 
     def _changes(self, group: str, topic: str, wanted: dict[int, int]) -> tuple[dict[int, int], list[OffsetRow]]:
         """Return the offsets that a reset or clone sets instead of `wanted`, and the rows to log for them.
@@ -535,7 +540,7 @@ class OffsetService:
         for row in rows:
             state.offsets.drop_unlogged(*row[:3])
         if rows:
-            state.proposer.propose_op(("offsets", rows), logged)
+            self._log_moves(rows, logged, is_clone=True)
         else:
             done(None)
 

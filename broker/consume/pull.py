@@ -220,7 +220,7 @@ class PullService:
         key = request.group, request.topic, request.queue_id
         self._offsets.pulled[key] = request.offset
         filters, subscribers = None, self._groups.subscribers
-        if request.has_subscription and self._takes_tasks(request):
+        if request.has_subscription and self._takes_tasks(caller, request):
             used = as_filters(request.expression_type, request.expression)
             if self._raft.is_ready_leader:
                 if not self._offsets.note_pull(caller, key, request.offset, used):
@@ -238,12 +238,18 @@ class PullService:
             self._attempt(pull)
         return Filtering.TAGS if pull.sql92 is None else Filtering.SQL92
 
-    def _takes_tasks(self, request: PullRequest) -> bool:
-        """Return whether a pull reads a work queue for a group whose offsets the broker keeps."""
+    def _takes_tasks(self, caller: Caller, request: PullRequest) -> bool:
+        """Return whether a pull reads a work queue for a consumer whose offsets the broker keeps."""
         if not self._state.holds.is_work_queue(request.topic):
             return False
         group = self._groups.clients.consumer_group(request.group)
-        return group is None or group.message_model != "BROADCASTING"
+        if group is not None and caller in group.members:
+            return not group.members[caller].is_broadcast
+        return (
+            group is None
+            or group.message_model != "BROADCASTING"
+            or self._state.offsets.has_offsets(group.name, request.topic)
+        )
 
     def _tasks_served(
         self, caller: Caller, key: QueueKey, filters: Filters, done: Callback[PullResult], result: PullResult | Failure
@@ -342,7 +348,7 @@ class PullService:
                 f"queueId[{request.queue_id}] is illegal, topic:[{request.topic}] "
                 f"topicConfig.readQueueNums:[{topic.read_queue_nums}] consumer:[{pull.caller.peer_text}]",
             )
-        if self._takes_tasks(request) and (failure := self._agree_on_filter(pull)) is not None:
+        if self._takes_tasks(pull.caller, request) and (failure := self._agree_on_filter(pull)) is not None:
             return failure
         if not request.has_subscription:
             return self._use_subscription(pull, group)
@@ -364,8 +370,12 @@ class PullService:
         own, reported = group.reported_by(pull.caller, request.topic) if group else None, subscribers.reported(*key)
         members: Iterable[Filters] = (each.filters for each in reported)
         if not request.has_subscription:
-            if own is None:  # its filter is unknown until its heartbeat
-                return _NOT_LATEST if any(members) or self._state.tables.task_readers.has_had_filter(*key) else None
+            if own is None:  # its filter is unknown until a heartbeat, which may come on another connection
+                is_unknown = group is not None and all(
+                    each.version != request.subscription_version for each in reported
+                )
+                has_filters = any(members) or self._state.tables.task_readers.has_had_filter(*key)
+                return _NOT_LATEST if is_unknown or has_filters else None
             if own.version < request.subscription_version:
                 return _NOT_LATEST
             request.has_subscription = request.has_reported_filter = True

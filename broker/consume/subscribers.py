@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.consume.subscriptions import Subscription
     from broker.state.machine import BrokerState
+    from quorate.remoting.bodies import TopicConfig
 
 RETRY_S: Final = 0.5
 """The pause after the log has rejected offsets."""
@@ -147,35 +148,42 @@ class Subscribers:
             if key in self._noting and self._noting[key][0] is filters:
                 del self._noting[key]
 
-        if state.groups.get_pending(group) is not None and not state.topics.is_being_deleted(topic):
+        failures: list[Failure | None] = []
+        state.proposer.log_offsets(failures.append)  # these were reached with the former filters
+        config = None if state.topics.is_being_deleted(topic) else state.topics.get_pending(topic)
+        if config is not None and state.groups.get_pending(group) is not None and not any(failures):
             is_change = key in self._noting or state.tables.task_readers.has_had_filter(*key)
-            count = max(state.queues.queues_of(topic), default=-1) + 1 if is_change else 0
+            count = max([config.read_queue_nums - 1, *state.queues.queues_of(topic)]) + 1 if is_change else 0
             ends = [state.queues.max_offset(topic, queue_id) for queue_id in range(count)]
             self._noting[key] = filters, is_change
             self._clients.changes += 1  # a cached pull would continue with a former filter unnoticed
-            state.proposer.log_offsets()  # these were reached with the former filters
             state.proposer.propose_op(("task_filter", *key, filters, bool(self.reported(*key)), *ends), logged)
 
-    def resize(self, topic: str, old: int, new: int) -> str | None:
+    def resize(self, old: TopicConfig, new: TopicConfig) -> str | None:
         """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.
 
-        `old` and `new` are numbers of read queues. Without an offset, a client may start at the end of an added queue,
-        and a closed one counts as closed before the group came.
+        Without one, a client may start at the end of an added queue, and an unreadable one counts as closed before
+        the group came.
         """
-        state, offsets = self._state, self._state.offsets
-        lows = {each: state.queues.min_offset(topic, each) for each in range(min(old, new), max(old, new))}
-        if new < old:
-            lows = {each: low for each, low in lows.items() if low < state.holds.pending_end(topic, each)}
-        elif topic in state.holds or not is_subscribable(state.config, topic):
-            return None  # these are always read from their first messages
+        state, offsets, topic = self._state, self._state.offsets, new.topic_name
+        before, after = (max(each.read_queue_nums, each.write_queue_nums) for each in (old, new))
+        changed = range(min(old.read_queue_nums, new.read_queue_nums), max(before, after))
+        opened = after if is_subscribable(state.config, topic) else 0
+        lows = {each: state.queues.min_offset(topic, each) for each in changed}
+        lows = {each: low for each, low in lows.items() if each < opened or low < state.holds.pending_end(topic, each)}
         keys = ((group, topic, each) for group in (offsets.groups_of(topic) if lows else ()) for each in lows)
         missing = (key for key in keys if offsets.query(*key) is None and not offsets.has_unlogged(*key))
         if len(rows := list(islice(missing, DELTA_LIMIT))) == DELTA_LIMIT:
-            step = "close fewer at a time, or purge it" if new < old else "add fewer at a time"
+            step = (
+                "close fewer at a time, or purge it"
+                if new.read_queue_nums < old.read_queue_nums
+                else "add fewer at a time"
+            )
             return f"too many groups have yet to read these queues of {topic}: {step}"
         for key in rows:
             offsets.update(*key, lows[key[2]])
-        state.proposer.log_offsets()
+        if lows:
+            state.proposer.log_offsets()
         return None
 
     def subscribe(self, group: str, topic: str, *, is_declared: bool = False) -> None:

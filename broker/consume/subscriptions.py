@@ -74,10 +74,10 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
 def as_filters(kind: str | None, expression: str | None) -> Filters:
     """Return a consumer's filter as [[type, expression]], or an empty list if it matches everything.
 
-    Remoting clients take the `*` in `a || *` for a tag, and drop the other messages that the broker sends them.
+    Remoting clients take the `*` in `a || *` or `* ` for a tag, and drop the other messages that the broker sends them.
     """
     is_tags = is_tag_type(kind)
-    if not expression or (is_tags and set(split_tags(expression)) <= {ALL}):
+    if not expression or (is_tags and not split_tags(expression)):
         return []
     return [[TAG, "||".join(sorted(set(split_tags(expression))))] if is_tags else [SQL92, expression]]
 
@@ -89,7 +89,7 @@ class AnyFilter(Filter):
     """
 
     def __init__(self, filters: Sequence[Sequence[str]]) -> None:
-        self._tags = {tag.encode() for kind, text in filters if kind == TAG for tag in split_tags(text)}
+        self._tags = {tag.encode() for kind, text in filters if kind == TAG for tag in text.split("||")}
         self._sql92 = [filter_of(text) for kind, text in filters if kind != TAG]
         self.size = 1 + sum(each.size for each in self._sql92)
 

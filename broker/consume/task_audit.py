@@ -81,7 +81,7 @@ class TaskAudit:
     async def _examine(self, topic: str) -> None:
         state, holds = self._state, self._state.holds
         term, config = state.term, state.topics.get(topic)
-        is_unread = await holds.run_steps(self._correct_offsets(topic))
+        await holds.run_steps(self._correct_offsets(topic))
         if state.raft.older_members(TASK_READERS_SINCE) or not holds.are_subscribers_known(topic):
             return
 
@@ -89,11 +89,8 @@ class TaskAudit:
             is_current = state.term == term and state.topics.get_pending(topic) is config
             return is_current and await is_committed(partial(state.proposer.propose_op, op))
 
-        # The others' unfinished tasks have returned to a sole subscriber, and every later one starts no earlier.
-        groups = [group for group in holds.subscribers(topic) if not state.groups.is_being_deleted(group)]
-        is_news = not self._table.is_filtered(topic) and not set(groups) <= set(self._table.complete(topic))
-        if is_news and (is_unread or len(groups) == 1):
-            await log("task_readers", topic, groups)
+        if not self._table.has_begun(topic) and not await log("tasks_begin", topic):  # as after an upgrade
+            return
         rows, count = [], 0
         passed = await holds.run_steps(holds.passed(topic)) if self._table.is_filtered(topic) else None
         for queue_id, end in (passed or {}).items():
@@ -104,19 +101,17 @@ class TaskAudit:
         if rows and await log("tasks_checked", topic, rows, count) and count:
             state.log.warning("a work queue drops tasks that match no group's filter", topic=topic, messages=count)
 
-    def _correct_offsets(self, topic: str) -> Steps[bool]:
-        """Rewind each offset beyond its queue's end, and return whether no group has received a task yet.
+    def _correct_offsets(self, topic: str) -> Steps[None]:
+        """Rewind each offset beyond its queue's end.
 
         Such an offset was stored by 0.5.0, or before the topic became a work queue. It would skip later tasks.
         """
-        state, is_unread = self._state, True
+        state = self._state
         for group in state.offsets.groups_of(topic):
             for queue_id, offset in state.offsets.of_topic(group, topic).items():
-                is_unread = is_unread and not offset
                 if offset > state.holds.pending_end(topic, queue_id) and state.is_ready_leader:
                     state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
             yield
-        return is_unread
 
     async def _count_skipped(self, topic: str, queue_id: int, offsets: range) -> tuple[int, int]:
         """Count the tasks that no group has received, and return that with the offset at which the count has stopped.

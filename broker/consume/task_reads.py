@@ -1,4 +1,4 @@
-"""Decides, on the leader, to which filter a commit in a work queue is credited while its group's filter changes.
+"""Decides, on the leader, to which filter a commit in a work queue is credited, if to any.
 
 The only evidence is what the broker has served. Without it, a commit is rejected if members will read the tasks again,
 and otherwise its tasks are counted as skipped.
@@ -6,16 +6,19 @@ and otherwise its tasks are counted as skipped.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from attrs import define
 
 from broker.consume.clients import ClientTable
 from broker.consume.subscribers import Subscribers
+from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import Caller, ErrorCode, Failure
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
+from quorate.remoting.attributes import WORK_QUEUE
+from quorate.remoting.bodies import TopicConfig
 
 QUEUES_MAX: Final = 50_000
 READERS_MAX: Final = 4
@@ -73,9 +76,30 @@ class TaskReads:
         if read is not None and read.filter_hash == hash(str(filters)):
             read.end = max(read.end, end)
 
+    def beginning(self, config: TopicConfig) -> list[tuple[Any, ...]]:
+        """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
+        state, topic = self._state, config.topic_name
+        is_new = WORK_QUEUE.of(config.attributes or {}) == "true" and not state.holds.is_work_queue(topic)
+        return [("tasks_begin", topic)] if is_new and not state.raft.older_members(TASK_READERS_SINCE) else []
+
+    def skipping(self, key: QueueKey, offset: int, *, is_clone: bool = False) -> list[tuple[Any, ...]]:
+        """Return the operations that record a move to `offset` over tasks which the group has not received.
+
+        Only the last subscriber that has yet to pass a task can give it up, and a clone gives up nothing.
+        """
+        state, (group, topic, queue_id), start = self._state, key, self._reached(key)
+        if offset <= start or not state.holds.is_work_queue(topic) or state.raft.older_members(TASK_READERS_SINCE):
+            return []
+        others = (self._reached((each, topic, queue_id)) for each in state.holds.subscribers(topic) if each != group)
+        start = start if is_clone else max(start, min(others, default=offset))
+        return [("tasks_read", *key, start, offset, None)] if start < offset else []
+
     def advance(self, caller: Caller, key: QueueKey, offset: int) -> Failure | None:
         """Account for the tasks that a commit of `offset` passes, or return why it must not be stored."""
         (group, topic, _queue_id), is_changing = key, self.is_changing(key)
+        is_reader = self._clients.consumer_group(group) is not None or caller.peer_text in self._reads.get(key, ())
+        if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`
+            return self._log(self.skipping(key, offset))
         is_filtered = self._state.holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
         if not (is_changing or is_filtered) or offset <= (start := self._reached(key)):
             return None
@@ -95,9 +119,12 @@ class TaskReads:
                 self._clients.changes += 1  # a pull that was cached before a rewind would leave no evidence
                 problem = f"group {group} now reads the work queue {topic} with another filter"
                 return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, f"{problem}: pull with that, then commit")
+        return self._log([("tasks_read", *key, start, offset, None if own is None else self._filters.get(own))])
+
+    def _log(self, ops: list[tuple[Any, ...]]) -> Failure | None:
         outcome: list[Failure | None] = []
-        filters = None if own is None else self._filters.get(own)
-        self._state.proposer.propose_op(("tasks_read", *key, start, offset, filters), outcome.append)
+        if ops:
+            self._state.proposer.propose_ops(ops, outcome.append)
         return outcome[0] if outcome else None
 
 

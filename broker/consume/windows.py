@@ -75,7 +75,7 @@ class WindowService:
             done("stored")
         elif window.offset < row.window.offset and not self._reserve(key, window.offset):
             done("ignored")
-        elif window.end > row.window.end and (failure := self._offsets.tasks.advance(caller, key, window.end)):
+        elif failure := self._offsets.tasks.advance(caller, key, _finished_to(row.window, window)):
             done(failure)
         elif window.size - row.window.size > max(0, WINDOW_ROWS - self._table.size):
             self._log(key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
@@ -104,3 +104,9 @@ class WindowService:
     def _log(self, key: QueueKey, writer: str, serial: int, window: Window, done: Done) -> None:
         ops = [("offsets", [[*key, window.offset]]), ("window", *key, writer, serial, msgspec.to_builtins(window))]
         self._state.proposer.propose_ops(ops, done)
+
+
+def _finished_to(old: Window, new: Window) -> int:
+    """Return the offset after the last message that is finished only in `new`, or 0 if there is none."""
+    finished = (each + 1 for each in set(old.unfinished).difference(new.unfinished) if each < new.end)
+    return new.end if new.end > old.end else max(finished, default=0)

@@ -7,7 +7,7 @@ are, and nothing is read or returned before that.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from errno import EIO
 from itertools import accumulate, pairwise
 from operator import itemgetter
@@ -286,7 +286,7 @@ class Selector:
             raise DiskNeeded(scan, selection, self._batcher.next_offset(*selection.queue))
         self._add_matches(selection, scan)
 
-    async def search_cold(self, needed: DiskNeeded) -> Selection | None:
+    async def search_cold(self, needed: DiskNeeded, has_new_filter: Callable[[], bool]) -> Selection | None:
         """Finish a selection that raised DiskNeeded, by reading the messages from disk.
 
         Return the selected messages, or None if the pop must start over. Raises LogUnreadable.
@@ -306,8 +306,8 @@ class Selector:
         finally:
             self._batcher.busy_queues.discard(queue)
         is_reset = queue[:2] in self._resets.in_progress or self._resets.get(*queue) is not None
-        if is_reset or self._batcher.next_offset(*queue) != needed.begun_at:
-            return None  # the offset was reset, or an earlier pop was rejected
+        if is_reset or has_new_filter() or self._batcher.next_offset(*queue) != needed.begun_at:
+            return None  # the offset also changes if an earlier pop is rejected
         self._add_matches(selection, scan)
         return self.found(selection)
 

@@ -28,6 +28,7 @@ from broker.pop.ack import AckService, validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
 from broker.service import (
+    BUSY,
     GROUP_DELETED,
     LOG_UNAVAILABLE,
     TOPIC_DELETED,
@@ -46,6 +47,7 @@ from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey
 from broker.state.pop_leases import Owner, Receiver
 from broker.state.retry_topics import holds_pull_retries, retry_topics_of
+from broker.state.task_readers import Filters
 from broker.stats import BrokerStats
 from quorate._limits import (
     ATTEMPT_ID_CHARS,
@@ -293,8 +295,9 @@ class PopService:
     def _attempt(self, pop: _Pop) -> bool:
         """Select messages and record the pop in the log. Return False if no message is available."""
         group = pop.request.group
-        if self._state.holds.is_work_queue(pop.request.topic):
-            self._share_tasks(pop)
+        if self._state.holds.is_work_queue(pop.request.topic) and not self._share_tasks(pop):
+            pop.done(BUSY)
+            return True
         if not (allowed := self._rates.allowance(group)):
             key = group, pop.request.topic, pop.request.queue_id
             self._rates.wait(group, key, partial(self._waits.retry, key))
@@ -307,7 +310,8 @@ class PopService:
         try:
             selections = self._select(pop, min(pop.request.messages_max, capacity, allowed))
         except DiskNeeded as needed:
-            if self._jobs.start(partial(self._search_cold, pop, needed), pop.done, pop.caller.peer_text):
+            filters = self._groups.subscribers.filter_of(group, pop.request.topic)
+            if self._jobs.start(partial(self._search_cold, pop, needed, filters), pop.done, pop.caller.peer_text):
                 self._batcher.busy_queues.add(needed.queue)  # other pops may run before the job starts
             else:
                 pop.done(_DISK_BUSY)
@@ -319,8 +323,11 @@ class PopService:
             self._complete_empty(pop)  # a scan ended early, and the client pops again at once
         return bool(selections)
 
-    def _share_tasks(self, pop: _Pop) -> None:
-        """Let a pop skip only the tasks that no recent pop of its group wants, as while a deploy changes the filter."""
+    def _share_tasks(self, pop: _Pop) -> bool:
+        """Let a pop skip only the tasks that no recent pop of its group wants, as while a deploy changes the filter.
+
+        Returns False if the log has rejected the filters.
+        """
         request, subscribers = pop.request, self._groups.subscribers
         key, own = (request.group, request.topic), as_filters(request.expression_type, request.expression)
         if (recent := self._filters.get(key)) is None:  # the members may have shared the tasks under another leader
@@ -336,6 +343,7 @@ class PopService:
         if subscribers.is_new_filter(*key, filters):
             self._batcher.flush()  # these pops have skipped by the former filters
             subscribers.note_filter(*key, filters)
+        return not subscribers.is_new_filter(*key, filters)
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
         """Select up to `messages_max` messages from the topic's queues and the group's retry topics.
@@ -408,9 +416,10 @@ class PopService:
             for lease in self._state.tables.pop_leases.of_owner(owner.token)
         )
 
-    async def _search_cold(self, pop: _Pop, needed: DiskNeeded) -> None:
+    async def _search_cold(self, pop: _Pop, needed: DiskNeeded, filters: Filters) -> None:
+        present = partial(self._groups.subscribers.filter_of, pop.request.group, pop.request.topic)
         try:
-            selection = await self._selector.search_cold(needed)
+            selection = await self._selector.search_cold(needed, lambda: present() != filters)
         finally:
             self._waits.wake(*needed.queue)  # other pops have skipped this queue meanwhile
         if selection is not None and pop.request.is_ordered:

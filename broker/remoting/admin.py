@@ -250,12 +250,12 @@ class AdminProcessor:
                 return self._reject(request, ResponseCode.NO_PERMISSION, remark)
             problem = validate_growth(old, config, TOPIC_CONFIG_BYTES)
             problem = problem or self._attribute_problem(TOPIC_ATTRIBUTES, config, old)
-            if problem is None and old is not None and old.read_queue_nums != config.read_queue_nums:
-                problem = self._broker.subscribers.resize(old.topic_name, old.read_queue_nums, config.read_queue_nums)
+            if problem is None and old is not None:
+                problem = self._broker.subscribers.resize(old, config)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:
-                ops.append(("topic_put", config))
+                ops += [("topic_put", config), *self._broker.offsets.tasks.beginning(config)]
             ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)
             is_new |= self._state.topics.is_pending(config.topic_name)
         return self._propose_all(request, conn, ops, routed=bool(ops) or is_new)

@@ -147,13 +147,17 @@ class ExpiredMessages:
         if offsets.query(group, topic, queue_id) is None and group != owner_of(topic):
             # Only an earlier scan shows that the messages were needed at the time of the trim.
             has_begun = offsets.has_offsets(group, topic) or group == self._keeper_of(topic)
+            offset = 0 if self._state.holds.is_work_queue(topic) else offset  # a closed queue keeps its tasks too
             offset = offset if has_begun and self._scanned_to is not None else None
         elif self._scanned_to is not None and group == self._state.holds.owner_of_letters(topic):
             offset = 0  # reading dead letters does not finish them
         offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id))
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
         purged = self._state.tables.floors.purged_to(topic, queue_id)
-        self._add(group, topic, low - max(offset, scanned, purged, ahead.get(group, 0)))
+        self._add(group, topic, count := low - max(offset, scanned, purged, ahead.get(group, 0)))
+        for origin in offsets.topics_of(group) if count > 0 and self._state.groups.get(group) is None else ():
+            if (group, topic) in self._state.holds.departed_retries(origin):
+                self._tasks_skipped(origin, count)
         ahead[group] = max(low, ahead.get(group, 0))
 
     def _keeper_of(self, topic: str) -> str | None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE
+from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
 from broker.state.pop_batches import lower_to_first
@@ -15,7 +15,7 @@ from broker.state.retry_topics import is_shared, owner_of
 from broker.state.topics import dlq_topic, retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.attributes import HOLD_UNREAD
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
@@ -29,10 +29,21 @@ def delete_topic(state: BrokerState, name: str, done: Done) -> None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
         topics += _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = _kept_topics(group, _work_queues_left(state, group))
-        if name in state.holds and range(*state.queues.offsets_of(name, 0)):  # see `_topics_to_hold`
-            kept.add(name)
         topics = [topic for topic in topics if topic not in kept]
-    _propose(state, [], topics, done)
+    _propose(state, [], [topic for topic in topics if topic != name or not _awaits_purge(state, name)], done)
+
+
+def _awaits_purge(state: BrokerState, topic: str) -> bool:
+    """Return whether a topic may hold a deleted group's retries, even ones that are not due, or its dead letters."""
+    group = owner_of(topic) or topic.removeprefix(DLQ_TOPIC_PREFIX)
+    is_held = topic in state.holds or state.holds.owner_of_letters(topic) is not None
+    if group == topic or not is_held or state.groups.get_pending(group) is not None:
+        return False
+    return _has_messages(state, topic) or (topic == retry_topic(group) and not state.tables.purges.get_pending(topic))
+
+
+def _has_messages(state: BrokerState, topic: str) -> bool:
+    return any(range(*state.queues.offsets_of(topic, each)) for each in state.queues.queues_of(topic))
 
 
 def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:
@@ -46,6 +57,8 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
     if work_queues and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
+    if not state.raft.older_members(TASK_READERS_SINCE):
+        ops[:0] = [("tasks_begin", each) for each in work_queues if not state.tables.task_readers.has_begun(each)]
     for config in filter(None, map(state.topics.get_pending, _topics_to_hold(state, name, work_queues))):
         attributes = {**(config.attributes or {}), HOLD_UNREAD.name: "true"}
         ops.insert(0, ("topic_put", replace(config, attributes=attributes)))
@@ -54,14 +67,19 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
             offsets = state.offsets.of_topic(name, config.topic_name).items()
             floors = {at: min(offset, state.queues.max_offset(config.topic_name, at)) for at, offset in offsets}
             ops.insert(0, floor_operation(config.topic_name, floors, is_purge=True))
+            if state.tables.purges.get_pending(config.topic_name):  # only a later purge gives the retries up
+                ops.insert(0, ("topic_purge", config.topic_name, 0))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, ops, [topic for topic in topics if topic not in kept and topic not in state.holds], done)
 
 
 def _topics_to_hold(state: BrokerState, group: str, left: list[str]) -> list[str]:
     """Return the topics that may have a group's tasks from other work queues than those in `left`."""
+    own = [dlq_topic(group), retry_topic(group)]
     if group in state.tables.holders_elsewhere.sources:
-        return [dlq_topic(group), retry_topic(group)]
+        return own
+    if state.tables.raft_groups.names and set(state.offsets.topics_of(group)) <= set(own):
+        return [each for each in own if _has_messages(state, each)]  # no poll may have shown their origin yet
     others = (topic for topic in state.offsets.topics_of(group) if topic not in left)
     return [dlq_topic(group)] if any(map(state.holds.is_work_queue, others)) else []
 

@@ -195,17 +195,9 @@ class Holds:
         return not any(each != group and groups.get_pending(each) for each in self._tables.offsets.groups_of(topic))
 
     def leaves_tasks(self, group: str, topic: str) -> bool:
-        """Return whether a group's unfinished tasks return to a work queue when the group is deleted.
-
-        They do unless another subscriber is known to receive them itself. Where groups have filters, one
-        that has yet to read may have one too.
-        """
-        groups, offsets = self._tables.groups, self._tables.offsets
-        if not self.is_work_queue(topic) or groups.get_pending(group) is None:
-            return self.is_last_of_work_queue(group, topic)
-        readers = self._tables.task_readers
-        others = (each for each in readers.complete(topic) if each != group and groups.get_pending(each))
-        return not any(not readers.is_filtered(topic) or any(offsets.of_topic(each, topic).values()) for each in others)
+        """Return whether a group's unfinished tasks return to a work queue when the group is deleted."""
+        exists = self._tables.groups.get_pending(group) is not None
+        return self.is_work_queue(topic) if exists else self.is_last_of_work_queue(group, topic)
 
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
@@ -232,7 +224,7 @@ class Holds:
         offset = self._tables.offsets.query(group, topic, queue_id)
         if offset is None:
             config = self._tables.topics.get(topic)
-            return 0 if config is None or queue_id < config.read_queue_nums else None
+            return 0 if config is None or queue_id < max(config.read_queue_nums, config.write_queue_nums) else None
         return offset
 
     def reserve_start(self, group: str, topic: str, queue_id: int) -> int:

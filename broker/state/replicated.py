@@ -115,7 +115,9 @@ class ReplicatedTables:
         self.known = self.add("known_subscribers", KnownSubscribers())
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
-        self.task_readers = self.add("task_readers", TaskReaders(self.offsets, self.pop_order, self.windows))
+        self.task_readers = self.add(
+            "task_readers", TaskReaders(self.groups, self.offsets, self.pop_order, self.windows)
+        )
         self.raft_groups = self.add("raft_groups", KnownRaftGroups())
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before"))
 

@@ -1,6 +1,6 @@
 """The replicated table of which tasks each group of a work queue receives.
 
-An offset does not show that: a group may have joined late, and its filter skips tasks. `broker.consume.task_audit`
+An offset does not show that: a group may have been moved ahead, and its filter skips tasks. `broker.consume.task_audit`
 counts the tasks that no group has received.
 
 A range of offsets is credited only to the filter that it was read with. That is normally the group's filter at the time
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from broker.state.table import Operation
 
 if TYPE_CHECKING:
+    from broker.state.groups import GroupTable
     from broker.state.offsets import OffsetTable
     from broker.state.pop_batches import QueueKey
     from broker.state.pop_order import PopOrder
@@ -41,7 +42,8 @@ class Credit(NamedTuple):
 class TaskReaders:
     """Holds rows only for existing topics, and for groups that exist or have left their offsets."""
 
-    def __init__(self, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable) -> None:
+    def __init__(self, groups: GroupTable, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable) -> None:
+        self._groups = groups
         self._pop_order = pop_order
         self._windows = windows
         self._offsets = offsets
@@ -52,12 +54,13 @@ class TaskReaders:
         self._credits: dict[str, dict[str, dict[int, list[list[Any]]]]] = {}
         """By topic, group and queue id, the fields of each `Credit` above `checked_to`, oldest first."""
         self._checked: dict[str, dict[int, int]] = {}
-        self._complete: dict[str, list[str]] = {}
         self.deleted_ms: dict[str, int] = {}
         """By topic, when a group that has left its offsets there was last deleted."""
 
     def is_filtered(self, topic: str) -> bool:
-        return bool(self._filters.get(topic))
+        """Return whether all subscribers may pass a task unread: by filters, or because its reader was deleted."""
+        moved = self._credits.get(topic, {}).values() if topic in self.deleted_ms else ()
+        return bool(self._filters.get(topic)) or any(any(queues.values()) for queues in moved)
 
     def filter_of(self, group: str, topic: str) -> Filters:
         """Return a group's latest filters."""
@@ -94,9 +97,8 @@ class TaskReaders:
         """Return the offset below which the skipped tasks of a filtered topic have been counted."""
         return self._checked.get(topic, {}).get(queue_id, 0)
 
-    def complete(self, topic: str) -> list[str]:
-        """Return the groups that are known to receive every task that another group of the topic receives."""
-        return [group for group in self._complete.get(topic, ()) if group not in self._filters.get(topic, ())]
+    def has_begun(self, topic: str) -> bool:
+        return topic in self._checked
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
@@ -105,17 +107,28 @@ class TaskReaders:
           on. Former filters, if any, may have been used up to the queues' `ends`.
         - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
-        - ["task_readers", topic, groups] names the groups that have missed nothing by joining late.
+        - ["tasks_begin", topic] starts the accounts. How a group has got ahead of the slowest one is unknown.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
             "tasks_read": Operation(apply=lambda _term, *row: self._credit(row[:3], Credit._make([*row[3:], []]))),
             "pop_ordered_ack": Operation(apply=self._acknowledged),
             "tasks_checked": Operation(apply=self._advance),
-            "task_readers": Operation(apply=lambda _term, topic, groups: self._complete.update({topic: groups})),
+            "tasks_begin": Operation(apply=self._begin),
             "group_del": Operation(apply=self._group_deleted),
             "topic_del": Operation(apply=self._topic_deleted),
         }
+
+    def _begin(self, _term: int, topic: str) -> None:
+        self._checked.setdefault(topic, {})
+        rows = {
+            each: self._offsets.of_topic(each, topic)
+            for each in filter(self._groups.get, self._offsets.groups_of(topic))
+        }
+        for queue_id in sorted(set().union(*rows.values())):
+            slowest = min(row.get(queue_id, 0) for row in rows.values())
+            for group in sorted(each for each, row in rows.items() if row.get(queue_id, 0) > slowest):
+                self._credit((group, topic, queue_id), Credit(slowest, rows[group][queue_id], None, []))
 
     def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, is_deployed: bool, *ends: int) -> None:
         rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
@@ -135,7 +148,7 @@ class TaskReaders:
 
     def _credit(self, key: QueueKey, new: Credit) -> None:
         group, topic, queue_id = key
-        if not self.has_had_filter(group, topic):  # one of them has been deleted
+        if not (self.has_begun(topic) or self.has_had_filter(group, topic)):  # the topic has been deleted
             return
         rows = self._credits.setdefault(topic, {}).setdefault(group, {}).setdefault(queue_id, [])
         if rows and (last := Credit(*rows[-1]))[2:] == new[2:] and last.start <= new.start <= last.end:
@@ -160,18 +173,16 @@ class TaskReaders:
 
     def _group_deleted(self, _term: int, group: str, clean: bool, wall_ms: int) -> None:
         self.deleted_ms |= dict.fromkeys(self._offsets.topics_of(group), wall_ms)
-        self._complete = {topic: [each for each in row if each != group] for topic, row in self._complete.items()}
-        for topic, filters in self._filters.items() if clean else ():
-            filters.pop(group, None)
-            self._credits.get(topic, {}).pop(group, None)
+        for rows in (*self._filters.values(), *self._credits.values()) if clean else ():
+            rows.pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
-        for table in (self._filters, self._credits, self._checked, self._complete, self.deleted_ms):
+        for table in (self._filters, self._credits, self._checked, self.deleted_ms):
             table.pop(topic, None)
 
     def snapshot(self) -> list[Any]:
-        return deepcopy([self._filters, self._credits, self._checked, self._complete, self.deleted_ms])
+        return deepcopy([self._filters, self._credits, self._checked, self.deleted_ms])
 
     def restore(self, snapshot: list[Any] | None) -> None:
-        tables = deepcopy(snapshot or [{}, {}, {}, {}, {}])
-        self._filters, self._credits, self._checked, self._complete, self.deleted_ms = tables
+        tables = deepcopy(snapshot or [{}, {}, {}, {}])
+        self._filters, self._credits, self._checked, self.deleted_ms = tables

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from broker.consume.task_reads import TaskReads
 from broker.pop.service import PopService
 from broker.retention.expired import ExpiredMessages
 from broker.retention.limits import TopicRetention
@@ -13,7 +14,7 @@ from broker.storage.queue_checksums import QueueChecksums
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import DAMAGED_READS, FILLING, INDEX_FLIP
 from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS
-from chaos.workloads.task_groups import DEPLOY, FILTERS
+from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
 from dledger.limits import Shortage, Situation
 
 
@@ -40,6 +41,11 @@ def needed_deleted_by_default(patch: Any) -> None:
 def renamed_group_finishes_tasks(patch: Any) -> None:
     """Injected bug: A deleted group's unfinished tasks return to their queue only if it has no other subscriber."""
     patch.setattr(Holds, "leaves_tasks", Holds.is_last_of_work_queue)
+
+
+def clone_finishes_tasks(patch: Any) -> None:
+    """Injected bug: A group is taken to have received the tasks before its cloned offsets."""
+    patch.setattr(TaskReads, "skipping", lambda *_, **_options: [])
 
 
 def filtered_tasks_not_counted(patch: Any) -> None:
@@ -82,6 +88,7 @@ INJECTED = (
         needed_deleted_by_default, 2, "needed messages", _calm(BACKLOG, disk_bytes=16 * FILLING["segment_bytes"])
     ),
     InjectedBug(renamed_group_finishes_tasks, 4, _UNACCOUNTED, _calm("rename", "failures")),
+    InjectedBug(clone_finishes_tasks, 0, _UNACCOUNTED, _calm(CLONE, MQADMIN)),
     InjectedBug(filtered_tasks_not_counted, 0, _UNACCOUNTED, _calm(FILTERS)),
     InjectedBug(
         damage_taken_for_deletion, 0, "skips the visible", _calm(ARCHIVE, kinds=(DAMAGED_READS,), fault_interval=1.0)

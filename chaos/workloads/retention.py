@@ -55,7 +55,7 @@ FEATURES: Final = {
 OLD_BACKLOG: Final = "old backlog"
 """The backlog takes a third of a disk early on, among tasks, so a member that was down must copy all of it."""
 OLD_BACKLOG_VOLUMES: Final = {**VOLUMES, TASKS: (0.5, 0.7), BACKLOG: (0.35, 0.4)}
-CHOICES: Final = (*FEATURES, PURGES_AT_END, OLD_BACKLOG, task_groups.DEPLOY)
+CHOICES: Final = (*FEATURES, PURGES_AT_END, OLD_BACKLOG, task_groups.DEPLOY, task_groups.CLONE, task_groups.MQADMIN)
 FLOOD_BATCHES: Final = (24, 40)
 BATCH: Final = 250
 TINY_RECORD_BYTES: Final = 150

@@ -15,6 +15,7 @@ from chaos.workloads.mixed import until_done
 from chaos.workloads.mixed_members import Group, Kind, Member
 from chaos.workloads.workload import WorkloadContext
 from quorate.admin import Admin
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, RequestCode
 
 TASKS: Final = "chores"
 TAGS: Final = ("mail", "video")
@@ -34,6 +35,10 @@ FEATURES: Final = {
     "purge tasks": 0.08,
 }
 """The things that may happen in a run, each with its probability."""
+CLONE: Final = "clone"
+"""The group is replaced while an idle one has offsets that were cloned from it."""
+MQADMIN: Final = "mqadmin"
+"""Groups are cloned and deleted with mqadmin's requests, and added queues open for writing first."""
 DEPLOY: Final = "deploy"
 """The group changes its filter, and members with the old and the new one overlap."""
 _EITHER: Final = " || ".join(TAGS)
@@ -70,6 +75,8 @@ class TaskGroups:
                 "skip": partial(self._discard, lambda: self._reset("latest")),
                 "purge tasks": partial(self._discard, self._purge),
             }
+            if CLONE in self._features:
+                steps = {name: step for name, step in steps.items() if step != self._rename} | {CLONE: self._clone}
             chosen = [step for name, step in steps.items() if name in self._features]
             for step in self._rng.sample(chosen, len(chosen)):
                 await self._pause(2 * STEP_S)
@@ -131,7 +138,7 @@ class TaskGroups:
         async def delete() -> None:
             leave.set()
             await self._pause()
-            await until_done(self._context, partial(self._admin.delete_group, old))
+            await self._delete(old)
 
         first, second = (start, delete) if "rename" in self._features else (delete, start)
         if self._rng.random() < 0.5:  # its retries then remain until it is deleted
@@ -140,8 +147,37 @@ class TaskGroups:
         await self._pause()
         await second()
 
+    async def _call(self, code: RequestCode, **fields: object) -> None:
+        await until_done(self._context, partial(self._admin._on_each_group, code, fields))
+
+    async def _delete(self, group: str) -> None:
+        await until_done(self._context, partial(self._admin.delete_group, group))
+        for prefix in (RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX) if MQADMIN in self._features else ():
+            await self._call(RequestCode.DELETE_TOPIC_IN_BROKER, topic=prefix + group)
+
+    async def _clone(self) -> None:
+        old, copy = self._group.name, f"{self._group.name}-copy"
+        self._leave.set()
+        for name in (old, copy):
+            await until_done(self._context, partial(self._admin.create_group, name, topics=[TASKS]))
+        await self._pause()
+        if MQADMIN in self._features:  # it commits the ends of the queues
+            stats = await until_done(self._context, partial(self._admin.topic_stats, TASKS))
+            for queue, row in stats.offset_table.items():
+                fields = {"queueId": queue.queue_id, "commitOffset": row.max_offset}
+                await self._call(RequestCode.UPDATE_CONSUMER_OFFSET, consumerGroup=copy, topic=TASKS, **fields)
+        else:
+            await self._call(RequestCode.CLONE_GROUP_OFFSET, srcGroup=old, destGroup=copy, topic=TASKS)
+        await self._delete(old)
+        await self._pause()
+        self._group = await self._create(old + RENAMED)
+        self._leave = self._join()
+        await self._delete(copy)
+
     async def _add_queues(self) -> None:
         self._leave.set()
+        if MQADMIN in self._features:
+            await until_done(self._context, partial(self._admin.create_topic, TASKS, write_queues=4))
         await self._pause()
         await until_done(self._context, partial(self._admin.create_topic, TASKS, queues=4))
         await self._pause()

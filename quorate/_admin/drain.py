@@ -205,6 +205,7 @@ def _remaining_in(topic: DrainTopic, readers_elsewhere: set[str]) -> Iterator[Re
     lags = dict.fromkeys(readers_elsewhere.difference(topic.broadcast_groups), topic.messages) | topic.lag
     yield from (Remaining(kind, name, group, lag) for group, lag in sorted(lags.items()) if lag)
     yield from (Remaining(UNREAD, name, group, None) for group in topic.broadcast_groups)
-    if topic.holds_dead_letters or not (lags or topic.broadcast_groups):
+    is_unread = topic.holds_dead_letters or not (lags or topic.broadcast_groups)
+    if count := topic.messages if is_unread else topic.unclaimed:
         is_dead = name.startswith(DLQ_TOPIC_PREFIX) or name == CHECK_MAX_TIME_TOPIC
-        yield Remaining(DEAD_LETTERS if is_dead else RETRIES if kind == RETRIES else UNREAD, name, None, topic.messages)
+        yield Remaining(DEAD_LETTERS if is_dead else RETRIES if kind == RETRIES else UNREAD, name, None, count)

@@ -757,6 +757,8 @@ class DrainTopic(msgspec.Struct, kw_only=True):
     broadcast_groups: list[str] = []
     holds_dead_letters: bool = False
     """Whether the messages are dead letters that stay until they are resent or dismissed, whoever has read them."""
+    unclaimed: int = 0
+    """The number of messages that are held for a consumer group that has yet to come."""
 
 
 class DrainStatus(msgspec.Struct, kw_only=True):

@@ -15,7 +15,7 @@ from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
-from chaos.workloads.task_groups import DEPLOY, FILTERS
+from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
 from chaos.workloads.workload import OUTAGES
 from dledger.core.config import RaftConfig
 
@@ -480,6 +480,7 @@ def with_retention(plan: FullPlan) -> FullPlan:
     rng = stream(plan.seed, "retention plan")
     features = [name for name, share in retention.FEATURES.items() if rng.random() < share]
     features += [retention.EVENTS] * (retention.FLOOD in features and retention.EVENTS not in features)
+    features += [name for name in (CLONE, MQADMIN) if stream(plan.seed, name).random() < 0.35]
     # The cost of a run grows with its bytes, and a flood needs a larger disk than the smallest.
     segment_bytes = rng.choices((65_536, 131_072, 2 << 20), (0, 1, 0) if retention.FLOOD in features else (20, 2, 1))[0]
     disk_bytes = rng.choice((24, 28, 36)) * segment_bytes

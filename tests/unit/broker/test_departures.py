@@ -3,7 +3,6 @@
 import pytest
 import trio
 
-from broker.consume.task_audit import INTERVAL_S
 from broker.pop import migration
 from broker.retention.expired import SCAN_INTERVAL_S
 from broker.state.topics import retry_topic
@@ -101,13 +100,12 @@ async def test_delayed_retries_return_to_their_work_queue_and_those_of_other_top
             assert await inbox.receive(timeout=5) is None
 
 
-async def test_a_group_leaves_nothing_to_the_queue_that_another_one_receives_itself(tmp_path):
+async def test_a_group_leaves_its_retry_to_the_queue_once_although_another_one_has_the_task(tmp_path):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 2, WORK, "early", "last")
-        await trio.sleep(INTERVAL_S)
         await expire(mq, cluster, "early", 1)
         await mq.admin.delete_group("early", clean_offsets=False)
-        assert len(await finish_all(mq, "last", pop=True)) == 2
+        assert sorted(await finish_all(mq, "last", pop=True)) == [b"0", b"0", b"1"]
         for group in ("last", "early"):
             await mq.admin.delete_group(group)
         assert await finish_all(mq, "next", pop=True) == []

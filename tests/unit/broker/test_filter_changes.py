@@ -1,6 +1,7 @@
 """No task of a work queue is skipped while the members of its group have different filters."""
 
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -9,6 +10,7 @@ import quorate
 from broker.consume.subscribers import ROLLBACK_S
 from broker.service import BUSY
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.windows import Window
 from tests.support.broker.small_disks import leader_and_follower
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive, send_tagged, work
 from tests.support.client.stock_member import StockMember
@@ -436,3 +438,25 @@ async def test_a_pop_that_waits_for_the_disk_is_not_credited_to_a_later_filter(t
             counted = (await expired(mq))["g"]
             nursery.cancel_scope.cancel()
         assert got.count(b"video") + counted == 2
+
+
+async def test_a_pop_skips_nothing_while_the_log_rejects_its_filter(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video")
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.nodes["n0"].state.proposer, "propose_op", lambda _op, done: done(BUSY))
+            await StockMember(mq, cluster.address("n0"), "one").pop_in_order("mail")
+        assert await finish_all(mq, "g") == [b"video"]
+
+
+async def test_a_task_that_is_dropped_within_a_window_is_not_credited_to_a_later_filter(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "mail")
+        windows, key = cluster.nodes["n0"].broker.windows, ("g", "jobs", 0)
+        windows._log(key, "writer", 1, Window(2, [0]), Mock())
+        for tags in ("mail", "mail || video"):
+            await mq.pull_consumer("g").pull(queue(0), 0, filter=tags)
+        windows.commit(Mock(), key, "writer", 2, Window(2), Mock())
+        assert await expired(mq) == {"g": 1}

@@ -2,12 +2,14 @@
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from broker.pop import migration
 from quorate._admin.drain import DrainAdmin
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
-from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject, send_tagged
+from tests.support.broker.trims import SHORT, log, pass_traffic
+from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject, send_tagged
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -122,3 +124,20 @@ async def test_a_deleted_groups_resent_letter_returns_to_a_queue_with_another_su
         await trio.sleep(22)
         await mq.admin.delete_group("g")
         assert await finish_all(mq, "other") == [b"0"], f"{len(await mq.admin.dead_letters('g'))} letters remain"
+
+
+@pytest.mark.parametrize("where", ["due retry", "closed queue"])
+async def test_a_forced_trim_counts_a_task_that_no_subscriber_has_an_offset_for(tmp_path, monkeypatch, where):
+    foreign = small_disks(monkeypatch)
+    monkeypatch.setattr(migration, "ENTRIES_PER_SCAN", 0)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        await declare(mq, 2, WORK, queues=2)
+        if where == "due retry":
+            await expire(mq, cluster, "old", 1)
+            await mq.admin.delete_group("old")
+        else:
+            config = replace(cluster.nodes["n0"].state.topics.get("jobs"), read_queue_nums=1, write_queue_nums=1)
+            await log(cluster.nodes["n0"], "topic_put", config)
+        assert len(await finish_all(mq, "g", pop=True)) == 1
+        await force_trim(mq, cluster.nodes["n0"], foreign)
+        assert counted(cluster.nodes["n0"], "jobs") == 1

@@ -5,7 +5,7 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import POLL_S
-from broker.consume.task_audit import INTERVAL_S
+from broker.consume.task_audit import INTERVAL_S, SUCCESSOR_WAIT_MS
 from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._admin.drain import DrainAdmin
 from quorate._consume.pop import pop as stock_pop
@@ -76,7 +76,7 @@ async def test_a_renamed_group_gets_a_retry_that_was_not_due_yet(tmp_path):
 
 
 @pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
-async def test_deleting_a_later_group_repeats_nothing_for_the_earlier_one(tmp_path, pop):
+async def test_deleting_a_later_group_repeats_only_its_unfinished_task(tmp_path, pop):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 1, WORK)
         assert await finish_all(mq, "workers", pop=pop) == [b"0"]
@@ -85,7 +85,7 @@ async def test_deleting_a_later_group_repeats_nothing_for_the_earlier_one(tmp_pa
         await expire(mq, cluster, "audit", 1)
         assert await finish_all(mq, "workers", pop=pop) == [b"1"]
         await mq.admin.delete_group("audit")
-        assert await finish_all(mq, "workers", pop=pop) == []
+        assert await finish_all(mq, "workers", pop=pop) == [b"1"]
 
 
 @KINDS
@@ -574,7 +574,8 @@ async def test_a_rename_with_mqadmin_clone_group_offset_keeps_or_counts_the_back
         for row in (await mq.admin.consume_stats("old", "jobs")).offset_table.values():
             await commit_at(mq, cluster.address("n0"), row.broker_offset)  # mqadmin commits the end of the queue
         await mq.admin.delete_group("old")
-        assert (await expired(mq))["g"] + len(await finish_all(mq, "g")) == 3
+        await trio.sleep(SUCCESSOR_WAIT_MS / 1000)
+        assert await expired(mq) == {"g": 3}
 
 
 @pytest.mark.parametrize("attributes", [{}, HELD, WORK], ids=["ordinary", "held", "work queue"])
@@ -610,3 +611,16 @@ async def test_a_drain_reports_the_tasks_of_a_closed_queue(tmp_path, is_renamed)
         await mq.admin.delete_group("old")
         assert await expired(mq) == {"g": 0}
         assert (await DrainAdmin(mq._instance).report("broker-a")).remaining
+
+
+@pytest.mark.parametrize("after_s", [0, 2 * INTERVAL_S])
+async def test_an_offset_from_before_an_upgrade_finishes_no_task_of_a_deleted_group(tmp_path, monkeypatch, after_s):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.nodes["n0"].group, "older_members", lambda version: ["n1"] * (version >= 8))
+            await declare(mq, 0, WORK, "mail", "old")
+            await send_tagged(mq, "video", "mail")
+            assert await finish_all(mq, "mail", filter="mail") == [b"mail"]
+        await trio.sleep(after_s)
+        await mq.admin.delete_group("old")
+        assert await finish_all(mq, "new", filter="video") == [b"video"]

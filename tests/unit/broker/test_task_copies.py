@@ -238,3 +238,19 @@ async def test_a_renamed_group_gets_a_retry_from_a_raft_group_that_has_had_no_ta
             await trio.sleep(22)
             await mq.admin.delete_group("g")
             assert await finish_all(mq, "new") == [b"0"], await expired(mq)
+
+
+async def test_a_retry_whose_origin_no_poll_has_shown_stays_until_it_is_purged(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK)
+        async with second_raft_group(tmp_path, namesrv) as second:
+            state = second.nodes["n0"].state
+            await wait_until(lambda: state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_group("g", topics=["jobs"])
+            await send_retry(mq, second)
+            assert not state.holds.is_holder("g")
+            await delete_with_mqadmin(mq, second)
+            assert state.queues.offsets_of("%RETRY%g", 0) == (0, 1)
+            await mq.admin.purge_topic("%RETRY%g")
+            await mq.admin.delete_topic("%RETRY%g")
+            assert state.topics.get("%RETRY%g") is None
