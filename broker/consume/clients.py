@@ -246,6 +246,7 @@ class ClientTable:
         self.nbytes += new.nbytes - (0 if member is new else member.nbytes)
         member.client_id, member.language, member.version = new.client_id, new.language, new.version
         member.last_seen, member.last_seen_ms, member.principal = new.last_seen, new.last_seen_ms, new.principal
+        member.is_broadcast = new.is_broadcast
 
     def heartbeat_consumer(
         self,

@@ -99,7 +99,7 @@ class TaskReads:
         (group, topic, _queue_id), is_changing = key, self.is_changing(key)
         is_reader = self._clients.consumer_group(group) is not None or caller.peer_text in self._reads.get(key, ())
         if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`
-            return self._log(self.skipping(key, offset))
+            return self._log(self.skipping(key, offset, is_clone=bool(self._state.holds.departed(topic))))
         is_filtered = self._state.holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
         if not (is_changing or is_filtered) or offset <= (start := self._reached(key)):
             return None

@@ -23,6 +23,7 @@ from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SQL92, SYSTEM_TOPIC_TEMPLATE, TAG
+from quorate.remoting.message import java_hash
 from quorate.remoting.names import validate_group, validate_subscription
 
 if TYPE_CHECKING:
@@ -136,8 +137,8 @@ class ReceiveHandler:
     def _encode(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped) -> list[bytes]:
         """Encode one response for each popped message that the client gets, and dispose of the other messages."""
         responses: list[bytes] = []
-        is_filtered = pop.expression_type == TAG and tag_hashes(pop.expression) is not None
-        tags = frozenset(split_tags(pop.expression)) if is_filtered else None
+        hashes = tag_hashes(pop.expression) if pop.expression_type == TAG else None
+        tags = frozenset(split_tags(pop.expression) if hashes else ())
         group = self._state.groups.find(pop.group) if pop.is_ordered else None
         bytes_left = 0 if rpc.is_closed else RESPONSE_BYTES
         for key, records, redeliveries in popped.batches:
@@ -153,7 +154,8 @@ class ReceiveHandler:
                     self._dead_letters.move(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue
                 response = encoder.encode(decode_record(data), f"{prefix}{offset}", times)
-                if tags is not None and key.topic == pop.topic and encoder.tag not in tags:
+                is_collision = hashes and encoder.tag not in tags and java_hash(encoder.tag) & 0xFFFFFFFF in hashes
+                if is_collision and key.topic == pop.topic and not times:
                     # The queue's index has only the tag's hash, and gRPC clients do not compare the text.
                     self._acks.ack(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue

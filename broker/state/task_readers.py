@@ -173,8 +173,9 @@ class TaskReaders:
 
     def _group_deleted(self, _term: int, group: str, clean: bool, wall_ms: int) -> None:
         self.deleted_ms |= dict.fromkeys(self._offsets.topics_of(group), wall_ms)
-        for rows in (*self._filters.values(), *self._credits.values()) if clean else ():
-            rows.pop(group, None)
+        for topic in (*self._filters, *self._credits) if clean else ():
+            self._filters.get(topic, {}).pop(group, None)
+            self._credits.get(topic, {}).pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         for table in (self._filters, self._credits, self._checked, self.deleted_ms):

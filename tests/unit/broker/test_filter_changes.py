@@ -158,12 +158,14 @@ async def test_a_member_commits_only_what_it_has_been_served_with_its_new_filter
 @pytest.mark.parametrize(
     ("tags", "code"), [("video", ResponseCode.SUBSCRIPTION_NOT_LATEST), ("*", ResponseCode.SUCCESS)]
 )
-async def test_only_a_group_with_a_filter_waits_for_each_members_heartbeat(tmp_path, tags, code):
+async def test_only_a_group_with_a_filter_waits_for_a_heartbeat_on_each_connection(tmp_path, tags, code):
     async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as other:
         await declare(mq, 0, WORK, "g")
         await send_tagged(mq, "video")
         await StockMember(other, cluster.address("n0"), "new").subscribe(tags)
-        assert await StockMember(mq, cluster.address("n0"), "old").pull(0) == code
+        member = StockMember(mq, cluster.address("n0"), "old")
+        member.version = 1  # as reported on the other connection
+        assert await member.pull(0) == code
 
 
 async def test_a_pull_with_a_newer_subscription_waits_for_its_heartbeat(tmp_path):

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
@@ -14,7 +15,7 @@ from quorate.cluster.checkup import retention_findings
 from quorate.cluster.doctor import check_group
 from quorate.cluster.raft_groups import view_groups
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode
-from tests.support.broker.trims import SHORT, pass_traffic, store
+from tests.support.broker.trims import SHORT, log, pass_traffic, store
 from tests.support.client.jobs import HELD, WORK, declare, fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 from tests.support.env import wait_until
@@ -250,7 +251,8 @@ async def test_an_offline_group_keeps_its_messages_in_a_queue_that_is_added_and_
     async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
         node = cluster.nodes["n0"]
         await declare(mq, 2, attributes, "g")
-        await mq.admin.create_topic("jobs", queues=2)
+        # 0.6.0 stored no offsets in an added queue.
+        await log(node, "topic_put", replace(node.state.topics.get("jobs"), read_queue_nums=2, write_queue_nums=2))
         await store(node, "jobs", 2, queue_id=1)
         fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
         with monkeypatch.context() as patch, pytest.raises(quorate.RequestRefused, match="close fewer at a time"):

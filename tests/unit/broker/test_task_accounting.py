@@ -564,13 +564,16 @@ async def test_a_group_with_cloned_offsets_gets_the_retries_of_the_group_that_it
         if is_cloned:
             await clone(mq, cluster, "old", "new")
         await mq.admin.delete_group("old")
-        assert (await expired(mq))["new"] + len(await finish_all(mq, "new")) == 1
+        assert (await expired(mq), await finish_all(mq, "new")) == ({"new": 0}, [b"0"] * (1 if is_cloned else 2))
 
 
-async def test_a_rename_with_mqadmin_clone_group_offset_keeps_or_counts_the_backlog(tmp_path):
+@pytest.mark.parametrize("is_deleted_first", [False, True])
+async def test_a_rename_with_mqadmin_clone_group_offset_keeps_or_counts_the_backlog(tmp_path, is_deleted_first):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 3, WORK, "old")
         await mq.admin.create_group("g")
+        if is_deleted_first:
+            await mq.admin.delete_group("old")
         for row in (await mq.admin.consume_stats("old", "jobs")).offset_table.values():
             await commit_at(mq, cluster.address("n0"), row.broker_offset)  # mqadmin commits the end of the queue
         await mq.admin.delete_group("old")

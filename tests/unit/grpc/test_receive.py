@@ -13,6 +13,7 @@ import lz4.frame
 import pytest
 import trio
 import zstandard
+from msgspec.structs import replace
 
 from broker.consume.lag import queue_lags
 from broker.grpc.handles import parse_handle
@@ -23,6 +24,7 @@ from quorate.remoting.codes import RequestCode
 from quorate.remoting.message import SYSFLAG_COMPRESSED, SYSFLAG_LZ4, SYSFLAG_ZSTD
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import G, T
+from tests.support.broker.trims import log
 from tests.support.grpc.consumers import bodies, change_request, dead_letter_request, send_bodies
 from tests.support.grpc.rig import ack_request, grpc_rig, receive_request, send_request, status_in
 
@@ -239,3 +241,14 @@ async def test_a_tasks_retry_is_delivered_although_the_filter_has_changed(tmp_pa
             tags = pb.FilterExpression(type=pb.FilterType.TAG, expression=expression)
             assert bodies(await rig.receive(filter_expression=tags)) == [b"mail"]
             await trio.sleep(35)
+
+
+async def test_an_unfinished_ordered_task_is_delivered_although_the_filter_has_changed(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await rig.ok("SendMessage", sent := send_request(body=b"mail", tag="mail"))
+        config = rig.broker().state.topics.get(sent.messages[0].topic.name)
+        await log(rig.broker(), "topic_put", replace(config, attributes={"work.queue": "true"}))
+        assert bodies(await rig.receive(invisible_duration=pb.Duration(seconds=10))) == [b"mail"]
+        video = pb.FilterExpression(type=pb.FilterType.TAG, expression="video")
+        assert bodies(await rig.receive(filter_expression=video, wait_s=20)) == [b"mail"]
