@@ -84,7 +84,7 @@ async def test_a_reset_keeps_an_offset_that_is_committed_while_it_waits(tmp_path
     reset = node.begin(*REWINDS["reset"])
     node.begin(RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext("G", 1))
     node.rig.group.commit(1)
-    node.rig.group.commit(1)
+    node.rig.group.commit(2)  # the offset follows a record that no pull has reached it
     assert (node.rig.state.offsets.query("G", "T", 0), reset.received()) == (1, [])
     node.settle()
     assert (reset.received()[0].code, node.bodies()) == (ResponseCode.SUCCESS, ["next"])
