@@ -47,8 +47,9 @@ class LogAges:
         self._monotonic = 0.0
         self._seen_s: dict[int, float] = {}
         """The monotonic time at which each segment was first seen closed, by the segment's start position."""
-        self._is_newest_seen = False
-        self._doubtful_until = 0.0
+        self._start: tuple[int, float] | None = None
+        """The store time of the newest message at startup, and the monotonic time of that moment."""
+        self._has_warned = False
 
     def heard(self, peer: str, time_ms: int) -> None:
         """Record a peer's `own_ms`."""
@@ -94,19 +95,29 @@ class LogAges:
     def forget_before(self, base: int) -> None:
         self._seen_s = {each: seen_s for each, seen_s in self._seen_s.items() if each >= base}
 
-    def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
-        """Return whether the wall clock can be trusted for deleting segments by age.
+    def started(self, newest_ms: int | None) -> None:
+        """Note the newest store time, before a wrong clock can stamp a message that would seem to confirm it."""
+        own_ms = self.own_ms()
+        self._start = newest_ms or own_ms, self._monotonic
 
-        `newest_ms` is the store timestamp of a recent message. If even that message appears expired at startup, the
-        clock may be wrong, and the result is False for an hour.
+    def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
+        """Return whether the wall clock can be trusted for deleting the messages older than `retention_ms`.
+
+        If even the newest message appeared expired at startup, the clock may be wrong, and the result is False for an
+        hour. Without a call of `started`, the first `newest_ms` stands for that message's store time.
         """
-        if not self._is_newest_seen and newest_ms is not None:
-            self._is_newest_seen = True
-            if newest_ms < self._now_ms - retention_ms:
-                self._doubtful_until = self._monotonic + DOUBT_SECONDS
-                self._log.warning(
-                    "all messages are older than the retention: nothing is trimmed by age for an hour; check this "
-                    "host's wall clock",
-                    newest_ms=newest_ms,
-                )
-        return self._monotonic >= self._doubtful_until
+        if self._start is None:
+            if newest_ms is None:
+                return True
+            self._start = newest_ms, self._monotonic
+        newest_ms, elapsed_s = self._start[0], self._monotonic - self._start[1]
+        if elapsed_s >= DOUBT_SECONDS or newest_ms >= self._now_ms - elapsed_s * 1000 - retention_ms:
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            self._log.warning(
+                "all messages are older than the retention: nothing is trimmed by age for an hour; check this "
+                "host's wall clock",
+                newest_ms=newest_ms,
+            )
+        return False

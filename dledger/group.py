@@ -598,12 +598,12 @@ class RaftGroup:
         Raises NotLeader."""
         self._leading().delete_expired()
 
-    def retention_time_ms(self, newest_ms: int | None) -> int | None:
+    def retention_time_ms(self, newest_ms: int | None, hours: float | None = None) -> int | None:
         """Return the time that a majority's clocks have reached, or None while it is too doubtful to expire messages.
 
-        `newest_ms` is the store time of the newest message.
+        `newest_ms` is the store time of the newest message, and `hours` a retention time other than the log's.
         """
-        return None if self._driver is None else self._driver.retention.time_ms(newest_ms)
+        return None if self._driver is None else self._driver.retention.time_ms(newest_ms, hours)
 
     def stamp_ms(self) -> int:
         """Return the store time for a new message: the wall clock, unless that is behind the majority."""

@@ -155,6 +155,10 @@ class LiveData(Protocol):
         """An estimate of the disk space that the next checkpoint needs for what is still only in memory."""
 
     @property
+    def newest_ms(self) -> int | None:
+        """The store time of the newest message, if there has been any."""
+
+    @property
     def lone_trim(self) -> int:
         """The furthest position to which this node has trimmed without the group. Checkpoints preserve it."""
 

@@ -24,6 +24,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
+from math import inf
 from typing import Literal
 
 from attrs import evolve
@@ -210,6 +211,8 @@ class Retention:
         """
         self._applied_trims, self._checkpoints = ((0, trimmed_position),), checkpoints
         self.trimmed_position = trimmed_position
+        if self._compactor is not None:
+            self._ages.started(self._compactor.live.newest_ms)
         owed = self._saved_local_trim = read_lone_trim(
             self._env.files, self._config.data_dir, self._store.begin_position
         )
@@ -336,10 +339,10 @@ class Retention:
             return setting
         return "unneeded" if self._compactor is not None and self._compactor.live.keeps_needed else True
 
-    def time_ms(self, newest_ms: int | None) -> int | None:
+    def time_ms(self, newest_ms: int | None, hours: float | None) -> int | None:
         """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
-        now_ms = self._ages.now_ms()
-        return now_ms if now_ms and self._ages.are_certain(newest_ms, self._config.retention_hours * HOUR_MS) else None
+        now_ms, hours = self._ages.now_ms(), min(hours or inf, self._config.retention_hours)
+        return now_ms if now_ms and self._ages.are_certain(newest_ms, hours * HOUR_MS) else None
 
     def ask(self) -> None:
         """Start deleting all expired segments now, without waiting for the configured `delete_hour`."""

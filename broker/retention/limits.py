@@ -305,7 +305,7 @@ class TopicRetention:
         hours, limit = RESERVE_TIME.of(attributes), RESERVE_BYTES.of(attributes)
         floors: Floors = {}
         if hours > 0 and self._is_due(topic, hours):
-            now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None)
+            now_ms = state.raft.retention_time_ms(self.newest_ms, hours)
             if now_ms is not None and (old := await self._older_than(topic, now_ms - round(hours * 3_600_000))):
                 self._checked_at[topic], floors = state.env.clock.monotonic(), old
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
@@ -414,6 +414,10 @@ class TopicRetention:
     @property
     def unsaved_bytes(self) -> int:
         return self._state.checkpoints.unsaved_bytes
+
+    @property
+    def newest_ms(self) -> int | None:
+        return self._state.staging.last_store_ms or None
 
     @property
     def lone_trim(self) -> int:

@@ -5,6 +5,7 @@ import trio
 
 from broker.retention.expired import SCAN_INTERVAL_S
 from tests.support.broker.clocks import HOUR_MS, with_wrong_clock
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, store
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -86,3 +87,23 @@ async def test_a_followers_wrong_clock_makes_no_delayed_message_early(tmp_path):
         await lead(cluster, "n1")
         await trio.sleep(20)
         assert cluster.nodes["n1"].state.queues.max_offset("jobs", 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("attributes", "ahead_hours", "is_busy"),
+    [({"reserve.time": 24}, 48, False), ({"reserve.time": 100}, 200, True), ({}, 200, True)],
+)
+async def test_a_lone_node_that_starts_with_a_wrong_clock_expires_nothing(tmp_path, attributes, ahead_hours, is_busy):
+    async with whole_cluster(tmp_path, group={**SMALL, "delete_hour": -1}) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+        await mq.send("jobs", "fresh")
+        if not attributes:
+            await fill_segments(cluster.nodes["n0"])
+        await cluster.kill("n0")
+        cluster.env = with_wrong_clock(cluster.env, ahead_hours * HOUR_MS)
+        node = await cluster.start("n0")
+        await cluster.leader()
+        if is_busy:
+            await store(node, "filler", 1, nbytes=SEGMENT_BYTES // 2)
+        await trio.sleep(SCANS_S)
+        assert first_offsets(cluster) == {0}
