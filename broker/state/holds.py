@@ -96,7 +96,7 @@ class Holds:
         """The lowest position that has become needed since the latest `refresh` began."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.groups.on_changed.append(self._groups_changed)
-        tables.holders_elsewhere.on_added.append(lambda: self.note_needed(0))
+        tables.holders_elsewhere.on_added.append(self._note_holder)
         tables.offsets.on_moving.append(self._offset_moving)
 
     def __contains__(self, topic: str) -> bool:
@@ -130,18 +130,29 @@ class Holds:
             if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
                 self.topics.pop(name, None)
                 continue
-            if name not in self.topics and self._queues.queues_of(name):
-                self.note_needed(0)
+            if name not in self.topics:
+                if self._queues.queues_of(name):
+                    self.note_needed(0)
+                for group in self._tables.offsets.groups_of(name):
+                    self._note_holder(group, [name])
             self.topics[name] = is_work_queue
 
     def _groups_changed(self, names: list[str]) -> None:
         for group in filter(self.is_holder, names):  # a deleted group may have returned to the offsets that it left
-            self.needed_again.update(self._tables.offsets.topics_of(group), (retry_topic(group), dlq_topic(group)))
-            self.note_needed(0)
+            self._note_holder(group, self._tables.offsets.topics_of(group))
+
+    def _note_holder(self, group: str, topics: Iterable[str] = ()) -> None:
+        """Outdate the decisions to delete what a group has begun to hold: `topics`, its retries and dead letters."""
+        self.needed_again.update((retry_topic(group), dlq_topic(group)))
+        for topic in topics:
+            self.needed_again.update((topic, *retry_topics_of(self._tables, group, topic)))
+        self.note_needed(0)
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         if distance <= 0 and self._raft.is_serving and (topic in self.topics or topic.startswith(RETRY_TOPIC_PREFIX)):
-            self.needed_again.update((topic, retry_topic(group), dlq_topic(group)))
+            self.needed_again.add(topic)
+            if not distance and topic in self.topics:  # its first offset may subscribe the group
+                self._note_holder(group, [topic])
             try:
                 position = self._queues.first_position(topic, queue_id, 0)
             except OSError:

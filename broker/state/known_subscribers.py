@@ -56,7 +56,7 @@ class HoldersElsewhere:
     def __init__(self) -> None:
         self.sources: dict[str, list[str]] = {}
         """By existing consumer group, the names of those Raft groups."""
-        self.on_added: list[Callable[[], None]] = []
+        self.on_added: list[Callable[[str], None]] = []
 
     def operations(self) -> dict[str, Operation]:
         """["holder_elsewhere", consumer group, Raft groups] replaces a row."""
@@ -70,7 +70,7 @@ class HoldersElsewhere:
         if names:
             self.sources[group] = names
             for listener in self.on_added:
-                listener()
+                listener(group)
 
     def snapshot(self) -> dict[str, list[str]]:
         return dict(self.sources)

@@ -8,10 +8,12 @@ import trio
 import quorate
 from broker.consume.offsets import ResetRequest
 from broker.service import ignore_result
+from broker.state.holds import STEPS_AT_ONCE
 from tests.support.broker.compaction import KEPT, read_all
-from tests.support.broker.trims import log, store
-from tests.support.client.jobs import HELD, WORK, declare, finish_all
+from tests.support.broker.trims import SEGMENT_BYTES, SHORT, fill_segments, log, store
+from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, reject
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 
 async def test_inherited_tasks_survive_a_stray_return_of_the_deleted_group(tmp_path):
@@ -103,3 +105,41 @@ async def test_a_limit_spares_the_messages_of_a_reset_that_is_being_replicated(t
 
         await retention._raise(["jobs"], ends)
         assert await finish_all(mq, "g") == [b"0", b"1"]
+
+
+async def test_a_limit_spares_the_retries_and_dead_letters_of_a_topic_that_becomes_held(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, {})
+        await reject(mq, "g")
+        await mq.send("jobs", "retried")
+        await expire(mq, cluster, "g", 1)
+        retention = node.broker.topic_retention
+        operations = retention._hider.operations
+
+        async def slow(topic, *rest, **options):
+            if topic == "jobs":
+                await mq.admin.create_topic("jobs", attributes=HELD)
+            return await operations(topic, *rest, **options)
+
+        async with retention._hiding:
+            await retention._scan()
+            monkeypatch.setattr(retention._hider, "operations", slow)
+            await retention._apply_age_limit(1 << 40, 1 << 60)
+        assert (len(await mq.admin.dead_letters("g")), await finish_all(mq, "g", pop=True)) == (1, [b"retried"])
+
+
+async def test_a_trim_spares_the_dead_letters_of_a_new_subscriber_of_a_large_held_topic(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, {})
+        await reject(mq, "g")
+        await store(node, "filler", 2, nbytes=SEGMENT_BYTES * 3 // 4)
+        await mq.admin.create_topic("large", queues=STEPS_AT_ONCE, attributes=HELD)
+        for queue_id in range(STEPS_AT_ONCE):
+            await store(node, "large", 1, queue_id=queue_id)
+        await wait_until(lambda: node.state.holds.found, limit=30)
+        await mq.pull_consumer("g").commit(quorate.MessageQueue("large", "broker-a", 0), 0)
+        await fill_segments(node)
+        await trio.sleep(5)
+        assert len(await mq.admin.dead_letters("g")) == 1
