@@ -270,7 +270,9 @@ class TopicRetention:
         floors, offsets, owner = await self._hider.before(topic, position), self._state.offsets, owner_of(topic)
         if owner is None:
             return floors
-        groups = list(offsets.groups_of(topic)) or [owner]
+        # Other groups may read the topic before its owner has an offset there.
+        owners = [owner] if self._state.groups.get(owner) else []
+        groups = [*offsets.groups_of(topic), *owners] or [owner]
         return {
             queue: min(to, *(offsets.query(group, topic, queue.queue_id) or 0 for group in groups))
             for queue, to in floors.items()

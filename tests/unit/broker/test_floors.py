@@ -261,3 +261,16 @@ async def test_a_pop_takes_no_message_that_an_uncommitted_trim_deletes(tmp_path)
         await fill_segments(node)
         node.group.trim_to(node.group.committed_position, is_forced=False)  # as retention_hours does
         assert await abandon(mq, "g", 1) == len(await finish_all(mq, "g", pop=True))
+
+
+async def test_a_retry_that_only_another_group_has_read_is_not_finished(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await mq.admin.create_topic("tasks", attributes={"work.queue": True})
+        await declare(mq, 0, {}, "g")
+        await mq.send("jobs", "failed")
+        await expire(mq, cluster, "g", 1)
+        await mq.admin.create_group("watcher")
+        await mq.pull_consumer("watcher").commit(quorate.MessageQueue("%RETRY%g+jobs", "broker-a", 0), 1)
+        await fill_segments(cluster.nodes["n0"])
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        assert await finish_all(mq, "g", pop=True) == [b"failed"]
