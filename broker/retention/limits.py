@@ -514,7 +514,8 @@ class TopicRetention:
         return max(0, offset - queues.min_offset(*where)) + sum(each < offset for each in queues.pinned(*where))
 
     def _purging(self, topic: str, floors: Floors) -> list[Operation]:
-        rows = {queue.queue_id: to for queue, to in floors.items() if not queue.gone and self._count_below(queue, to)}
+        stay = self._hider.ends(topic)  # a floor behind an uncommitted deletion would apply to the topic's successor
+        rows = {queue.queue_id: to for queue, to in floors.items() if queue in stay and self._count_below(queue, to)}
         return [floor_operation(topic, rows, is_purge=True)] if rows else []
 
     def _log_purge(self, topic: str, floors: Floors, ops: list[Operation], done: Callback[int]) -> None:

@@ -5,10 +5,12 @@ import trio
 from msgspec.structs import replace
 
 from broker.pop import migration
+from broker.service import ignore_result
+from broker.state.deletions import delete_topic
 from quorate._admin.drain import DrainAdmin
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
-from tests.support.broker.trims import SHORT, log, pass_traffic
+from tests.support.broker.trims import SHORT, fill_segments, log, pass_traffic
 from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject, send_tagged
 from tests.support.client.whole_cluster import whole_cluster
 
@@ -141,3 +143,25 @@ async def test_a_forced_trim_counts_a_task_that_no_subscriber_has_an_offset_for(
         assert len(await finish_all(mq, "g", pop=True)) == 1
         await force_trim(mq, cluster.nodes["n0"], foreign)
         assert counted(cluster.nodes["n0"], "jobs") == 1
+
+
+async def test_deleting_resent_letters_while_they_are_being_hidden_hides_no_later_letter(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        letters = node.broker.topic_retention._letters
+        search = letters.floors
+
+        async def search_and_delete(position):
+            if floors := await search(position):
+                delete_topic(node.state, "%DLQ%g", ignore_result)
+            return floors
+
+        monkeypatch.setattr(letters, "floors", search_and_delete)
+        assert await mq.admin.resend_dead_letters("g") == 1
+        await fill_segments(node)
+        await after_scans(lambda: node.state.topics.get("%DLQ%g") is None)
+        await reject(mq, "g")
+        await pass_traffic(node)
+        assert len(await mq.admin.dead_letters("g")) == 1
