@@ -75,6 +75,8 @@ class SubscriptionExchange:
         self._versions: dict[str, str] = {}
         """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
         self._deleted: dict[str, float] = {}
+        self._assumed: dict[str, float] = {}
+        """When a complete poll first showed no hold of each group that is assumed to have one."""
         self._new: set[str] = set()
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
         self.missing: set[str] = set()
@@ -98,7 +100,11 @@ class SubscriptionExchange:
             self._serial = self._serials[name] = self._serial + 1
             if self._state.groups.get(name) is None:
                 del self._serials[name]
+                self._assumed.pop(name, None)
                 self._deleted[name] = self._clock.monotonic()
+
+    def was_just_deleted(self, group: str) -> bool:
+        return group in self._deleted and self._clock.monotonic() < self._deleted[group] + JUST_DELETED_S
 
     @property
     def version(self) -> str:
@@ -139,6 +145,7 @@ class SubscriptionExchange:
             self._deleted = {name: at for name, at in self._deleted.items() if at > begun_s - JUST_DELETED_S}
             if not state.is_ready_leader:
                 self._new.clear()
+                self._assumed.clear()
             elif not state.raft.older_members(WORK_QUEUES_SINCE):
                 if not await self._poll(registration):
                     self._wake_up.notify()
@@ -173,6 +180,7 @@ class SubscriptionExchange:
         if is_complete:
             state.holds.polled = ends
             self._new -= new
+            await self._end_assumed_holds()
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
             same = [
@@ -182,6 +190,17 @@ class SubscriptionExchange:
                 return False
             is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
         return is_complete or not unknown
+
+    async def _end_assumed_holds(self) -> None:
+        """End the holds that no poll has confirmed. That waits, as the group may just have been deleted elsewhere."""
+        state, now = self._state, self._clock.monotonic()
+        sources = state.tables.holders_elsewhere.sources
+        self._assumed = {group: self._assumed.get(group, now) for group, names in sources.items() if not names}
+        due = [group for group, since in self._assumed.items() if now >= since + JUST_DELETED_S][:TOPICS_PER_ENTRY]
+        for group in due:
+            del self._assumed[group]
+        if due:
+            await is_committed(partial(state.proposer.propose_ops, [("holder_elsewhere", group, []) for group in due]))
 
     async def _learn_from(self, registration: Registration, broker: BrokerData, versions: dict[str, str]) -> bool:
         """Store the subscriptions of one Raft group. Return False if some are missing. Raises RemotingError."""

@@ -23,7 +23,6 @@ from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
-from broker.state.topics import retry_topic
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate.remoting.bodies import TopicConfig
@@ -188,7 +187,7 @@ class OffsetService:
             return True
         holds, end = self._state.holds, self._queues.max_offset(topic, queue_id)
         # Such an offset, as from before a restore, would finish held messages that are yet to be sent.
-        if offset > end and (topic in holds or (topic == retry_topic(group) and holds.is_holder(group))):
+        if offset > end and holds.is_held_for(group, topic):
             message = f"queue {queue_id} of the held topic {topic} ends at {end}: commit at most that, not {offset}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
         if holds.is_work_queue(topic):
@@ -280,7 +279,7 @@ class OffsetService:
         offset = self._state.offsets.query(group, topic, queue_id)
         if offset is not None and offset >= 0:
             return offset
-        if topic in self._state.holds or (topic == retry_topic(group) and self._state.holds.is_holder(group)):
+        if self._state.holds.is_held_for(group, topic):
             return self._state.holds.reserve_start(group, topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")
@@ -299,7 +298,7 @@ class OffsetService:
         `low` and `high` are the queue's minimum and maximum offset. The result is the first of these that applies:
 
         - The group's committed offset, if it is in that range. This covers a log that lost its end in a power failure.
-        - In a work queue, the offset at which a new group starts.
+        - In a held topic, the offset at which a new group starts.
         - `low`, if the topic was deleted and recreated.
         - `high`, as in RocketMQ.
         """
@@ -307,7 +306,7 @@ class OffsetService:
         committed = offsets.query(group, topic, queue_id)
         if committed is not None and low <= committed <= high:
             return committed
-        if self._state.holds.is_work_queue(topic):
+        if self._state.holds.is_held_for(group, topic):
             return self._state.holds.reserve_start(group, topic, queue_id)
         return low if offsets.was_recreated(topic) else high
 

@@ -46,7 +46,7 @@ class _Reader:
 
 
 class TaskAudit:
-    """Corrects offsets beyond a work queue's end, and keeps `broker.state.task_readers` up to date."""
+    """Corrects offsets beyond a held queue's end, and keeps `broker.state.task_readers` up to date."""
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
@@ -55,12 +55,12 @@ class TaskAudit:
         state.on_topics_changed.append(self._topics_changed)
 
     def _topics_changed(self, names: list[str]) -> None:
-        """Correct the offsets of a topic that has become a work queue at once, before sends overtake them."""
-        for topic in filter(self._state.holds.is_work_queue, names if self._state.is_ready_leader else ()):
+        """Correct the offsets of a topic that has become held at once, before sends overtake them."""
+        for topic in filter(self._state.holds.__contains__, names if self._state.is_ready_leader else ()):
             list(self._correct_offsets(topic))
 
     async def run(self) -> None:
-        """Examine the work queues periodically, until cancelled."""
+        """Examine the held topics periodically, until cancelled."""
         clock = self._state.env.clock
         while True:
             await clock.sleep_until(next_tick(clock, INTERVAL_S))
@@ -71,7 +71,7 @@ class TaskAudit:
         async with self._examining:  # or skipped tasks would be counted twice
             for topic in list(state.holds.topics):
                 try:
-                    if state.is_ready_leader and state.holds.is_work_queue(topic):
+                    if state.is_ready_leader and topic in state.holds:
                         await self._examine(topic)
                 except OSError as error:
                     if not is_transient(error):
@@ -82,6 +82,8 @@ class TaskAudit:
         state, holds = self._state, self._state.holds
         term, config = state.term, state.topics.get(topic)
         await holds.run_steps(self._correct_offsets(topic))
+        if not holds.is_work_queue(topic):
+            return
         if state.raft.older_members(TASK_READERS_SINCE) or not holds.are_subscribers_known(topic):
             return
 
@@ -104,7 +106,7 @@ class TaskAudit:
     def _correct_offsets(self, topic: str) -> Steps[None]:
         """Rewind each offset beyond its queue's end.
 
-        Such an offset was stored by 0.5.0, or before the topic became a work queue. It would skip later tasks.
+        Such an offset was stored by an earlier release, or before the topic was held. It would skip later messages.
         """
         state = self._state
         for group in state.offsets.groups_of(topic):

@@ -49,6 +49,8 @@ class TaskReads:
         """By queue and client address."""
         self._filters: dict[int, Filters] = {}
         """By hash, because a filter may be too long to keep for each read."""
+        self._popped: dict[tuple[str, str], None] = {}
+        """Each (group, topic) whose latest read was a pop. Members that pop commit no offsets."""
 
     def is_changing(self, key: QueueKey) -> bool:
         """Return whether commits need evidence. No pull may bypass the pull service then."""
@@ -58,8 +60,12 @@ class TaskReads:
         offsets = self._state.offsets
         return max(offsets.uncommitted(*key) or offsets.query(*key) or 0, self._state.queues.min_offset(*key[1:]))
 
+    def note_pop(self, group: str, topic: str) -> None:
+        _put(self._popped, (group, topic), None, QUEUES_MAX)
+
     def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> int | None:
         """Record a pull. Return the offset to which it must go back, if it may be ahead because of a former filter."""
+        self._popped.pop(key[:2], None)
         self._subscribers.note_filter(*key[:2], filters)
         _put(self._filters, used := hash(str(filters)), filters, FILTERS_MAX)
         _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
@@ -97,7 +103,9 @@ class TaskReads:
     def advance(self, caller: Caller, key: QueueKey, offset: int) -> Failure | None:
         """Account for the tasks that a commit of `offset` passes, or return why it must not be stored."""
         (group, topic, _queue_id), is_changing = key, self.is_changing(key)
-        is_reader = self._clients.consumer_group(group) is not None or caller.peer_text in self._reads.get(key, ())
+        connected = self._clients.consumer_group(group)
+        has_committers = connected is not None and (group, topic) not in self._popped
+        is_reader = has_committers or caller.peer_text in self._reads.get(key, ())
         if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`
             return self._log(self.skipping(key, offset, is_clone=bool(self._state.holds.departed(topic))))
         is_filtered = self._state.holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
@@ -109,7 +117,6 @@ class TaskReads:
         if not is_changing and own in (None, present):  # a waiting pull may have outlasted the change
             return None
         if is_changing and self._subscribers.is_deployed(group, topic):
-            connected = self._clients.consumer_group(group)
             reported = connected.reported_by(caller, topic) if connected else None
             # A client may commit on another connection than it pulls on.
             used = hash(str(reported.filters)) if own is None and reported else own

@@ -89,6 +89,10 @@ class PopBatcher:
             found = self._state.offsets.unlogged(group, topic, queue_id)
         return self._state.offsets.query(group, topic, queue_id) if found is None else found
 
+    def has_unproposed(self, queue: QueueKey) -> bool:
+        """Return whether `next_offset` lies behind the messages of a pop that is not in the log yet."""
+        return queue in self._next
+
     def remaining(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of messages in the queue that have not been delivered to the group."""
         low, high = self._state.queues.offsets_of(topic, queue_id)
@@ -206,7 +210,6 @@ class PopBatcher:
             requests = requests[count:]
             if rejection is not None:
                 # The remaining pops continue after messages that were now never delivered.
-                self._rewind_offsets(requests)
                 self._complete(requests, rejection)
                 return
 

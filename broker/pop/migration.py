@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from broker.produce.policy import priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.service import ignore_result
+from broker.state.deletions import with_hold
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
@@ -222,8 +223,11 @@ class RetryMigration:
             origin = properties_dict(record.properties).get(b"RETRY_TOPIC", b"").decode(errors="replace")
         config = state.topics.get_pending(origin)
         if config is None and topic in state.holds:  # its work queue is in another Raft group
-            return self._for_pops(group, topic, data, needed)
-        if config is None or group not in state.holds.departed(origin):
+            dead = dlq_topic(group)
+            if dead not in state.holds:  # this hold must outlast the work queues that the group has left here
+                needed[dead] = with_hold(state.topics.get_pending(dead) or one_queue_topic(dead))
+            return as_sent(record, dead.encode(), 0)
+        if config is None or not state.holds.is_work_queue(origin):
             # It waits for a group of the same name, if the offsets do.
             is_kept = config is not None and state.offsets.has_offsets(group, origin)
             target = pop_retry_queue(state, group, origin, record.properties, needed) if is_kept else None

@@ -233,7 +233,8 @@ class Selector:
                 return selection
             self._waits.wake_at(self._state.env.clock.monotonic(), *selection.queue)
             return None
-        self._state.offsets.update(selection.group, selection.topic, selection.queue_id, selection.next_offset)
+        if not self._batcher.has_unproposed(selection.queue):  # that pop may yet be rejected
+            self._state.offsets.update(selection.group, selection.topic, selection.queue_id, selection.next_offset)
         has_more = selection.next_offset < self._queues.max_offset(selection.topic, selection.queue_id)
         return selection if has_more and not selection.is_stopped else None
 

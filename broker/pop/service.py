@@ -180,6 +180,7 @@ class PopService:
         self._groups = groups
         self._batcher = batcher
         self._acks = acks
+        self._tasks = offsets.tasks
         self._waits = waits
         self._rates = rates
         self._stats = stats
@@ -330,6 +331,7 @@ class PopService:
         """
         request, subscribers = pop.request, self._groups.subscribers
         key, own = (request.group, request.topic), as_filters(request.expression_type, request.expression)
+        self._tasks.note_pop(*key)
         if (recent := self._filters.get(key)) is None:  # the members may have shared the tasks under another leader
             logged = self._state.tables.task_readers.filter_of(*key)
             recent = self._filters[key] = {tuple(each): self._clock.monotonic() for each in logged if len(logged) > 1}

@@ -140,10 +140,23 @@ class SendService:
             send.done(failure)
         elif request.is_batch:
             self._plain.send_batch(send, policy)
+        elif (group := self._unknown_holder(send)) is not None:
+            self._state.proposer.propose_op(
+                ("holder_assumed", group),
+                lambda failed: send.done(failure_before_logging(failed)) if failed else self.process(send),
+            )
         elif self._destinations.is_dead_letter(send):
             self._store_dead_letter(send)
         else:
             self._store(send, self._destinations.of(send, policy.config), policy)
+
+    def _unknown_holder(self, send: IncomingSend) -> str | None:
+        """Return the group of a retry that may be held, although no poll of the other Raft groups has shown that."""
+        topic = send.request.topic
+        if not topic.startswith(RETRY_TOPIC_PREFIX) or not (origin := send.pairs.get(b"RETRY_TOPIC")):
+            return None
+        group = topic.removeprefix(RETRY_TOPIC_PREFIX)
+        return group if self._state.holds.may_hold_elsewhere(group, origin.decode(errors="replace")) else None
 
     def _store_dead_letter(self, send: IncomingSend) -> None:
         """Store the message in its group's dead-letter topic, which may have to be created first."""

@@ -17,7 +17,7 @@ from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
 from broker.service import Failure
-from broker.state.deletions import delete_group, delete_topic
+from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import FirstSendConfig, is_system_topic
@@ -297,7 +297,11 @@ class AdminProcessor:
         return None
 
     def delete_topic(self, request: Command, conn: Client) -> bytes | None:
-        """Handle DELETE_TOPIC_IN_BROKER. Deleting an unknown topic succeeds."""
+        """Handle DELETE_TOPIC_IN_BROKER. Deleting an unknown topic succeeds.
+
+        Stock tools delete a group's topics right after the group, which a running consumer may have created again. The
+        dashboard would skip the other Raft groups after an error, so only a `strict` request fails if the topic stays.
+        """
         name = require(request.ext, "topic", str)
         if not name.strip():
             return self._reject(request, ResponseCode.INVALID_PARAMETER, "The specified topic is blank.")
@@ -307,7 +311,12 @@ class AdminProcessor:
         if self._state.topics.get_pending(name) is None:
             return self._propose_all(request, conn, [])
 
-        delete_topic(self._state, name, respond_when_logged(self._broker.loop, request, conn))
+        is_strict = optional(request.ext, "strict", bool, False)
+        if is_strict and (problem := why_kept(self._state, name)) is not None:
+            return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
+        has_returned = not is_strict and self._broker.subscriptions.was_just_deleted(group_of(name))
+        done = respond_when_logged(self._broker.loop, request, conn)
+        delete_topic(self._state, name, done, has_returned=has_returned)
         return None
 
     def all_topic_configs(self, request: Command, conn: Client) -> bytes | None:

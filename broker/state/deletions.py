@@ -20,26 +20,45 @@ from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
+    from quorate.remoting.bodies import TopicConfig
 
 
-def delete_topic(state: BrokerState, name: str, done: Done) -> None:
-    """Propose the deletion of a topic, along with the retry topics that POP consumers use for it."""
-    topics = [name, *pop_retry_topics_of(state, name)]
+def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: bool = False) -> None:
+    """Propose the deletion of a topic, along with the retry topics that POP consumers use for it.
+
+    It stays if `why_kept` has a reason. With `has_returned`, its group counts as deleted even if it exists.
+    """
+    topics = [] if why_kept(state, name, has_returned=has_returned) else [name, *pop_retry_topics_of(state, name)]
     if (group := owner_of(name)) is not None and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
-        topics += _pop_retry_topics(state, group) if name == retry_topic(group) else []
+        others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = _kept_topics(group, _work_queues_left(state, group))
-        topics = [topic for topic in topics if topic not in kept]
-    _propose(state, [], [topic for topic in topics if topic != name or not _awaits_purge(state, name)], done)
+        topics += [topic for topic in others if topic not in kept]
+    _propose(state, [], topics, done)
 
 
-def _awaits_purge(state: BrokerState, topic: str) -> bool:
-    """Return whether a topic may hold a deleted group's retries, even ones that are not due, or its dead letters."""
-    group = owner_of(topic) or topic.removeprefix(DLQ_TOPIC_PREFIX)
+def group_of(topic: str) -> str:
+    """Return the consumer group of a retry or dead-letter topic. Any other name is returned as it is."""
+    return owner_of(topic) or topic.removeprefix(DLQ_TOPIC_PREFIX)
+
+
+def why_kept(state: BrokerState, topic: str, *, has_returned: bool = False) -> str | None:
+    """Return why a deleted group's retry or dead-letter topic cannot be deleted yet, if so."""
+    group = group_of(topic)
+    if group == topic or (state.groups.get_pending(group) is not None and not has_returned):
+        return None
+    for queue in _work_queues_left(state, group):
+        if topic in _kept_topics(group, [queue]):
+            return f"{topic} returns a deleted group's tasks to the work queue {queue}: it stays while that exists"
     is_held = topic in state.holds or state.holds.owner_of_letters(topic) is not None
-    if group == topic or not is_held or state.groups.get_pending(group) is not None:
-        return False
-    return _has_messages(state, topic) or (topic == retry_topic(group) and not state.tables.purges.get_pending(topic))
+    may_get_more = topic == retry_topic(group) and not state.tables.purges.get_pending(topic)  # retries not yet due
+    if is_held and (may_get_more or _has_messages(state, topic)):
+        return f"{topic} holds a deleted group's unfinished messages: purge it first"
+    return None
+
+
+def with_hold(config: TopicConfig) -> TopicConfig:
+    return replace(config, attributes={**(config.attributes or {}), HOLD_UNREAD.name: "true"})
 
 
 def _has_messages(state: BrokerState, topic: str) -> bool:
@@ -60,8 +79,7 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     if not state.raft.older_members(TASK_READERS_SINCE):
         ops[:0] = [("tasks_begin", each) for each in work_queues if not state.tables.task_readers.has_begun(each)]
     for config in filter(None, map(state.topics.get_pending, _topics_to_hold(state, name, work_queues))):
-        attributes = {**(config.attributes or {}), HOLD_UNREAD.name: "true"}
-        ops.insert(0, ("topic_put", replace(config, attributes=attributes)))
+        ops.insert(0, ("topic_put", with_hold(config)))
         kept.add(config.topic_name)
         if config.topic_name == retry_topic(name):  # its offsets may go, and a finished retry must not run again
             offsets = state.offsets.of_topic(name, config.topic_name).items()
@@ -75,11 +93,8 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
 
 def _topics_to_hold(state: BrokerState, group: str, left: list[str]) -> list[str]:
     """Return the topics that may have a group's tasks from other work queues than those in `left`."""
-    own = [dlq_topic(group), retry_topic(group)]
     if group in state.tables.holders_elsewhere.sources:
-        return own
-    if state.tables.raft_groups.names and set(state.offsets.topics_of(group)) <= set(own):
-        return [each for each in own if _has_messages(state, each)]  # no poll may have shown their origin yet
+        return [dlq_topic(group), retry_topic(group)]
     others = (topic for topic in state.offsets.topics_of(group) if topic not in left)
     return [dlq_topic(group)] if any(map(state.holds.is_work_queue, others)) else []
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import trio
 
 from broker.delay_levels import MAX_LEVEL
-from broker.peer_versions import WORK_QUEUES_SINCE
+from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
@@ -186,6 +186,19 @@ class Holds:
             return True
         return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
+    def may_hold_elsewhere(self, group: str, topic: str) -> bool:
+        """Return whether a group may subscribe to `topic` as a held topic, without any record of that here."""
+        tables = self._tables
+        if group in tables.holders_elsewhere.sources or tables.groups.get_pending(group) is None:
+            return False
+        is_unknown = tables.topics.get(topic) is None or (
+            topic in self and not tables.offsets.has_offsets(group, topic)
+        )
+        return is_unknown and bool(tables.config.namesrv) and not self._raft.older_members(RAFT_GROUPS_SINCE)
+
+    def is_held_for(self, group: str, topic: str) -> bool:
+        return topic in self.topics or (topic == retry_topic(group) and self.is_holder(group))
+
     def departed(self, topic: str) -> list[str]:
         """Return the deleted groups whose unfinished messages a work queue keeps for its next group."""
         groups = self._tables.departures.groups.get(topic, ()) if self.is_work_queue(topic) else ()
@@ -303,9 +316,9 @@ class Holds:
         return readers.checked_to(topic, queue_id) if is_filtered else NOTHING_NEEDED
 
     def _received(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Return `offset_of`, but 0 for an offset beyond the end of a work queue, which says nothing of its tasks."""
+        """Return `offset_of`, but 0 for an offset beyond the end of a held queue, which finishes no message."""
         offset = self.offset_of(group, topic, queue_id)
-        return 0 if offset and self.is_work_queue(topic) and offset > self.pending_end(topic, queue_id) else offset
+        return 0 if offset and topic in self.topics and offset > self.pending_end(topic, queue_id) else offset
 
     def pending_end(self, topic: str, queue_id: int) -> int:
         """Return how far a pop may have moved an offset. Any other request is limited to the readable messages."""

@@ -55,12 +55,13 @@ class HoldersElsewhere:
 
     def __init__(self) -> None:
         self.sources: dict[str, list[str]] = {}
-        """By existing consumer group, the names of those Raft groups."""
+        """By existing consumer group, the names of those Raft groups. Empty while the hold is only assumed."""
         self.on_added: list[Callable[[str], None]] = []
 
     def operations(self) -> dict[str, Operation]:
-        """["holder_elsewhere", consumer group, Raft groups] replaces a row."""
+        """["holder_elsewhere", consumer group, Raft groups] replaces a row. ["holder_assumed", group] adds one."""
         return {
+            "holder_assumed": Operation(apply=lambda _term, group: self._add(group, self.sources.get(group, []))),
             "holder_elsewhere": Operation(apply=self._put),
             "group_del": Operation(apply=lambda term, group, _clean, _wall_ms: self._put(term, group, [])),
         }
@@ -68,9 +69,12 @@ class HoldersElsewhere:
     def _put(self, _term: int, group: str, names: list[str]) -> None:
         self.sources.pop(group, None)
         if names:
-            self.sources[group] = names
-            for listener in self.on_added:
-                listener(group)
+            self._add(group, names)
+
+    def _add(self, group: str, names: list[str]) -> None:
+        self.sources[group] = names
+        for listener in self.on_added:
+            listener(group)
 
     def snapshot(self) -> dict[str, list[str]]:
         return dict(self.sources)

@@ -292,8 +292,11 @@ class TopicAdmin(AdminRequests):
         return sum(counts)
 
     async def delete_topic(self, topic: str) -> None:
-        """Delete a topic and its messages from all brokers, then remove it from all name servers."""
-        await self._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
+        """Delete a topic and its messages from all brokers, then remove it from all name servers.
+
+        Raises QuorateError if it holds the retries or dead letters of a deleted group.
+        """
+        await self._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic, "strict": True})
         await self._client.routes.call_every_name_server(RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": topic})
         self._client.routes.forget(topic)
 

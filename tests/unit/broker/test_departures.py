@@ -6,6 +6,7 @@ import trio
 from broker.pop import migration
 from broker.retention.expired import SCAN_INTERVAL_S
 from broker.state.topics import retry_topic
+from quorate import QuorateError
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.trims import SHORT, log, pass_traffic
 from tests.support.client.jobs import WORK, declare, expire, finish_all, receive
@@ -48,7 +49,7 @@ async def as_mqadmin(mq, cluster):
     for _ in range(2):
         fields = {"groupName": "g", "removeOffset": True}
         await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)
-    await mq.admin.delete_topic(retry_topic("g"))
+    await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": retry_topic("g")})
 
 
 @pytest.mark.parametrize("delete", [once, twice, after_a_lost_response, as_mqadmin])
@@ -149,6 +150,7 @@ async def test_a_pop_retry_topic_cannot_be_deleted_before_its_work_queue(tmp_pat
         await expire(mq, cluster, "g", 1)
         await log(cluster.nodes["n0"], "pop", [["g", "%RETRY%g+jobs", 0, 1, 0, 1, 20_000, 0b1]])
         await mq.admin.delete_group("g")
-        await mq.admin.delete_topic("%RETRY%g+jobs")
+        with pytest.raises(QuorateError, match="work queue jobs"):
+            await mq.admin.delete_topic("%RETRY%g+jobs")
         await trio.sleep(30)
         assert await finish_all(mq, "next", pop=True) == [b"0"]

@@ -12,6 +12,7 @@ from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
 from quorate.pull import pull_from, subscription_of
 from quorate.remoting.codes import RequestCode
+from quorate.remoting.command import encode_command
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.trims import SHORT, log, pass_traffic
 from tests.support.client.jobs import (
@@ -162,11 +163,12 @@ async def test_a_task_that_fails_without_retry_queues_is_retried_or_becomes_a_de
 
 
 @KINDS
-async def test_an_offset_that_was_stored_beyond_the_end_skips_no_task(tmp_path, kind):
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+async def test_an_offset_that_was_stored_beyond_the_end_skips_no_task(tmp_path, kind, attributes):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 2, {}, "g")
-        await log(cluster.nodes["n0"], "offsets", [["g", "jobs", 0, 3]])
-        await mq.admin.create_topic("jobs", attributes=WORK)
+        await commit_at(mq, cluster.address("n0"), 3)
+        await mq.admin.create_topic("jobs", attributes=attributes)
         await mq.send("jobs", "2")
         await trio.sleep(2 * SCAN_INTERVAL_S)
         assert sorted(await finish_all(mq, "g", **kind)) == [b"0", b"1", b"2"]
@@ -177,6 +179,12 @@ async def test_a_pull_beyond_the_end_is_redirected_to_the_first_unfinished_task(
         await declare(mq, 3, WORK, "first")
         await mq.pull_consumer("first").commit(QUEUE, 1)
         assert (await mq.pull_consumer("g").pull(QUEUE, 100)).next_offset == 1
+
+
+async def test_a_pull_beyond_the_end_skips_no_held_message(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 1, HELD)
+        assert (await mq.pull_consumer("g").pull(QUEUE, 100)).next_offset == 0
 
 
 @pytest.mark.parametrize("group", ["quick", "slow", "new"])
@@ -627,3 +635,33 @@ async def test_an_offset_from_before_an_upgrade_finishes_no_task_of_a_deleted_gr
         await trio.sleep(after_s)
         await mq.admin.delete_group("old")
         assert await finish_all(mq, "new", filter="video") == [b"video"]
+
+
+async def test_mqadmin_clone_group_offset_counts_the_backlog_although_a_member_pops(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "old", "g")
+        await StockMember(mq, cluster.address("n0"), "worker").beat()
+        assert await pop_as_stock_client(mq, cluster, "*") == []
+        await send_tagged(mq, "a", "b", "c")
+        await commit_at(mq, cluster.address("n0"), 3)
+        await mq.admin.delete_group("old")
+        await trio.sleep(SUCCESSOR_WAIT_MS / 1000)
+        assert await expired(mq) == {"g": 3}
+
+
+async def test_no_pop_moves_its_group_past_the_task_of_a_pop_that_a_deletion_rejects(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        leader, remoting = await cluster.leader(), mq._instance.remoting
+        fields = {"consumerGroup": "g", "topic": "jobs", "invisibleTime": 1_000, "exp": "a", "maxMsgNums": 1}
+        pop = remoting.request(RequestCode.POP_MESSAGE, fields)
+        await remoting.invoke(cluster.address(leader), pop, 5)
+        await send_tagged(mq, "a", "other")
+        connection = await remoting.connect(cluster.address(leader))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(mq.admin.delete_group, "g")
+            await wait_until(lambda: cluster.nodes[leader].state.groups.is_being_deleted("g"), every=1e-5)
+            connection.write(2 * encode_command(pop))  # the leader reads both in one driver iteration
+            connection.flush()
+        await trio.sleep(5)
+        assert await finish_all(mq, "g", pop=True, filter="a") == [b"a"]

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from quorate import QuorateError
 from quorate._consume.pop import pop
 from quorate.pull import subscription_of
 from quorate.remoting.codes import RequestCode
@@ -13,6 +14,7 @@ from tests.support.broker.compaction import (
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.jobs import WORK, declare, expired, finish_all, receive, reject
+from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
@@ -248,9 +250,79 @@ async def test_a_retry_whose_origin_no_poll_has_shown_stays_until_it_is_purged(t
             await wait_until(lambda: state.tables.raft_groups.names, limit=30, every=1)
             await mq.admin.create_group("g", topics=["jobs"])
             await send_retry(mq, second)
-            assert not state.holds.is_holder("g")
+            assert not state.tables.holders_elsewhere.sources.get("g")
             await delete_with_mqadmin(mq, second)
             assert state.queues.offsets_of("%RETRY%g", 0) == (0, 1)
             await mq.admin.purge_topic("%RETRY%g")
-            await mq.admin.delete_topic("%RETRY%g")
+            with pytest.raises(QuorateError, match="work queue jobs"):  # it stays in the first Raft group
+                await mq.admin.delete_topic("%RETRY%g")
             assert state.topics.get("%RETRY%g") is None
+
+
+@pytest.mark.parametrize("other", [None, {}, WORK], ids=["alone", "beside a topic", "beside a work queue"])
+async def test_a_retry_stays_in_a_raft_group_that_has_yet_to_learn_of_its_hold(tmp_path, other):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK)
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            node = second.nodes["n0"]
+            await wait_until(lambda: node.state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_topic("mails", queues=1, attributes=other)
+            await trio.sleep(3)
+            await mq.admin.create_group("g", topics=["jobs"] if other is None else ["jobs", "mails"])
+            await send_retry(mq, second, level=3)
+            assert not node.state.tables.holders_elsewhere.sources.get("g")
+            await mq.admin.delete_group("g")
+            await trio.sleep(35)
+            await mq.admin.delete_topic("mails")
+            await pass_traffic(node)
+            await mq.admin.create_group("g", topics=["jobs"])
+            assert len([*await mq.admin.dead_letters("g"), *await finish_all(mq, "g")]) == 1
+
+
+async def test_a_retry_from_an_ordinary_topic_elsewhere_is_held_only_until_polls_have_shown_that(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, {})
+        async with second_raft_group(tmp_path, namesrv) as second:
+            state = second.nodes["n0"].state
+            await wait_until(lambda: state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_group("g", topics=["jobs"])
+            await send_retry(mq, second)
+            await wait_until(lambda: not state.holds.is_holder("g"), limit=100, every=1)
+            await mq.admin.delete_group("g")
+            assert state.topics.get("%RETRY%g") is None
+
+
+async def test_a_retry_returns_to_a_work_queue_that_has_yet_to_learn_of_its_group(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK)
+        await mq.admin.create_topic("mails", queues=1, attributes=WORK)
+        await mq.admin.create_group("g", topics=["mails"])
+        await send_retry(mq, cluster)
+        await mq.admin.delete_group("g")
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+async def test_deleting_a_deleted_groups_held_dead_letters_fails_until_they_are_purged(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        await mq.admin.delete_group("g")
+        await trio.sleep(2)
+        with pytest.raises(QuorateError, match="purge it first"):
+            await mq.admin.delete_topic("%DLQ%g")
+        assert await mq.admin.purge_topic("%DLQ%g") == 1
+        await mq.admin.delete_topic("%DLQ%g")
+        assert cluster.nodes["n0"].state.topics.get("%DLQ%g") is None
+
+
+async def test_mqadmin_keeps_the_tasks_of_a_group_that_a_running_worker_creates_again(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        await send_retry(mq, cluster)
+        await mq.admin.delete_group("g", clean_offsets=False)
+        worker = await StockMember(mq, cluster.address("n0"), "worker").subscribe("*")
+        for topic in ("%RETRY%g", "%DLQ%g"):
+            await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
+        await worker.leave()
+        assert (await finish_all(mq, "g"), len(await mq.admin.dead_letters("g"))) == ([b"0"], 1)
