@@ -1,10 +1,11 @@
 """Computes the age of log segments for retention, in a way that tolerates a wrong wall clock.
 
-Message timestamps come from the wall clock, which can be set to any time. Four rules protect against that:
+Message timestamps come from the wall clock, which can be set to any time. Five rules protect against that:
 
 - Ages count up to the latest time that a majority of the voters' clocks has reached, and messages are stamped no
   earlier than a majority of peers allows. One wrong clock of three therefore expires nothing early.
 - If the clock jumps ahead while this process runs, the jump is subtracted until the clock is set back.
+- While a voter is absent, a leader may stamp with the slowest clock, so that one counts for one retention time.
 - If a full segment has timestamps in the future, its age counts from the moment when this node first saw it full.
 - If even the newest messages appear expired at startup, the clock may be wrong, so nothing is deleted by age for an
   hour.
@@ -22,6 +23,7 @@ from quorate.runtime.logs import Logger
 JUMP_MS = 60_000
 """The threshold for detecting that someone has set the wall clock. A smaller difference between elapsed wall time and
 elapsed monotonic time counts as drift."""
+ABSENT_SECONDS = 5.0
 DOUBT_SECONDS = 3600.0
 SKEW_MS = 1000
 """A leader stamps messages with its own clock unless that is further behind the majority than this."""
@@ -41,6 +43,9 @@ class LogAges:
         self._stamp_offset_ms = -inf
         """The time that a majority of the voters has reached without this node, minus this node's monotonic time."""
         self._now_ms = 0
+        self._heard_s: dict[str, float] = {}
+        self._slowest = (inf, -inf)
+        """The offset of the slowest clock that may not have been outvoted, and when one was last seen."""
         self._ahead_ms = 0
         self._wall_ms = 0
         """The wall clock at the last reading; 0 before the first."""
@@ -58,6 +63,10 @@ class LogAges:
         others = sorted(offset for name, offset in self._offsets_ms.items() if name in voters)
         needed = majority(len(voters))  # one peer alone may be the wrong one, and store times never go back
         self._stamp_offset_ms = others[-needed] - SKEW_MS if 0 < needed <= len(others) else -inf
+        now_s = self._heard_s[peer] = self._clock.monotonic()
+        heard_s = [self._heard_s.setdefault(name, now_s) for name in voters if name != self._node_id]
+        if peer in voters and min(heard_s) < now_s - ABSENT_SECONDS and abs(time_ms - self.own_ms()) > JUMP_MS:
+            self._slowest = min(self._slowest[0], min(time_ms, self.own_ms()) - now_s * 1000), now_s
 
     def stamp_ms(self) -> int:
         """Return the store time for a new message: the wall clock, unless that is behind the majority."""
@@ -70,6 +79,13 @@ class LogAges:
         times[self._node_id] = own_ms
         self._now_ms = quorum_mark([times.get(name, 0) for name in self.voters()] or [0])
         return self._now_ms
+
+    def lag_ms(self, retention_ms: float) -> int:
+        """Return how far the store times of the last `retention_ms` may be behind the last `now_ms`."""
+        offset_ms, seen_s = self._slowest
+        if (self._monotonic - seen_s) * 1000 >= retention_ms:
+            return 0
+        return max(0, round(self._now_ms - self._monotonic * 1000 - offset_ms))
 
     def own_ms(self) -> int:
         """Return the wall-clock time in milliseconds. If the clock has been set ahead while this process runs, that

@@ -341,8 +341,9 @@ class Retention:
 
     def time_ms(self, newest_ms: int | None, hours: float | None) -> int | None:
         """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
-        now_ms, hours = self._ages.now_ms(), min(hours or inf, self._config.retention_hours)
-        return now_ms if now_ms and self._ages.are_certain(newest_ms, hours * HOUR_MS) else None
+        now_ms = self._ages.now_ms() - self._ages.lag_ms((hours or 0) * HOUR_MS)
+        hours = min(hours or inf, self._config.retention_hours)
+        return now_ms if now_ms > 0 and self._ages.are_certain(newest_ms, hours * HOUR_MS) else None
 
     def ask(self) -> None:
         """Start deleting all expired segments now, without waiting for the configured `delete_hour`."""
@@ -552,6 +553,7 @@ class Retention:
         self._times = {index: stored_ms for index, stored_ms in self._times.items() if index >= first_index}
         self._ages.forget_before(first)
         is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * HOUR_MS)
+        now_ms -= self._ages.lag_ms(self._config.retention_hours * HOUR_MS)
         return evolve(now, now_ms=now_ms, segments=segments, are_ages_certain=is_certain)
 
     def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> Plan | None:

@@ -107,3 +107,20 @@ async def test_a_lone_node_that_starts_with_a_wrong_clock_expires_nothing(tmp_pa
             await store(node, "filler", 1, nbytes=SEGMENT_BYTES // 2)
         await trio.sleep(SCANS_S)
         assert first_offsets(cluster) == {0}
+
+
+async def test_a_member_that_returns_to_outvote_a_clock_that_is_behind_expires_nothing_early(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": RESERVE_S / 3600})
+        await lead(cluster, "n0")
+        await cluster.kill("n2")
+        await restart(cluster, "n1", -2 * HOUR_MS)
+        await lead(cluster, "n1")
+        await mq.send("jobs", "fresh")
+        await trio.sleep(SCAN_INTERVAL_S)
+        await cluster.start("n2")
+        await lead(cluster, "n0")
+        await trio.sleep(SCANS_S)
+        assert first_offsets(cluster) == {0}
+        await trio.sleep(RESERVE_S + SCAN_INTERVAL_S)
+        assert first_offsets(cluster) == {1}, "expiry continues"
