@@ -13,11 +13,13 @@ Message timestamps come from the wall clock, which can be set to any time. Five 
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from math import inf
 
 from dledger.core.quorum import majority, quorum_mark
-from quorate.runtime.env import Clock
+from quorate.runtime.env import Clock, Files
 from quorate.runtime.logs import Logger
 
 JUMP_MS = 60_000
@@ -27,6 +29,9 @@ ABSENT_SECONDS = 5.0
 DOUBT_SECONDS = 3600.0
 SKEW_MS = 1000
 """A leader stamps messages with its own clock unless that is further behind the majority than this."""
+START_GAP_FILE = "start-gap"
+_START_GAP = struct.Struct("<qq")
+"""The wall-clock time of a start, and the apparent age of the newest message then."""
 
 
 class LogAges:
@@ -111,10 +116,20 @@ class LogAges:
     def forget_before(self, base: int) -> None:
         self._seen_s = {each: seen_s for each, seen_s in self._seen_s.items() if each >= base}
 
-    def started(self, newest_ms: int | None) -> None:
-        """Note the newest store time, before a wrong clock can stamp a message that would seem to confirm it."""
-        own_ms = self.own_ms()
-        self._start = newest_ms or own_ms, self._monotonic
+    def started(self, newest_ms: int | None, files: Files, folder: str) -> None:
+        """Note the newest store time, before a wrong clock can stamp a message that would seem to confirm it.
+
+        A restart within the hour would find such messages, so it takes the gap from a file in `folder`. Blocks.
+        """
+        own_ms, path = self.own_ms(), f"{folder}/{START_GAP_FILE}"
+        gap_ms, earlier_ms = own_ms - (newest_ms or own_ms), 0
+        with suppress(OSError, struct.error):
+            at_ms, saved_ms = _START_GAP.unpack(files.read_bytes(path))
+            earlier_ms = saved_ms if abs(own_ms - at_ms) < DOUBT_SECONDS * 1000 else 0
+        if gap_ms > max(JUMP_MS, earlier_ms):
+            with suppress(OSError):  # a node with a full disk must start too
+                files.write_atomic(path, _START_GAP.pack(own_ms, gap_ms))
+        self._start = own_ms - max(gap_ms, earlier_ms), self._monotonic
 
     def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
         """Return whether the wall clock can be trusted for deleting the messages older than `retention_ms`.

@@ -212,7 +212,7 @@ class Retention:
         self._applied_trims, self._checkpoints = ((0, trimmed_position),), checkpoints
         self.trimmed_position = trimmed_position
         if self._compactor is not None:
-            self._ages.started(self._compactor.live.newest_ms)
+            self._ages.started(self._compactor.live.newest_ms, self._env.files, self._config.data_dir)
         owed = self._saved_local_trim = read_lone_trim(
             self._env.files, self._config.data_dir, self._store.begin_position
         )

@@ -124,3 +124,19 @@ async def test_a_member_that_returns_to_outvote_a_clock_that_is_behind_expires_n
         assert first_offsets(cluster) == {0}
         await trio.sleep(RESERVE_S + SCAN_INTERVAL_S)
         assert first_offsets(cluster) == {1}, "expiry continues"
+
+
+@pytest.mark.parametrize("brokers", [1, 3])
+async def test_a_restart_does_not_confirm_a_wrong_clock(tmp_path, brokers):
+    async with whole_cluster(tmp_path, brokers) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": 24})
+        await mq.send("jobs", "fresh")
+        cluster.env = with_wrong_clock(cluster.env, 200 * HOUR_MS)
+        for _ in range(2):
+            for name in cluster.configs:
+                await cluster.kill(name)
+            for name in cluster.configs:
+                await cluster.start(name)
+            await store(cluster.nodes[await cluster.leader()], "filler", 1)
+            await trio.sleep(SCANS_S)
+            assert first_offsets(cluster) == {0}
