@@ -338,6 +338,17 @@ class RaftGroup:
             driver.damaged(error)  # the group repairs itself; the caller must not fail because of it
             return None
 
+    def is_intact(self, positions: Sequence[int]) -> bool:
+        """Return whether the entries at `positions` still match their checksums. If not, the log is repaired."""
+        if (driver := self._driver) is None:
+            return False
+        try:
+            driver.store.recheck(positions, driver.store.durable_index)  # later entries have never left memory
+        except LogDamaged as error:
+            driver.damaged(error)
+            return False
+        return True
+
     def read_parts(self, parts: Sequence[tuple[int, int]], nbytes: int) -> bytes | None:
         """Like `read`, but concatenate several (position, size) ranges, given in ascending order. `nbytes` is their
         total size."""

@@ -330,6 +330,9 @@ class TopicRetention:
             queue = state.queues.get(topic, queue_id)
             if queue is None or not await state.reader.with_store_times(partial(search, queue)):
                 return None
+            # Store times never decrease, so the result rests on this one, which the search has not verified.
+            if await state.reader.read_queued(state.queues, topic, queue_id, floors[queue] - 1) is None:
+                return None
             await trio.lowlevel.checkpoint()
         return None if state.topics.is_being_deleted(topic) or any(queue.gone for queue in floors) else floors
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Sequence
+from itertools import compress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
@@ -30,7 +31,10 @@ _SPAN_SHARE: Final = 3
 
 
 class MessageReader:
-    """Reads message records. A position may come from a client and point anywhere, so every record is validated."""
+    """Reads message records. A position may come from a client and point anywhere, so every record is validated.
+
+    Its entry is verified too, because copying or dropping a corrupt record would spread the damage to all members.
+    """
 
     def __init__(self, raft: RaftGroup) -> None:
         self._raft = raft
@@ -39,13 +43,21 @@ class MessageReader:
         """Return the message record at a log position, or None if no record begins there or it is not in memory."""
         size = _record_size(self._raft.read(physical_offset, 8))
         data = self._raft.read(physical_offset, size) if size else None
-        return data if data is not None and _is_record(data, physical_offset) else None
+        return data if self._is_valid(data, physical_offset) else None
+
+    def _is_valid(self, data: bytes | memoryview | None, position: int) -> bool:
+        return self._raft.is_intact([position]) and data is not None and _is_record(data, position)
 
     def read_cached(self, units: Sequence[tuple[int, int, int]]) -> list[bytes | None]:
         """Return the record of each ConsumeQueue entry in `units`, or None for one that is not in the page cache.
 
         Records that lie close together take one system call.
         """
+        found = self._read_cached(units)
+        positions = list(compress(map(itemgetter(0), units), found))
+        return found if not positions or self._raft.is_intact(positions) else [None] * len(units)
+
+    def _read_cached(self, units: Sequence[tuple[int, int, int]]) -> list[bytes | None]:
         read = self._raft.read_cached
         if len(units) < _SHARED_READ_MIN:
             return [read(position, size) for position, size, _code in units]
@@ -54,7 +66,7 @@ class MessageReader:
         data = read(first, span) if span <= _SPAN_SHARE * sum(map(itemgetter(1), units)) else None
         if data is None:
             middle = len(units) // 2
-            return self.read_cached(units[:middle]) + self.read_cached(units[middle:])
+            return self._read_cached(units[:middle]) + self._read_cached(units[middle:])
         return [data[position - first : position - first + size] for position, size, _code in units]
 
     def is_cold(self, physical_offset: int) -> bool:
@@ -68,7 +80,9 @@ class MessageReader:
         if not raft.is_hot(physical_offset) or (head := raft.read(physical_offset, 8)) is None:
             return True
         size = _record_size(head)
-        return size > CHUNK_BYTES or (size > 0 and raft.read(physical_offset, size) is None)
+        if size > CHUNK_BYTES or not raft.is_intact([physical_offset]):
+            return True
+        return size > 0 and raft.read(physical_offset, size) is None
 
     def is_damaged(self, physical_offset: int) -> bool:
         """Return whether a read that has just failed at this position may succeed after a repair."""
@@ -78,7 +92,7 @@ class MessageReader:
         """Read a message from the disk. Return None if no message begins at this position."""
         size = _record_size(await self._raft.read_cold(physical_offset, 8))
         data = await self._raft.read_cold(physical_offset, size) if size else None
-        return data if data is not None and _is_record(data, physical_offset) else None
+        return data if self._is_valid(data, physical_offset) else None
 
     async def read_anywhere(self, physical_offset: int) -> bytes | None:
         """Read a message from memory if it is there, and otherwise from disk. Return None if it cannot be read."""

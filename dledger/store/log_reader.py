@@ -6,7 +6,7 @@ Positions before the first segment are read from the retained files, which have 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate, groupby, pairwise
@@ -36,6 +36,9 @@ WATCH_EVERY_SECONDS = 60.0
 CHUNKS_ON_LOOP_MAX = 2
 """The maximum number of 1 MiB chunks whose checksums one read may verify on the event loop. Verifying this many takes a
 few milliseconds if they are in the page cache."""
+RECHECKED_SECONDS = 1.0
+"""How long `recheck` trusts its last result, so that the messages of one entry do not each verify all of it."""
+_RECHECKED_BYTES = 16 * 1024
 _WALK_BYTES = 1 << 20
 AHEAD_BYTES = 1 << 20
 """The number of bytes to prefetch after a consumer's read from disk, since the consumer will ask for the following
@@ -55,6 +58,7 @@ class LogReader:
         self.faults = recovered.faults
         """The ranges that recovery found damaged. They cannot be read, and a log with faults must not be served."""
         self.scrubbed_chunks = 0
+        self._rechecked, self._rechecked_until = range(0), 0.0
         self._base = recovered.base
         self._segments = recovered.segments
         self.cached_from = 0
@@ -298,6 +302,24 @@ class LogReader:
         if len(data) < nbytes:
             raise self._truncated(segment)
         return memoryview(data)
+
+    def recheck(self, positions: Iterable[int], last_index: int) -> None:
+        """Verify the entries at `positions` again, up to entry `last_index`. Blocks. Raises LogDamaged.
+
+        A segment is otherwise verified only before its first use, whereas retained files are at every read.
+        """
+        now, end = self._env.clock.monotonic(), self.end_of(last_index)
+        for position in sorted(positions):
+            if self.first_position <= position < end and not (
+                position in self._rechecked and now < self._rechecked_until
+            ):
+                low = self._by_base[position - position % self._segment_bytes].first_index
+                high = self._last_of(self._number_of(low), last_index)
+                entries = self._read_entries(
+                    bisect_right(range(high), position, low, key=self.end_of), _RECHECKED_BYTES
+                )
+                self._rechecked = range(entries[0].position, entries[-1].end)
+                self._rechecked_until = now + RECHECKED_SECONDS
 
     def read_parts(self, parts: Sequence[tuple[int, int]], nbytes: int) -> bytes | None:
         """Like `read`, but concatenate several (position, size) ranges, given in ascending order. `nbytes` is their

@@ -65,12 +65,12 @@ def empty_files(folder: str, *patterns: str) -> None:
         path.write_bytes(b"")
 
 
-def flip_byte(path: Path, offset: int) -> None:
+def flip_byte(path: Path, offset: int, mask: int = 0xFF) -> None:
     with path.open("r+b") as file:
         file.seek(offset, 0 if offset >= 0 else 2)
         byte = file.read(1)[0]
         file.seek(-1, 1)
-        file.write(bytes([byte ^ 0xFF]))
+        file.write(bytes([byte ^ mask]))
 
 
 @asynccontextmanager

@@ -299,6 +299,9 @@ class MemoryGroup:
         data = self.read(physical_offset, nbytes)
         return bytes(data) if data is not None else None
 
+    def is_intact(self, _positions: Sequence[int]) -> bool:
+        return True
+
     async def read_cold(self, physical_offset: int, nbytes: int) -> bytes | None:
         data = self.read(physical_offset, nbytes)
         return bytes(data) if data is not None else None

@@ -1,6 +1,7 @@
 """Every way to read a damaged message fails or waits for its repair. None skips the message."""
 
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,9 +15,10 @@ from quorate.grpc import messages as pb
 from quorate.pull import subscription_of
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
+from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import NO_WINDOW, compact, flip_byte, read_all, retained_files
 from tests.support.broker.trims import SMALL
-from tests.support.client.jobs import finish_all, out
+from tests.support.client.jobs import WORK, abandon, declare, finish_all, out
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.grpc.rig import grpc_rig, messages_in, receive_request, status_in
 
@@ -223,3 +225,50 @@ async def test_a_peer_repairs_the_leaders_message_and_an_ordered_pop_gets_all_in
                 message = await inbox.receive(timeout=30)
                 assert (message.body, message.reconsume_times) == (body, 0)
                 await message.ack()
+
+
+async def flip_bit_in_segment(node, find):
+    """Corrupt the byte at `find(content)` of a running node's first segment, once that is on the disk."""
+    await trio.sleep(2)
+    path = Path(node.config.group.data_dir, "log", f"{0:020d}")
+    flip_byte(path, find(RealFiles().read_bytes(str(path))), mask=1)
+
+
+async def test_a_corrupt_store_time_on_the_leader_expires_nothing(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 9, {"reserve.time": 0.2})
+        leader = cluster.nodes[await cluster.leader()]
+        middle = leader.state.queues.first_position("jobs", 0, 4)
+        await flip_bit_in_segment(leader, lambda _: middle + 58)  # 35 years earlier
+        await trio.sleep(15)
+        assert len(await read_all(mq, "jobs")) == 9
+
+
+@pytest.mark.parametrize("field", [b"REAL_TOPIC", b"payload"])
+@pytest.mark.parametrize("delay", [{"delay": 5}, {"delay_level": 2}])
+async def test_a_delayed_message_that_is_corrupt_on_the_leader_is_delivered_intact(tmp_path, delay, field):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "payload", **delay)
+        await flip_bit_in_segment(cluster.nodes[await cluster.leader()], lambda content: content.index(field))
+        await trio.sleep(10)
+        assert await finish_all(mq, "g") == [b"payload"]
+
+
+async def test_a_popped_message_that_is_corrupt_on_the_leader_is_redelivered_intact(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "payload")
+        await abandon(mq, "g", 1, invisible_ms=5_000)
+        await flip_bit_in_segment(cluster.nodes[await cluster.leader()], lambda content: content.index(b"payload"))
+        await trio.sleep(15)
+        assert await finish_all(mq, "g", pop=True) == [b"payload"]
+
+
+async def test_a_half_message_that_is_corrupt_on_the_leader_is_committed_intact(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        async with mq.transaction_producer("shop", lambda _message: True).transaction("jobs", "payload"):
+            await flip_bit_in_segment(cluster.nodes[await cluster.leader()], lambda content: content.index(b"payload"))
+        await trio.sleep(10)
+        assert await finish_all(mq, "g") == [b"payload"]
