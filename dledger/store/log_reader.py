@@ -400,6 +400,9 @@ class LogReader:
             found = [await self.read_in_thread(*part) for part in parts] if len(parts) > 1 else [None]
             return None if None in found else b"".join(part for part in found if part is not None)
         span = last - first
+        if reads_ahead and segment is not self._segments[-1] and is_verified(segment, *chunks_of(first - base, span)):
+            # The verified pages have left the cache, and the disk may return other bytes, also in its read-ahead.
+            segment.unverified = bytearray(b"\1") * -(-segment.nbytes // CHUNK_BYTES)
 
         def read() -> Awaitable[bytes]:
             if not reads_ahead:

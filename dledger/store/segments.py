@@ -108,8 +108,8 @@ class Segment:
         self.rows = rows
         self.first_index = first_index
         self.unverified: bytearray | None = None
-        """One flag per 1 MiB chunk: 1 if the chunk's checksums have not been verified since startup. None once all are
-        verified."""
+        """One flag per 1 MiB chunk: 1 if the chunk's checksums have not been verified since startup, or since a read
+        had to go to the disk. None once all are verified."""
         self.known: dict[int, bytes] | None = None
         """An in-memory replacement for the segment's index file while the segment is damaged, otherwise None. It maps
         the index of each intact entry to its encoded index record."""

@@ -17,8 +17,8 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import NO_WINDOW, compact, flip_byte, read_all, retained_files
-from tests.support.broker.trims import SMALL
-from tests.support.client.jobs import WORK, abandon, declare, finish_all, out
+from tests.support.broker.trims import SMALL, fill_segments
+from tests.support.client.jobs import WORK, abandon, declare, finish_all, out, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.grpc.rig import grpc_rig, messages_in, receive_request, status_in
 
@@ -272,3 +272,17 @@ async def test_a_half_message_that_is_corrupt_on_the_leader_is_committed_intact(
             await flip_bit_in_segment(cluster.nodes[await cluster.leader()], lambda content: content.index(b"payload"))
         await trio.sleep(10)
         assert await finish_all(mq, "g") == [b"payload"]
+
+
+@pytest.mark.parametrize("pop", [False, True])
+@pytest.mark.parametrize("field", [b"mailtag", b"payload"])
+async def test_a_task_that_has_rotted_outside_the_page_cache_is_delivered_intact(tmp_path, monkeypatch, pop, field):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "payload", tag="mailtag")
+        await fill_segments(leader := cluster.nodes[await cluster.leader()])
+        await flip_bit_in_segment(leader, lambda content: content.index(field))
+        for name in ("is_hot", "read_cached", "view"):
+            monkeypatch.setattr(leader.group, name, lambda *_, **__: None)
+        async with mq.subscribe("jobs", group="g", pop=pop, filter="mailtag") as inbox:
+            assert (await receive(inbox, within_s=60)).body == b"payload"
