@@ -34,6 +34,7 @@ from broker.consume.subscriptions import (
     waiting_slots,
 )
 from broker.loop import NodeLoop
+from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.filters import Filter
@@ -267,7 +268,7 @@ class PullService:
         zero_copy: ZeroCopy,
     ) -> None:
         """Like `fetch`, for a pull of `principal` that has waited elsewhere. Its rights are checked again."""
-        self._resume(_Pull(caller, request, done, zero_copy, principal))
+        self._resume(_Pull(caller, request, done, zero_copy, principal), request.offset)
 
     def seconds_to_wait(self, wait_ms: int | None) -> float | None:
         """Return how long a pull that asks for `wait_ms` waits for a message, or None if it does not wait."""
@@ -493,7 +494,7 @@ class PullService:
         if wait_s is not None:
             deadline = self._monotonic() + wait_s
             queue = queue or (request.topic, request.queue_id)
-            parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull))
+            parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull, request.offset))
             parked.slots = waiting_slots(request.expression)
             if pull.sql92 is None:
                 parked.codes = tag_hashes(request.expression)
@@ -503,17 +504,30 @@ class PullService:
                 return
         pull.done(self._empty(pull, PullStatus.NOTHING_NEW, reason, request.offset))
 
-    def _resume(self, pull: _Pull) -> None:
+    def _resume(self, pull: _Pull, parked_at: int | None = None) -> None:
         """Run a waiting pull again, because a message has arrived or its wait has expired."""
         with self._boundary(pull):
             failure = None
             if pull.principal is not None:
                 failure = self._access.recheck_consume(pull.principal, pull.request.group, [pull.request.topic])
             failure = failure or self._validate(pull, is_resumed=True)
-            if failure is None:
-                self._attempt(pull)
-            else:
+            if failure is not None:
                 pull.done(failure)
+            elif parked_at is not None and self._has_unlogged_filter(pull):  # the next pull logs it
+                pull.low, pull.high = self._queues.offsets_of(pull.request.topic, pull.request.queue_id)
+                pull.done(self._empty(pull, PullStatus.RETRY, "NO_MATCHED_MESSAGE", parked_at))
+            else:
+                self._attempt(pull)
+
+    def _has_unlogged_filter(self, pull: _Pull) -> bool:
+        """Return whether a pull would skip tasks uncounted, because it began before its topic became a work queue."""
+        request = pull.request
+        return (
+            self._takes_tasks(pull.caller, request)
+            and bool(pull.sql92 or as_filters(None, request.expression))
+            and not self._state.tables.task_readers.has_had_filter(request.group, request.topic)
+            and not self._raft.older_members(TASK_READERS_SINCE)
+        )
 
     # ------------------------------------------------------------------------------------------------------ reading
 

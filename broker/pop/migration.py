@@ -227,7 +227,7 @@ class RetryMigration:
             if dead not in state.holds:  # this hold must outlast the work queues that the group has left here
                 needed[dead] = with_hold(state.topics.get_pending(dead) or one_queue_topic(dead))
             return as_sent(record, dead.encode(), 0)
-        if config is None or not state.holds.is_work_queue(origin):
+        if config is None or not (state.holds.is_work_queue(origin) or group in state.holds.departed(origin)):
             # It waits for a group of the same name, if the offsets do.
             is_kept = config is not None and state.offsets.has_offsets(group, origin)
             target = pop_retry_queue(state, group, origin, record.properties, needed) if is_kept else None

@@ -51,10 +51,15 @@ def why_kept(state: BrokerState, topic: str, *, has_returned: bool = False) -> s
         if topic in _kept_topics(group, [queue]):
             return f"{topic} returns a deleted group's tasks to the work queue {queue}: it stays while that exists"
     is_held = topic in state.holds or state.holds.owner_of_letters(topic) is not None
-    may_get_more = topic == retry_topic(group) and not state.tables.purges.get_pending(topic)  # retries not yet due
-    if is_held and (may_get_more or _has_messages(state, topic)):
+    may_have_more = _may_have_retries(state, group, topic) and not state.tables.purges.get_pending(topic)
+    if is_held and (may_have_more or _has_messages(state, topic)):
         return f"{topic} holds a deleted group's unfinished messages: purge it first"
     return None
+
+
+def _may_have_retries(state: BrokerState, group: str, topic: str) -> bool:
+    """Return whether a group's topic may look empty, although retries or pops of its readers would go with it."""
+    return topic == retry_topic(group) or (topic in state.holds and any(state.offsets.groups_of(topic)))
 
 
 def with_hold(config: TopicConfig) -> TopicConfig:
@@ -78,15 +83,18 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
     if not state.raft.older_members(TASK_READERS_SINCE):
         ops[:0] = [("tasks_begin", each) for each in work_queues if not state.tables.task_readers.has_begun(each)]
-    for config in filter(None, map(state.topics.get_pending, _topics_to_hold(state, name, work_queues))):
+    to_hold = _topics_to_hold(state, name, work_queues)
+    for topic in (retry_topic(name), dlq_topic(name)) if state.groups.get_pending(name) else ():
+        is_held = topic in to_hold or topic in state.holds
+        if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):
+            ops.insert(0, ("topic_purge", topic, 0))  # only a later purge gives the retries up
+    for config in filter(None, map(state.topics.get_pending, to_hold)):
         ops.insert(0, ("topic_put", with_hold(config)))
         kept.add(config.topic_name)
         if config.topic_name == retry_topic(name):  # its offsets may go, and a finished retry must not run again
             offsets = state.offsets.of_topic(name, config.topic_name).items()
             floors = {at: min(offset, state.queues.max_offset(config.topic_name, at)) for at, offset in offsets}
             ops.insert(0, floor_operation(config.topic_name, floors, is_purge=True))
-            if state.tables.purges.get_pending(config.topic_name):  # only a later purge gives the retries up
-                ops.insert(0, ("topic_purge", config.topic_name, 0))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, ops, [topic for topic in topics if topic not in kept and topic not in state.holds], done)
 
@@ -118,19 +126,20 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
     """Yield the operations that hide what a group has finished in the work queues that it is the last to leave.
 
     The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
-    Where filters may have skipped tasks, the offsets do not show what is finished.
+    Where filters may have skipped tasks, the offsets do not show what is finished. Only committed offsets and
+    deletions count, because only their filters and moves are known.
     """
     holds, offsets = state.holds, state.offsets
     unfiltered = (topic for topic in work_queues if not state.tables.task_readers.is_filtered(topic))
-    last = (topic for topic in unfiltered if holds.is_last_of_work_queue(group, topic))
+    last = (topic for topic in unfiltered if holds.is_work_queue(topic) and {*holds.subscribers(topic)} <= {group})
     for topic in filter(holds.are_subscribers_known, last) if state.groups.get_pending(group) else ():
         first: dict[int, int] = {}
         for each in (group, *holds.departed(topic)):
             lower_to_first(first, state.tables.pop.of_topic(each, topic))
         floors = {
             queue_id: min(first.get(queue_id, offset), offset, state.queues.max_offset(topic, queue_id))
-            for queue_id, stored in offsets.of_topic(group, topic).items()
-            if (offset := offsets.unlogged(group, topic, queue_id) or stored)
+            for queue_id, offset in offsets.of_topic(group, topic).items()
+            if offset
         }
         yield floor_operation(topic, floors, is_purge=True)
         if skipped := [

@@ -200,8 +200,8 @@ class Holds:
         return topic in self.topics or (topic == retry_topic(group) and self.is_holder(group))
 
     def departed(self, topic: str) -> list[str]:
-        """Return the deleted groups whose unfinished messages a work queue keeps for its next group."""
-        groups = self._tables.departures.groups.get(topic, ()) if self.is_work_queue(topic) else ()
+        """Return the deleted groups whose unfinished messages a work queue keeps, for as long as it is held."""
+        groups = self._tables.departures.groups.get(topic, ()) if topic in self.topics else ()
         return [group for group in groups if self._tables.groups.get_pending(group) is None]
 
     def departed_retries(self, topic: str) -> Iterator[tuple[str, str]]:
@@ -275,7 +275,7 @@ class Holds:
         """Return the lowest offset that a group may start at, or be reset to, in each queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
-        Any of them shows where that ends for a new group, and so does the last group that has left its offsets.
+        Any of them shows where that ends for a new group, and so do the groups that have left their offsets.
         `reached` is the group's own offset, if that is ahead of the committed one.
 
         A new group also gets what the filters of the others may have skipped. Unless it `is_declared` in all Raft
@@ -288,7 +288,7 @@ class Holds:
             departed = self._tables.departures.groups.get(topic, [])
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
             may_be_late = is_new and bool(groups) and not is_declared
-            groups = groups or departed[-1:] or list(islice(offsets.groups_of(topic), 1))
+            groups = groups or departed[-READERS_SAMPLED:] or list(islice(offsets.groups_of(topic), 1))
             groups += [group] * (not is_new)
         found = {}
         for queue_id in queue_ids:

@@ -58,9 +58,12 @@ class TaskReaders:
         """By topic, when a group that has left its offsets there was last deleted."""
 
     def is_filtered(self, topic: str) -> bool:
-        """Return whether all subscribers may pass a task unread: by filters, or because its reader was deleted."""
-        moved = self._credits.get(topic, {}).values() if topic in self.deleted_ms else ()
-        return bool(self._filters.get(topic)) or any(any(queues.values()) for queues in moved)
+        """Return whether all subscribers may pass a task unread: by filters, or because they were moved past it."""
+        if self._filters.get(topic):
+            return True
+        moved = {group for group, queues in self._credits.get(topic, {}).items() if any(queues.values())}
+        subscribers = filter(self._groups.get, self._offsets.groups_of(topic))
+        return bool(moved) and (topic in self.deleted_ms or all(each in moved for each in subscribers))
 
     def filter_of(self, group: str, topic: str) -> Filters:
         """Return a group's latest filters."""
@@ -107,7 +110,7 @@ class TaskReaders:
           on. Former filters, if any, may have been used up to the queues' `ends`.
         - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
-        - ["tasks_begin", topic] starts the accounts. How a group has got ahead of the slowest one is unknown.
+        - ["tasks_begin", topic] starts the accounts. How a group has got ahead of the slowest subscriber is unknown.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
@@ -121,12 +124,10 @@ class TaskReaders:
 
     def _begin(self, _term: int, topic: str) -> None:
         self._checked.setdefault(topic, {})
-        rows = {
-            each: self._offsets.of_topic(each, topic)
-            for each in filter(self._groups.get, self._offsets.groups_of(topic))
-        }
+        rows = {each: self._offsets.of_topic(each, topic) for each in self._offsets.groups_of(topic)}
+        subscribed = [row for group, row in rows.items() if self._groups.get(group)]
         for queue_id in sorted(set().union(*rows.values())):
-            slowest = min(row.get(queue_id, 0) for row in rows.values())
+            slowest = min((row.get(queue_id, 0) for row in subscribed), default=0)
             for group in sorted(each for each, row in rows.items() if row.get(queue_id, 0) > slowest):
                 self._credit((group, topic, queue_id), Credit(slowest, rows[group][queue_id], None, []))
 

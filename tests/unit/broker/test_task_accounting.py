@@ -665,3 +665,94 @@ async def test_no_pop_moves_its_group_past_the_task_of_a_pop_that_a_deletion_rej
             connection.flush()
         await trio.sleep(5)
         assert await finish_all(mq, "g", pop=True, filter="a") == [b"a"]
+
+
+@pytest.mark.parametrize("how", ["clone", "concurrent deletions"])
+async def test_a_backlog_is_kept_or_counted_if_only_moves_have_passed_it(tmp_path, how):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 3, WORK, "g", "ahead")
+        await mq.admin.reset_offsets("ahead", "jobs", "latest")
+        if how == "clone":
+            await clone(mq, cluster, "ahead", "g")
+            assert await expired(mq) == {"ahead": 3, "g": 3}
+        else:
+            deletions = [(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": each}) for each in ("g", "ahead")]
+            await request_at_once(mq, cluster, *deletions)
+            assert len(await finish_all(mq, "new")) == 3
+
+
+async def request_at_once(mq, cluster, *requests):
+    """Let the leader read all (code, fields) before it commits any."""
+    remoting = mq._instance.remoting
+    connection = await remoting.connect(cluster.address(await cluster.leader()))
+    connection.write(b"".join(encode_command(remoting.request(*each)) for each in requests))
+    connection.flush()
+    await trio.sleep(1)
+
+
+async def test_a_deletion_behind_a_groups_first_filter_finishes_no_skipped_task(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        fields = {"consumerGroup": "g", "topic": "jobs", "invisibleTime": 1_000, "exp": "a", "maxMsgNums": 1}
+        deletion = RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "g"}
+        await request_at_once(mq, cluster, (RequestCode.POP_MESSAGE, fields), deletion)
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+@pytest.mark.parametrize("then", ["deleted again", "converted"])
+async def test_the_offsets_of_a_group_that_left_earlier_skip_no_waiting_task(tmp_path, then):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 3, HELD if then == "converted" else WORK, "audit", "old")
+        assert len(await finish_all(mq, "audit")) == 3
+        for group in ("audit", "old", "audit"):
+            await mq.admin.delete_group(group, clean_offsets=then == "deleted again")
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        assert len(await finish_all(mq, "new")) == 3
+
+
+async def test_a_group_that_returns_to_offsets_from_before_a_conversion_has_finished_no_task(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 3, HELD, "mail", "old")
+        await send_tagged(mq, "mail")
+        assert await finish_all(mq, "mail", filter="mail") == [b"mail"]
+        await mq.admin.delete_group("mail", clean_offsets=False)
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        await mq.admin.create_group("mail")
+        await mq.admin.delete_group("old")
+        assert len(await finish_all(mq, "new")) == 4
+
+
+@pytest.mark.parametrize("wanted", ["mail", quorate.Sql("kind = 'mail'")], ids=["tags", "sql"])
+async def test_a_task_is_counted_if_a_pull_from_before_the_conversion_skips_it(tmp_path, wanted):
+    async def pull_and_commit():
+        consumer, offset = mq.pull_consumer("g"), 0
+        while offset < 2:
+            offset = (await consumer.pull(QUEUE, offset, filter=wanted, suspend=15)).next_offset
+            await consumer.commit(QUEUE, offset)
+
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, HELD, "g")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pull_and_commit)
+            await trio.sleep(1)
+            await mq.admin.create_topic("jobs", attributes=WORK)
+            await send_tagged(mq, "video", "mail")
+        assert await expired(mq) == {"g": 1}
+
+
+@pytest.mark.parametrize("change", ["upgrade", "conversion"])
+async def test_the_filter_of_a_running_member_is_logged_once_that_is_due(tmp_path, monkeypatch, change):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        older = ["n1"] * (change == "upgrade")
+        monkeypatch.setattr(cluster.nodes["n0"].group, "older_members", lambda version: older * (version >= 8))
+        await declare(mq, 0, WORK if older else HELD, "g")
+        async with mq.subscribe("jobs", group="g", filter="mail") as inbox:
+            for _ in range(3):
+                await send_tagged(mq, "mail")
+                await (await receive(inbox)).ack()
+                await trio.sleep(INTERVAL_S)
+            older.clear() if older else await mq.admin.create_topic("jobs", attributes=WORK)
+            await trio.sleep(60)
+            await send_tagged(mq, "video", "mail")
+            await (await receive(inbox)).ack()
+        assert await expired(mq) == {"g": 1}

@@ -326,3 +326,57 @@ async def test_mqadmin_keeps_the_tasks_of_a_group_that_a_running_worker_creates_
             await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
         await worker.leave()
         assert (await finish_all(mq, "g"), len(await mq.admin.dead_letters("g"))) == ([b"0"], 1)
+
+
+@pytest.mark.parametrize("was_purged", [False, True])
+async def test_mqadmin_keeps_another_groups_retry_from_a_dead_letter_work_queue(tmp_path, was_purged):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await mq.admin.create_topic("%DLQ%g", queues=1, attributes=WORK)
+        if was_purged:
+            await mq.admin.purge_topic("%DLQ%g")
+        await reject(mq, "g")
+        async with mq.subscribe("%DLQ%g", group="h") as inbox:
+            await (await receive(inbox)).nak(delay=60)
+        await wait_until(lambda: cluster.nodes["n0"].state.queues.min_offset("%DLQ%g", 0), limit=50, every=1)
+        await delete_with_mqadmin(mq, cluster)
+        await mq.admin.create_topic("%DLQ%g", queues=1)
+        await trio.sleep(60)
+        assert await finish_all(mq, "h", "%DLQ%g") == [b"0"]
+        await mq.admin.purge_topic("%DLQ%g")
+        await mq.admin.delete_topic("%DLQ%g")
+
+
+@pytest.mark.parametrize("count", [0, 1])
+async def test_held_retries_are_delivered_after_their_group_has_got_fewer_retry_queues(tmp_path, count):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 8, WORK)
+        await mq.admin.create_group("g", retry_queues=4)
+        async with mq.subscribe("jobs", group="g") as inbox:
+            for _ in range(8):
+                await (await receive(inbox)).nak(delay=10)
+        await trio.sleep(20)
+        await mq.admin.create_group("g", retry_queues=count)
+        assert len(await finish_all(mq, "g")) == 8
+
+
+async def test_a_deleted_groups_retry_returns_to_a_work_queue_that_has_become_a_held_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 1, WORK, "g")
+        async with mq.subscribe("jobs", group="g") as inbox:
+            await (await receive(inbox)).nak(delay=30)
+        await mq.admin.delete_group("g")
+        await mq.admin.create_topic("jobs", attributes={"work.queue": False, "hold.unread": True})
+        await trio.sleep(40)
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+async def test_a_retry_from_a_raft_group_without_the_work_queue_reaches_a_group_that_pops(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            await wait_until(lambda: second.nodes["n0"].state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_group("g")
+            await send_retry(mq, second)
+            async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+                await receive(inbox, within_s=100)
