@@ -86,7 +86,7 @@ class TaskReads:
         """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
         state, topic = self._state, config.topic_name
         is_new = WORK_QUEUE.of(config.attributes or {}) == "true" and not state.holds.is_work_queue(topic)
-        return [("tasks_begin", topic)] if is_new and not state.raft.older_members(TASK_READERS_SINCE) else []
+        return [("tasks_begin", topic, True)] if is_new and not state.raft.older_members(TASK_READERS_SINCE) else []
 
     def skipping(self, key: QueueKey, offset: int, *, is_clone: bool = False) -> list[tuple[Any, ...]]:
         """Return the operations that record a move to `offset` over tasks which the group has not received.

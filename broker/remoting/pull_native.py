@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from broker.consume.filters import UNITS_SCANNED_MAX
 from broker.consume.long_poll import Parked
-from broker.consume.subscriptions import tag_hashes
+from broker.consume.subscriptions import as_filters, tag_hashes
 from broker.remoting.log_ranges import MessagesInLog
 from broker.remoting.native_access import NativeAccess, SignatureCheck
 from broker.remoting.responses import DirectClient
@@ -296,6 +296,8 @@ class NativePulls:
         # A new group is not logged yet. Pulls of a recreated topic, and those with a rate, are checked every time.
         is_stable = group in state.groups.committed and not state.offsets.was_recreated(topic)
         is_stable = is_stable and not broker.rates.of(group) and not broker.offsets.tasks.is_changing(queue_key)
+        if state.holds.is_work_queue(topic) and as_filters(None, request.expression):  # an upgrade delays logging it
+            is_stable = is_stable and state.tables.task_readers.has_had_filter(group, topic)
         queue = self._queues.get(topic, queue_id)
         found = hot.pull_key(frame[0], frame[1])
         if not is_stable or broker.settings.slave_read_enable or queue is None or found is None or frame[2]:

@@ -110,7 +110,8 @@ class TaskReaders:
           on. Former filters, if any, may have been used up to the queues' `ends`.
         - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
-        - ["tasks_begin", topic] starts the accounts. How a group has got ahead of the slowest subscriber is unknown.
+        - ["tasks_begin", topic, is converted] starts the accounts. How a group has got ahead of the slowest subscriber
+          is unknown.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
@@ -122,10 +123,12 @@ class TaskReaders:
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
-    def _begin(self, _term: int, topic: str) -> None:
+    def _begin(self, _term: int, topic: str, is_converted: bool = False) -> None:
         self._checked.setdefault(topic, {})
         rows = {each: self._offsets.of_topic(each, topic) for each in self._offsets.groups_of(topic)}
         subscribed = [row for group, row in rows.items() if self._groups.get(group)]
+        if not subscribed and not is_converted:  # an earlier release has recorded the finished tasks in these offsets
+            return
         for queue_id in sorted(set().union(*rows.values())):
             slowest = min((row.get(queue_id, 0) for row in subscribed), default=0)
             for group in sorted(each for each, row in rows.items() if row.get(queue_id, 0) > slowest):

@@ -178,6 +178,23 @@ async def test_tag_filters_scan_equally_far(nodes: Nodes) -> None:
     assert seen == {"FOUND", "NO_MATCHED_MESSAGE"} and nodes.counts["immediate"] == 28
 
 
+async def test_the_filter_of_a_work_queues_pull_is_logged_after_an_upgrade(
+    tmp_path: Path, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = mapped_rig(tmp_path)
+    frame = rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, subscription="mail"))
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.group, "older_members", lambda version: ["n1"] * (version >= 8))
+        rig.create_topic("T", 1, attributes="+work.queue=true")
+        rig.ask(RequestCode.SEND_MESSAGE_V2, rig.send_ext("T") | {"i": "TAGS\x01mail\x02"}, b"mail")
+        for _ in range(3):
+            assert remarks(client.pull(rig, [frame])) == ["FOUND"]
+            rig.group.commit()
+    client.pull(rig, [frame])
+    rig.group.commit()
+    assert rig.state.tables.task_readers.filter_of("CG", "T") == [["TAG", "mail"]]
+
+
 async def test_a_waiting_pull_is_checked_again_after_a_change(nodes: Nodes) -> None:
     assert not nodes.pull(changed(nodes.frames[0], queueOffset=nodes.end))
     for rig in nodes.rigs:
