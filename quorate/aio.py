@@ -23,7 +23,7 @@ are called in the event loop.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
@@ -41,9 +41,9 @@ from quorate._bridge.asyncio_side import (
 from quorate._bridge.exports import *
 from quorate._bridge.exports import PUBLIC_NAMES
 from quorate._bridge.inbox import (
+    BridgedAdapter,
     BridgedMessage,
     InboxHost,
-    InboxIterator,
     InboxProxy,
     S,
     bridged_transaction_producer,
@@ -62,10 +62,13 @@ from quorate._bridge.proxies import (
     TransactionProducerProxy,
 )
 from quorate._bridge.sends import SendQueue
+from quorate._consume.core import Ticket
 from quorate._consume.handlers import Handlers, OrderBy, awaitable
-from quorate._consume.iteration import is_loop
+from quorate._consume.iteration import AsyncIterator as _Iterator
 from quorate._consume.message import ReceivedMessage as _ReceivedMessage
 from quorate._consume.message import Settled as _Settled
+from quorate._consume.message import ticket_of
+from quorate._consume.subscription import Subscription
 from quorate._produce.intake import TaskIntake
 from quorate._produce.receipt import PendingReceipt as _PendingReceipt
 from quorate._produce.transactions import TransactionProducer as _TransactionProducer
@@ -108,32 +111,27 @@ class Settled(_Settled):
         self._message = message
 
     def __await__(self) -> Generator[Any, Any, None]:
-        return self._message._portal.call(self._wait).__await__()
+        return self._message._owner.call(self._wait).__await__()
 
     async def _wait(self) -> None:
-        if self._message._settled is not None:
-            await self._message._settled
+        if (returned := ticket_of(self._message).returned) is not None:
+            await returned
 
 
 class ReceivedMessage(BridgedMessage):
     """A message received from a subscription. See `quorate.ReceivedMessage`."""
 
     __slots__ = ()
-    _portal: AsyncioPortal[Any]
 
     @_like(_ReceivedMessage.ack)
     def ack(self) -> Settled:
-        self._ack_soon()
+        self._owner.ack(self._ticket)
         return Settled(self)
 
     @_like(_ReceivedMessage.nak)
     def nak(self, delay: float | timedelta | None = None) -> Settled:
-        self._nak_soon(delay)
+        self._owner.nak(self._ticket, delay)
         return Settled(self)
-
-    @_like(_ReceivedMessage.reply)
-    async def reply(self, *args: Any, **kwargs: Any) -> bool:
-        return await self._portal.call(super().reply, *args, **kwargs)
 
 
 class Assigned(EventProxy):
@@ -156,21 +154,19 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
     """
 
     _portal: AsyncioPortal[Any]
-    _prefetch: AsyncioPrefetchBuffer[ReceivedMessage]
-    _order_lock: AbstractContextManager[object] = nullcontext()
 
     def __init__(
-        self, portal: AsyncioPortal[Any], counter: InboxHost[ReceivedMessage], shelf: PrefetchBuffer[ReceivedMessage]
+        self, portal: AsyncioPortal[Any], counter: InboxHost[ReceivedMessage], shelf: PrefetchBuffer[Ticket]
     ) -> None:
         super().__init__(portal, counter, shelf)
         self.assigned = Assigned(portal, self._inner.assigned)
 
-    def __aiter__(self) -> _Iterator:
+    def __aiter__(self) -> _Iterator[ReceivedMessage]:
         """Iterate over messages. Each message is acknowledged when the loop asks for the next one.
 
         If the loop ends with an exception, the current message is redelivered, even if you catch the exception.
         """
-        return _Iterator(self, this_task(), is_loop=is_loop())
+        return _Iterator(self._adapter)
 
     async def receive(self, timeout: float | None = None) -> ReceivedMessage | None:
         """Return the next message. Return None after `timeout` seconds, or once `stop` has been called.
@@ -178,34 +174,15 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, the message is
         redelivered. Cancelling this call does not consume a message.
         """
-        return self._received(await self._next(timeout))
+        return next(iter(await self._adapter.receive(1, timeout)), None)
 
     @_like(_Inbox.receive_batch)
     async def receive_batch(self, max_messages: int = 100, timeout: float | None = None) -> list[ReceivedMessage]:
-        return self._received_batch(await self._next_batch(max_messages, timeout))
-
-    async def _next(
-        self, timeout: float | None = None, admit: Callable[[ReceivedMessage], bool] | None = None
-    ) -> ReceivedMessage | None:
-        self._before_receive()
-        return await self._prefetch.get(timeout, admit)
-
-    async def _next_batch(self, max_messages: int, timeout: float | None) -> list[ReceivedMessage]:
-        self._before_receive()
-        return await self._prefetch.get_batch(max_messages, timeout)
-
-    async def _extend(self, batch: list[Any], max_messages: int) -> bool:
-        return await self._portal.call(self._inner._extend, batch, max_messages)
+        return await self._adapter.receive(max_messages, timeout)
 
     async def send_back(self, message: ReceivedMessage, delay_level: int = 0) -> None:
         """Send a message back to the broker for later redelivery. See `ReceivedMessage.retry` for `delay_level`."""
-        message._decide()
-        message._level = delay_level
-        await self._portal.call(self._inner.send_back, message, delay_level)
-
-    async def _finish(self, message: ReceivedMessage, *, has_failed: bool = False) -> None:
-        if self._must_send_back(message, has_failed=has_failed):
-            await self.send_back(message, message._level or 0)
+        await self._adapter.send_back(ticket_of(message), delay_level)
 
     async def run_handler(
         self,
@@ -220,9 +197,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         See `quorate.Inbox.run_handler` for details. This call also returns if another task exits the `subscribe` block.
         Running handlers are then cancelled, unless `stop` was called first.
         """
-        handle = cancelled_alone(awaitable(handler), handler_timeout_of(timeout))
-        handlers = Handlers(self._inner._client, self, handle, order_by)
-        await self._run(handlers, handlers.work, concurrency)
+        with self._adapter.running_handlers():
+            handle = cancelled_alone(awaitable(handler), handler_timeout_of(timeout))
+            handlers = Handlers(self._adapter, handle, order_by)
+            await self._run(handlers, handlers.work, concurrency)
 
     async def run_batches(
         self,
@@ -238,9 +216,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         This call also returns if another task exits the `subscribe` block. Running handlers are then cancelled, unless
         `stop` was called first.
         """
-        handle = cancelled_alone(awaitable(handler), handler_timeout_of(timeout))
-        handlers = Handlers(self._inner._client, self, handle)
-        await self._run(handlers, partial(handlers.work_on_batches, max_messages, max_wait), concurrency)
+        with self._adapter.running_handlers():
+            handle = cancelled_alone(awaitable(handler), handler_timeout_of(timeout))
+            handlers = Handlers(self._adapter, handle)
+            await self._run(handlers, partial(handlers.work_on_batches, max_messages, max_wait), concurrency)
 
     async def _run(
         self, handlers: Handlers[ReceivedMessage], work: Callable[[], Awaitable[object]], concurrency: int
@@ -252,35 +231,21 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
             handlers.close()
 
 
-class _Iterator(InboxIterator[ReceivedMessage]):
-    _inbox: Inbox
+class _Adapter(BridgedAdapter[ReceivedMessage]):
+    portal: AsyncioPortal[Any]
+    prefetch: AsyncioPrefetchBuffer[Ticket]
+    current_task = staticmethod(this_task)
+    is_cancelled = staticmethod(is_cancelled)
 
-    def __aiter__(self) -> _Iterator:
-        return self
+    def __init__(self, subscription: Subscription, portal: AsyncioPortal[Any]) -> None:
+        super().__init__(subscription, ReceivedMessage, portal, AsyncioPrefetchBuffer)
 
-    async def __anext__(self) -> ReceivedMessage:
-        """Acknowledge the previous message, then wait for the next one.
+    def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> Awaitable[R]:
+        return self.portal.call(function, *arguments)
 
-        If the user called `retry` or `reject` on the previous message, it is sent back to the broker instead.
-        """
-        done = self._done_with()
-        if done is not None and not done._is_decided:
-            if done._level is None:
-                done._ack_soon()
-            else:
-                await self._inbox._finish(done)
-        prefetch = self._inbox._prefetch
-        message = None if prefetch.is_closed else prefetch.take()
-        if message is None:
-            message = await self._inbox._next()
-            if message is None:
-                raise StopAsyncIteration
-        self.current = message
-        self._inbox._mark_delivered([message])
-        return message
-
-    def _is_cancelled(self) -> bool:
-        return is_cancelled()
+    def next(self, timeout: float | None, admit: Callable[[Ticket], bool] | None) -> Awaitable[Ticket | None]:
+        self._before_next()
+        return self.prefetch.get(timeout, admit)
 
 
 class PullConsumer(PullConsumerProxy, Async):
@@ -365,15 +330,15 @@ class Client(ClientMethods, Async):
     @joining
     @asynccontextmanager
     async def subscribe(self, *args: Any, stop_on_signals: bool = False, **kwargs: Any) -> AsyncIterator[Inbox]:
-        host = InboxHost(self._portal, ReceivedMessage, AsyncioPrefetchBuffer)
+        host = InboxHost(self._portal, _Adapter)
         with self._portal.stopping_on_signals(host.stop) if stop_on_signals else nullcontext():
             membership = host.open(self._inner.subscribe(*args, **kwargs))
             async with AsyncioContextProxy(self._portal, membership, ends_with_client=True):
-                inbox = Inbox(self._portal, host, host.prefetch)
+                inbox = Inbox(self._portal, host, host.adapter.prefetch)
                 try:
                     yield inbox
                 finally:
-                    inbox._close(this_task())
+                    host.close()
 
     @_like(_Client.transaction_producer)
     def transaction_producer(

@@ -22,8 +22,8 @@ acknowledged offsets on `close` or at interpreter exit.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
@@ -35,9 +35,9 @@ from quorate._bridge.exports import *
 from quorate._bridge.exports import PUBLIC_NAMES
 from quorate._bridge.first_attempt import SendingPortal
 from quorate._bridge.inbox import (
+    BridgedAdapter,
     BridgedMessage,
     InboxHost,
-    InboxIterator,
     InboxProxy,
     bridged_transaction_producer,
     like,
@@ -56,8 +56,12 @@ from quorate._bridge.proxies import (
 )
 from quorate._bridge.sends import SendQueue
 from quorate._bridge.thread_side import ThreadContextProxy, ThreadPortal, ThreadPrefetchBuffer, this_thread
+from quorate._consume.core import Ticket
 from quorate._consume.handlers import Handlers, OrderBy, timed_out
-from quorate._consume.iteration import is_loop
+from quorate._consume.iteration import BlockingIterator as _Iterator
+from quorate._consume.iteration import run_blocking
+from quorate._consume.message import ticket_of
+from quorate._consume.subscription import Subscription
 from quorate._produce.intake import BlockingReceipt, ThreadIntake
 from quorate._produce.transactions import TransactionProducer as _TransactionProducer
 from quorate._session.arguments import Body, Text, handler_timeout_of
@@ -78,11 +82,10 @@ class ReceivedMessage(BridgedMessage):
     """A message received from a subscription. See `quorate.ReceivedMessage`."""
 
     __slots__ = ()
-    _portal: ThreadPortal[Any]
 
     def ack(self) -> None:  # type: ignore[override]  # there is nothing to await
         """Acknowledge the message. Raises ValueError if it was already acknowledged or sent back for redelivery."""
-        self._ack_soon()
+        self._owner.ack(self._ticket)
 
     def nak(self, delay: float | timedelta | None = None) -> None:  # type: ignore[override]  # the same
         """Ask for the message to be redelivered after `delay` seconds. The maximum delay is 40 days.
@@ -93,14 +96,14 @@ class ReceivedMessage(BridgedMessage):
         The message is sent back to the broker in the background. Raises ValueError if the message was already
         acknowledged or sent back.
         """
-        self._nak_soon(delay)
+        self._owner.nak(self._ticket, delay)
 
     def reply(self, body: Body, *, timeout: float = 3.0) -> bool:  # type: ignore[override]  # the same
         """Reply to a message that was sent with `Client.request`. Returns False if the requester no longer waits.
 
         Raises the same errors as `quorate.ReceivedMessage.reply`.
         """
-        return self._portal.call(super().reply, body, timeout=timeout)
+        return run_blocking(super().reply(body, timeout=timeout))
 
 
 class Assigned(EventProxy):
@@ -124,21 +127,20 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
     """
 
     _portal: ThreadPortal[Any]
-    _prefetch: ThreadPrefetchBuffer[ReceivedMessage]
 
     def __init__(
-        self, portal: ThreadPortal[Any], counter: InboxHost[ReceivedMessage], shelf: PrefetchBuffer[ReceivedMessage]
+        self, portal: ThreadPortal[Any], counter: InboxHost[ReceivedMessage], shelf: PrefetchBuffer[Ticket]
     ) -> None:
         super().__init__(portal, counter, shelf)
         self.assigned = Assigned(portal, self._inner.assigned)
 
-    def __iter__(self) -> _Iterator:
+    def __iter__(self) -> _Iterator[ReceivedMessage]:
         """Iterate over messages. Each message is acknowledged when the loop asks for the next one.
 
         If the loop ends with an exception, the current message is redelivered, even if you catch the exception.
         """
         expect_loop(None)
-        return _Iterator(self, this_thread(), is_loop=is_loop())
+        return _Iterator(self._adapter)
 
     def receive(self, timeout: float | None = None) -> ReceivedMessage | None:
         """Return the next message. Return None after `timeout` seconds, or once `stop` has been called.
@@ -147,31 +149,16 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         redelivered. Raises RuntimeError after the block has exited.
         """
         expect_loop(None)
-        return self._received(self._next(timeout))
+        return next(iter(run_blocking(self._adapter.receive(1, timeout))), None)
 
     @like(_Inbox.receive_batch)
     def receive_batch(self, max_messages: int = 100, timeout: float | None = None) -> list[ReceivedMessage]:
         expect_loop(None)
-        return self._received_batch(self._next_batch(max_messages, timeout))
-
-    def _next(
-        self, timeout: float | None = None, admit: Callable[[ReceivedMessage], bool] | None = None
-    ) -> ReceivedMessage | None:
-        self._before_receive()
-        return self._prefetch.get(timeout, admit)
-
-    def _next_batch(self, max_messages: int, timeout: float | None) -> list[ReceivedMessage]:
-        self._before_receive()
-        return self._prefetch.get_batch(max_messages, timeout)
+        return run_blocking(self._adapter.receive(max_messages, timeout))
 
     def send_back(self, message: ReceivedMessage, delay_level: int = 0) -> None:
         """Send a message back to the broker for later redelivery. See `ReceivedMessage.retry` for `delay_level`."""
-        message._decide()
-        self._portal.call(self._inner.send_back, message, delay_level)
-
-    def _finish(self, message: ReceivedMessage, *, has_failed: bool = False) -> None:
-        if self._must_send_back(message, has_failed=has_failed):
-            self.send_back(message, message._level or 0)
+        run_blocking(self._adapter.send_back(ticket_of(message), delay_level))
 
     def run_handler(
         self,
@@ -186,9 +173,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         See `quorate.Inbox.run_handler` for details. A thread cannot be cancelled, so a call that takes longer than
         `timeout` seconds only causes a warning.
         """
-        calls = _Calls(self, handler, timeout)
-        handlers = Handlers(self._inner._client, _BlockingSource(self), calls.handle, order_by)
-        self._run(handlers, handlers.work, concurrency, calls)
+        with self._adapter.running_handlers():
+            calls = _Calls(self._adapter, handler, timeout)
+            handlers = Handlers(self._adapter, calls.handle, order_by)
+            self._run(handlers, handlers.work, concurrency, calls)
 
     def run_batches(
         self,
@@ -204,9 +192,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
 
         See `quorate.Inbox.run_batches` for details, and `run_handler` for `timeout`.
         """
-        calls = _Calls(self, handler, timeout)
-        handlers = Handlers(self._inner._client, _BlockingSource(self), calls.handle)
-        self._run(handlers, lambda: handlers.work_on_batches(max_messages, max_wait), concurrency, calls)
+        with self._adapter.running_handlers():
+            calls = _Calls(self._adapter, handler, timeout)
+            handlers = Handlers(self._adapter, calls.handle)
+            self._run(handlers, lambda: handlers.work_on_batches(max_messages, max_wait), concurrency, calls)
 
     def _run(
         self,
@@ -219,74 +208,42 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         try:
             with suppress(Closed):  # closing the client also exits the `subscribe` block
                 self._portal.call_until(
-                    self.stop, self._host.work, lambda: _run_to_completion(work()), concurrency, calls.watch
+                    self.stop, self._host.work, lambda: run_blocking(work()), concurrency, calls.watch
                 )
         finally:
             handlers.close()
 
 
-class _Iterator(InboxIterator[ReceivedMessage]):
-    _inbox: Inbox
+class _Adapter(BridgedAdapter[ReceivedMessage]):
+    """Its coroutines block the thread and never suspend, so they need no event loop."""
 
-    def __iter__(self) -> _Iterator:
-        return self
+    portal: ThreadPortal[Any]
+    prefetch: ThreadPrefetchBuffer[Ticket]
+    current_task = staticmethod(this_thread)
 
-    def __next__(self) -> ReceivedMessage:
-        """Acknowledge the previous message, then wait for the next one.
+    def __init__(self, subscription: Subscription, portal: ThreadPortal[Any]) -> None:
+        super().__init__(subscription, ReceivedMessage, portal, ThreadPrefetchBuffer)
+        self.lock = self.prefetch.lock
 
-        If the user called `retry` or `reject` on the previous message, it is sent back to the broker instead.
-        """
-        done = self._done_with()
-        if done is not None:
-            self._inbox._finish(done)
-        self.current = message = self._inbox._next()
-        if message is None:
-            raise StopIteration
-        self._inbox._mark_delivered([message])
-        return message
+    async def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> R:
+        return self.portal.call(function, *arguments)
 
+    async def next(self, timeout: float | None, admit: Callable[[Ticket], bool] | None) -> Ticket | None:
+        self._before_next()
+        return self.prefetch.get(timeout, admit)
 
-class _BlockingSource:
-    """Adapts a blocking `Inbox` to the async interface through which `Handlers` fetches and acknowledges messages.
-
-    The methods block the thread and never suspend, so they need no event loop.
-    """
-
-    def __init__(self, inbox: Inbox) -> None:
-        self._inbox = inbox
-        self.group, self.broadcast = inbox.group, inbox.broadcast
-        self._now = inbox._now
-        self._order_lock: AbstractContextManager[object] = inbox._prefetch.lock
-        self._interrupt = inbox._interrupt
-        self._put_back = inbox._put_back
-        self._in_order, self._keep_keys_apart = inbox._in_order, inbox._keep_keys_apart
-
-    @property
-    def _stopped_at(self) -> float:
-        return self._inbox._stopped_at
-
-    async def _next(
-        self, timeout: float | None = None, admit: Callable[[ReceivedMessage], bool] | None = None
-    ) -> ReceivedMessage | None:
-        return self._inbox._next(timeout, admit)
-
-    async def _next_batch(self, max_messages: int, timeout: float | None) -> list[ReceivedMessage]:
-        return self._inbox._next_batch(max_messages, timeout)
-
-    async def _extend(self, batch: list[Any], max_messages: int) -> bool:
-        return self._inbox._portal.call(self._inbox._inner._extend, batch, max_messages)
-
-    async def _finish(self, message: ReceivedMessage, *, has_failed: bool = False) -> None:
-        self._inbox._finish(message, has_failed=has_failed)
+    def claim_buffered(self) -> Ticket | None:
+        self.portal.check_fork()
+        return super().claim_buffered()
 
 
 class _Calls(Generic[M]):
     """Calls a blocking handler, and warns of calls that take longer than their timeout."""
 
-    def __init__(self, inbox: Inbox, handler: Callable[[M], object], timeout: object) -> None:
-        if iscoroutinefunction(handler):
+    def __init__(self, adapter: BridgedAdapter[Any], handler: Callable[[M], object], timeout: object) -> None:
+        if iscoroutinefunction(handler) or not callable(handler):
             raise InvalidArgument("a blocking handler must be a plain function: leave out `async`")
-        self._inbox = inbox
+        self._adapter = adapter
         self._handler = handler
         self._timeout_s = handler_timeout_of(timeout) or math.inf
         self._due_at: dict[ReceivedMessage, float] = {}
@@ -294,7 +251,7 @@ class _Calls(Generic[M]):
 
     async def handle(self, argument: M) -> None:
         message: Any = argument[0] if isinstance(argument, list) else argument
-        self._due_at[message] = self._inbox._now() + self._timeout_s
+        self._due_at[message] = self._adapter.now() + self._timeout_s
         try:
             self._handler(argument)
         finally:
@@ -302,22 +259,13 @@ class _Calls(Generic[M]):
 
     async def watch(self) -> None:
         """Look for late calls, in the client's thread."""
-        inbox, client = self._inbox, self._inbox._inner._client
+        adapter, client = self._adapter, self._adapter.client
         while True:
             await client.clock.sleep(max(0.05, self._timeout_s / 4))
             for message, due_at in self._due_at.copy().items():
-                if due_at <= inbox._now() and self._due_at.pop(message, None) is not None:
+                if due_at <= adapter.now() and self._due_at.pop(message, None) is not None:
                     text = f"{timed_out(self._timeout_s)}, and its thread cannot be cancelled"
-                    client.log.warning(text, group=inbox.group, message_id=message.message_id)
-
-
-def _run_to_completion(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine that never suspends, without an event loop."""
-    try:
-        coroutine.send(None)
-    except StopIteration:
-        return
-    raise RuntimeError("a handler waited for an event loop")
+                    client.log.warning(text, group=adapter.subscription.group, message_id=message.message_id)
 
 
 class PullConsumer(PullConsumerProxy, Blocking):
@@ -493,17 +441,17 @@ class Client(ClientMethods, Blocking):
     @contextmanager
     def subscribe(self, *args: Any, stop_on_signals: bool = False, **kwargs: Any) -> Iterator[Inbox]:
         expect_loop(None)
-        host = InboxHost(self._portal, ReceivedMessage, ThreadPrefetchBuffer)
+        host = InboxHost(self._portal, _Adapter)
         membership = host.open(self._inner.subscribe(*args, **kwargs))
         with (
             stopping_on_signals(host.stop if stop_on_signals else None),
             ThreadContextProxy(self._portal, membership, ends_with_client=True),
         ):
-            inbox = Inbox(self._portal, host, host.prefetch)
+            inbox = Inbox(self._portal, host, host.adapter.prefetch)
             try:
                 yield inbox
             finally:
-                inbox._close(this_thread())
+                host.close()
 
     @like(_Client.transaction_producer)
     def transaction_producer(self, group: str, listener: Callable[[MessageExt], bool | None]) -> TransactionProducer:

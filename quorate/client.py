@@ -142,8 +142,9 @@ class Client:
     async def is_ready(self, *topics: str, timeout: float = 2.0) -> bool:
         """Return whether this client can do its work now, for a readiness probe. Takes at most `timeout` seconds.
 
-        Each subscription must have joined its group, and not be stopped. For `topics` and the subscribed topics, the
-        leader of every Raft group must respond. One of `topics` need not exist yet, if a send would create it.
+        Each subscription must have joined its group, and neither it nor its `run_handler` may have ended. For `topics`
+        and the subscribed topics, the leader of every Raft group must respond. One of `topics` need not exist yet, if a
+        send would create it.
 
         An outage or a denied permission gives False, and the reason is logged. Raises InvalidArgument for an invalid
         topic name.
@@ -162,9 +163,9 @@ class Client:
             try:
                 await check_topics(self._instance, topics, subscribed, timeout)
                 for inbox in inboxes:
-                    reason = f"group {inbox.group} is not joined, or its inbox is stopped"
+                    reason = f"group {inbox.group} is not joined, its inbox is stopped, or its handler has ended"
                     await inbox._membership.joined.wait()
-                    if inbox.is_stopped:
+                    if inbox.is_stopped or inbox._subscription.is_unattended:
                         break
                 else:
                     return True

@@ -8,11 +8,11 @@ import trio
 
 from chaos.selftest.injection import InjectedBug, Patch, reword
 from chaos.sim.full.plan import HANDLERS
-from quorate._consume.keyed_queue import KeyedQueue
 from quorate._consume.pop_member import PopMember
+from quorate._consume.process_queue import Progress
 from quorate._consume.rebalancing import PullMember
 from quorate._consume.redelivery import Redelivery
-from quorate.consumer import Inbox
+from quorate._consume.subscription import Subscription
 
 
 def keys_not_locked(patch: Any) -> None:
@@ -22,12 +22,12 @@ def keys_not_locked(patch: Any) -> None:
 
 def pop_order_not_warned(patch: Any) -> None:
     """Injected bug: A POP consumer accepts `order_by` without a warning."""
-    patch.setattr(Inbox, "_keep_keys_apart", lambda _self: None)
+    patch.setattr(Subscription, "keep_keys_apart", lambda _self: None)
 
 
 def ordered_pop_not_resumed(patch: Any) -> None:
     """Injected bug: An ordered batch that was suspended during an outage stays so once its lease is confirmed."""
-    reword(patch, PopMember, "_confirm", ("self._offer(batch)", "pass"))
+    reword(patch, PopMember, "_confirm", ("batch.offer()", "pass"))
 
 
 def group_limit_ignored(patch: Any) -> None:
@@ -41,7 +41,7 @@ def group_limit_ignored(patch: Any) -> None:
 
 def window_not_restored(patch: Any) -> None:
     """Injected bug: The next member of a queue repeats everything after its first unfinished message."""
-    reword(patch, KeyedQueue, "restore", ("self._end = window.end", "self._end, self._unpulled = window.offset, {}"))
+    reword(patch, Progress, "restore", ("self.end = window.end", "self.end, self.unpulled = window.offset, {}"))
 
 
 def buffer_not_limited(patch: Any) -> None:

@@ -284,14 +284,6 @@ class AsyncioPrefetchBuffer(PrefetchBuffer[T]):
                 raise
         return None
 
-    async def get_batch(self, limit: int, timeout: float | None = None) -> list[T]:
-        """Like `get`, but return up to `limit` buffered items. The list is empty on timeout."""
-        item, items = await self.get(timeout), []
-        while item is not None:
-            items.append(item)
-            item = self.take() if len(items) < limit and not self.is_closed else None
-        return items
-
     def notify(self, count: int | None) -> None:
         while self._waiting and count != 0:
             future = self._waiting.popleft()

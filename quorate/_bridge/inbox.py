@@ -7,28 +7,27 @@ order.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from datetime import timedelta
 from functools import partial, update_wrapper
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 import trio
 
-from quorate._bridge.portal import now
-from quorate._consume.iteration import Left, how_left
-from quorate._consume.message import ReceivedMessage, Settled
+from quorate._consume.adapter import Adapter
+from quorate._consume.core import Ticket
+from quorate._consume.iteration import InboxIterator as InboxIterator
+from quorate._consume.message import MessageOwner, ReceivedMessage
+from quorate._consume.subscription import Subscription
 from quorate._produce.transactions import TransactionProducer, Transactions
-from quorate._session.arguments import concurrency_of, level_of
+from quorate._session.arguments import concurrency_of
 from quorate.client import background_nursery
 from quorate.consumer import Inbox
 from quorate.remoting.message import MessageExt, MessageQueue
 
 if TYPE_CHECKING:
     from quorate._bridge.portal import Portal, PrefetchBuffer
-    from quorate._consume.source import MessageSource
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -66,65 +65,86 @@ def like(method: Any) -> Any:
 
 
 class BridgedMessage(ReceivedMessage):
-    """A received message of the asyncio or blocking client.
+    """A received message of the asyncio or blocking client. Its constructor keeps the released parameters."""
 
-    The message is handled in the user's thread. Acknowledgements and redelivery requests are passed to the client's
-    trio thread, which sends them.
-    """
+    __slots__ = ()
 
-    __slots__ = ("_is_decided", "_portal", "_settled")
-
-    def __init__(self, portal: Portal[Any], raw: MessageExt, assignment: MessageSource, inbox: Inbox) -> None:
+    def __init__(self, portal: Portal[Any], raw: MessageExt, assignment: Ticket, inbox: MessageOwner) -> None:
         ReceivedMessage.__init__(self, raw, assignment, inbox)  # faster than `super()`
-        self._portal = portal
-        self._is_decided = False
-        """Whether the program has acknowledged the message or asked for its redelivery."""
-        self._settled: Settled | None = None
 
-    def _decide(self) -> None:
-        if self._is_decided or self._finished:
-            raise ValueError(f"{self!r} was already acknowledged or sent back")
-        self._is_decided = True
 
-    def _ack_soon(self) -> None:
-        self._decide()
-        self._portal.post(self._ack_now)
+class BridgedAdapter(Adapter[M]):
+    """Connects the user's thread to a subscription, through a buffer of tickets."""
 
-    def _nak_soon(self, delay: float | timedelta | None) -> None:
-        if delay is not None:
-            level_of(delay)  # validate now, so that the caller gets the error
-        self._decide()
-        self._level = 0
-        self._portal.post(self._nak_now, delay)
+    def __init__(
+        self,
+        subscription: Subscription,
+        message_type: type[M],
+        portal: Portal[Any],
+        prefetch_type: Callable[..., PrefetchBuffer[Any]],
+    ) -> None:
+        super().__init__(subscription, partial(message_type, portal))
+        self.now = trio.lowlevel.current_clock().current_time  # unlike `trio.current_time`, it works in any thread
+        self.portal = portal
+        self.prefetch: PrefetchBuffer[Ticket] = prefetch_type(portal, self._fetch, self.give_back)
+        self.has_exited = False
+        self._reads_ahead = False
+        """Whether the last message was finished in a way that can continue with `Ticket.following`."""
 
-    # These run in the trio thread. Once the inbox is closing, unacknowledged messages are redelivered anyway.
+    async def _fetch(self, limit: int) -> list[Ticket]:
+        """Wait for tickets in the trio thread. Few ordered lanes would need a call per message, so they get more."""
+        if (first := await self.subscription.next(None, None)) is None:
+            return []
+        tickets = [first, *self.subscription.more(limit - 1)]
+        ahead = limit // len(tickets) - 1 if self._reads_ahead and self.subscription.is_ordered else 0
+        for ticket in tickets if ahead else ():
+            ticket.source.reserve_ahead(ticket, ahead)
+        return tickets
 
-    def _ack_now(self) -> None:
-        inbox = self._inbox
-        if not self._finished and inbox is not None and not inbox._leaving:
-            inbox.acknowledge(self)
+    def post(self, function: Callable[..., object], *arguments: Any) -> None:
+        self.portal.post(function, *arguments)
 
-    def _nak_now(self, delay: float | timedelta | None) -> None:
-        if not self._finished and not self._owner._leaving:
-            self._settled = ReceivedMessage.nak(self, delay)
+    def more(self, limit: int) -> list[Ticket]:
+        return list(islice(iter(self.prefetch.take, None), max(0, limit)))
+
+    def claim_buffered(self) -> Ticket | None:
+        ticket = None if self.subscription.abandoned else self.prefetch.take()
+        return ticket if ticket is not None and self.claim(ticket) else None
+
+    def _before_next(self) -> None:
+        if self.subscription.abandoned:
+            self.post(self.subscription.settle_abandoned)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.has_exited
+
+    def ack(self, ticket: Ticket) -> None:
+        self._reads_ahead = False
+        super().ack(ticket)
+
+    def succeed(self, ticket: Ticket, *, continues: bool) -> bool:
+        if ticket.level is None and not ticket.is_decided:
+            ticket.is_decided, self._reads_ahead = True, continues
+            if continues and ticket.following is not None:
+                self.prefetch.add(ticket.following)
+                ticket.following = None
+            self.portal.post(self.subscription.acknowledge, ticket)
+        return ticket.is_decided
 
 
 class InboxHost(Generic[M]):
-    """The part of an asyncio or blocking consumer that runs in the trio thread.
+    """The part of an asyncio or blocking consumer that runs in the trio thread, and starts the user's handlers.
 
-    It fetches messages and starts the user's handlers. Only `stop` may be called from another thread.
+    Only `stop` and `close` may be called from another thread.
     """
 
-    def __init__(
-        self, portal: Portal[Any], message_type: type[M], prefetch_type: Callable[..., PrefetchBuffer[Any]]
-    ) -> None:
+    def __init__(self, portal: Portal[Any], new_adapter: Callable[[Subscription, Any], BridgedAdapter[M]]) -> None:
         self._portal = portal
-        self._message_type = message_type
+        self._new_adapter = new_adapter
         self.inbox: Inbox
-        self.prefetch: PrefetchBuffer[M] = prefetch_type(portal, self.fetch, self.put_back)
-        self.prefetch.is_lost = attrgetter("_assignment.state.is_lost")
-        self.stopped_at = math.inf
-        self._is_open = False
+        self.adapter: BridgedAdapter[M]
+        self.is_stopped = self._is_open = False
         self._workers: dict[trio.CancelScope, trio.Event] = {}
 
     @asynccontextmanager
@@ -133,24 +153,24 @@ class InboxHost(Generic[M]):
 
         `membership` is a context manager that joins the group on entry and leaves it on exit.
         """
-        portal, message_type = self._portal, self._message_type
         async with membership as self.inbox:
-            self.inbox._message_type = partial(message_type, portal)
+            adapter = self.adapter = self._new_adapter(self.inbox._subscription, self._portal)
             self._is_open = True
-            portal.start_soon(self.prefetch.watch)
-            self._stop_if_requested()
+            if self.is_stopped:
+                self.stop()
             try:
                 yield self.inbox
-                if self.stopped_at != math.inf:  # after `stop`, let running handlers finish
+                if self.is_stopped:  # after `stop`, let running handlers finish
                     for ended in list(self._workers.values()):
                         await ended.wait()
             finally:
-                portal.post_back(self.prefetch.close)
+                adapter.has_exited |= not self.is_stopped
+                adapter.subscription.dispatcher.stop(-math.inf)
+                self._portal.post_back(adapter.prefetch.close)
                 with trio.CancelScope(shield=True):
                     for scope, ended in list(self._workers.items()):
                         scope.cancel()
                         await ended.wait()
-                self.put_back([each for each in self.inbox._open if not each._is_taken])
 
     async def work(
         self, worker: Callable[[], object], count: int, watch: Callable[[], Awaitable[object]] = trio.sleep_forever
@@ -172,63 +192,39 @@ class InboxHost(Generic[M]):
             del self._workers[scope]
             ended.set()
 
-    async def fetch(self, limit: int) -> Sequence[M]:
-        """Wait until messages are available, and return up to `limit` of them. Cancelling the call loses no message."""
-        return cast(Sequence[M], await self.inbox._next_batch(limit, None))
-
     def stop(self) -> None:
         """Stop delivering messages. Never blocks, so that a signal handler may call it."""
-        self.stopped_at = min(self.stopped_at, now())
-        self.prefetch.is_closed = True
-        self._portal.post(self._stop_if_requested)
+        self.is_stopped = True
+        if self._is_open:
+            self.adapter.subscription.dispatcher.stop(self.adapter.now())
+            self.adapter.prefetch.is_closed = True
+            self._portal.post(self._stop)
 
-    def _stop_if_requested(self) -> None:
-        if self.stopped_at != math.inf and self._is_open:
-            self.inbox.stop()
-            self._portal.post_back(self.prefetch.close)
+    def _stop(self) -> None:
+        self.inbox.stop()
+        self._portal.post_back(self.adapter.prefetch.close)
 
-    def put_back(self, messages: Sequence[ReceivedMessage]) -> None:
-        """Requeue messages that user code never saw, without counting a delivery attempt."""
-        self.inbox._put_back(messages)
-
-    def abandon(self, message: ReceivedMessage) -> None:
-        """Remember that an exception or cancellation interrupted the user's `for` loop while it was handling `message`.
-
-        The next attempt to receive messages arranges for this one to be redelivered (see `settle_abandoned`).
-        """
-        self.inbox._abandoned.append(message)
-
-    def settle_abandoned(self) -> None:
-        """Arrange to redeliver the messages that an interrupted `for` loop in user code left unfinished.
-
-        Messages that failed or are marked for retry go back to the broker. The others are requeued in this client.
-        """
-        self.inbox._settle_abandoned()
+    def close(self) -> None:
+        """Record that the `subscribe` block is exiting."""
+        self.adapter.has_exited = True
+        if not self.is_stopped:
+            self.adapter.subscription.dispatcher.stop(-math.inf)
+        self.adapter.prefetch.close()
 
 
 class InboxProxy(Generic[M]):
     """Base class of the asyncio and blocking `Inbox` (consumer). Its methods run in the user's thread and never
     wait."""
 
-    def __init__(self, portal: Portal[Any], host: InboxHost[M], prefetch: PrefetchBuffer[M]) -> None:
+    def __init__(self, portal: Portal[Any], host: InboxHost[M], prefetch: PrefetchBuffer[Ticket]) -> None:
         self._host = host
         self._portal = portal
         self._prefetch = prefetch
         self._inner = host.inbox
-        self._now = now
+        self._adapter = host.adapter
         self.group = host.inbox.group
         self.orderly = host.inbox.orderly
         self.broadcast = host.inbox.broadcast
-        self._in_order = host.inbox._in_order
-        self._loops: WeakValueDictionary[int, InboxIterator[M]] = WeakValueDictionary()
-        """The latest iterator of each task or thread, keyed by the `id` of the task or thread."""
-        self._last: WeakKeyDictionary[Any, M] = WeakKeyDictionary()
-        """For each task or thread, the last message of a `for` loop that it left early, for example by `break`.
-
-        That message is acknowledged when the same task or thread starts its next loop.
-        """
-        self._has_abandoned = False
-        self._is_closed = False
 
     @property
     def queues(self) -> list[MessageQueue]:
@@ -243,150 +239,15 @@ class InboxProxy(Generic[M]):
     @property
     def is_stopped(self) -> bool:
         """Whether `stop` was called, directly or by a signal. Useful when calling `receive` in a loop."""
-        return self._stopped_at != math.inf
+        return self._prefetch.is_closed
 
     @like(Inbox.stop)
     def stop(self) -> None:
         self._host.stop()
 
-    @property
-    def _stopped_at(self) -> float:
-        """The monotonic time at which the consumer was stopped, or infinity while it is running.
-
-        A consumer that was closed without a call to `stop` counts as stopped at time 0.
-        """
-        stopped_at = self._host.stopped_at
-        return 0.0 if stopped_at == math.inf and self._prefetch.is_closed else stopped_at
-
-    def _expect_open(self) -> None:
-        """Raise RuntimeError if the `subscribe` block has exited."""
-        if self._is_closed or self._stopped_at == 0.0:
-            raise RuntimeError("the inbox is closed")
-
-    def _received(self, message: M | None) -> M | None:
-        """Mark `message` as passed to user code, and return it.
-
-        `message` is None if nothing was received. In that case, raise RuntimeError if the consumer is closed.
-        """
-        self._received_batch([] if message is None else [message])
-        return message
-
-    def _received_batch(self, messages: list[M]) -> list[M]:
-        """Mark `messages` as passed to user code, and return them.
-
-        Raises RuntimeError if the list is empty and the consumer is closed.
-        """
-        if not messages:
-            self._expect_open()
-        self._mark_delivered(messages)
-        return messages
-
-    def _must_send_back(self, message: M, *, has_failed: bool) -> bool:
-        """Decide what happens to `message` after user code has handled it.
-
-        - If user code has already called `ack` or `nak`, do nothing and return False.
-        - If the message failed or is marked for retry, return True. The caller must send it back to the broker.
-        - Otherwise, acknowledge the message and return False.
-        """
-        if message._is_decided:
-            return False
-        if message._level is None and not has_failed:
-            message._ack_soon()
-            return False
-        return True
-
-    def _mark_delivered(self, messages: Sequence[M]) -> None:
-        """Mark `messages` as passed to user code, and notify the client's hooks that the handling of each has begun."""
-        hooks = self._inner._client.hooks
-        for message in messages:
-            message._is_taken = True
-            if hooks is not None:
-                hooks.handling(self.group, [message]).begin()
-
-    def _put_back(self, messages: Sequence[M]) -> None:
-        """Requeue messages that user code never saw."""
-        if messages:
-            self._portal.post(self._host.put_back, messages)
-
-    def _keep_keys_apart(self) -> None:
-        self._portal.post(self._inner._keep_keys_apart)
-
-    def _interrupt(self, message: M) -> None:
-        """Record that the handler of `message` was cancelled."""
-        if not message._is_decided:
-            self._abandon(message, "cancelled")
-
-    def _abandon(self, message: M, how: Left) -> None:
-        message._how_left = how
-        self._has_abandoned = True
-        self._portal.post(self._host.abandon, message)
-
     def acknowledge(self, message: M) -> None:
         """Acknowledge the message. Same as `message.ack()`."""
         message.ack()
-
-    def _before_receive(self) -> None:
-        if self._has_abandoned:
-            self._has_abandoned = False
-            self._portal.post(self._host.settle_abandoned)
-
-    def _close(self, owner: object) -> None:
-        """Close the consumer.
-
-        `owner` is the calling task or thread. If the call comes from inside a `for` loop over the consumer, the loop's
-        current message counts as handled successfully.
-        """
-        self._is_closed = True
-        self._prefetch.close()
-        iterator = self._loops.get(id(owner))
-        if iterator is not None and iterator.owner is owner and iterator.current is not None:
-            iterator.current._how_left = "done"
-
-
-class InboxIterator(Generic[M]):
-    """The state of one `for` loop over a consumer's messages. `owner` is the task or thread that runs the loop."""
-
-    def __init__(self, inbox: InboxProxy[M], owner: object, *, is_loop: bool) -> None:
-        self.owner = owner
-        self.current: M | None = None
-        self._inbox = inbox
-        self._is_loop = is_loop
-        self._has_begun = False
-        inbox._loops[id(owner)] = self
-
-    def _done_with(self) -> M | None:
-        """Return the message that the user's `for` loop has just finished, or None. The caller must acknowledge it.
-
-        At the start of a loop, this is the message that an earlier loop in the same task or thread left unacknowledged
-        when it exited with `break` or `return`.
-        """
-        done, self.current = self.current, None
-        if not self._has_begun:
-            self._has_begun = True
-            done = self._inbox._last.pop(self.owner, None)
-        return done
-
-    def _is_cancelled(self) -> bool:
-        return False
-
-    def __del__(self) -> None:
-        """Detect whether the user's `for` loop ended normally, by an exception or by cancellation.
-
-        The loop's last message is acknowledged after a normal exit, and redelivered otherwise.
-        """
-        message = self.current
-        if message is None or message._is_decided:
-            return
-        how = how_left()
-        if self._is_cancelled():
-            how = "cancelled"
-        elif how == "failed" and not self._is_loop:
-            how = "done"
-        if how == "done":
-            message._how_left = how
-            self._inbox._last[self.owner] = message
-        else:
-            self._inbox._abandon(message, how)
 
 
 def bridged_transaction_producer(

@@ -393,10 +393,10 @@ class PrefetchBuffer(ABC, Generic[T]):
         fetch: Callable[[int], Awaitable[Sequence[T]]],
         put_back: Callable[[Sequence[T]], None],
     ) -> None:
-        """Create an empty buffer with two callbacks, which both run in the trio thread.
+        """Create an empty buffer.
 
-        `fetch(limit)` waits for at least one item and returns up to `limit` items. `put_back(items)` takes back the
-        fetched items that the program did not consume.
+        `fetch(limit)` runs in the trio thread, waits for at least one item and returns up to `limit` items.
+        `put_back(items)` runs in the user's thread, and takes back the items that have waited for too long.
         """
         self._portal = portal
         self._fetch = fetch
@@ -407,10 +407,6 @@ class PrefetchBuffer(ABC, Generic[T]):
         self._fetched_at = (0.0, 0.0)
         self._scope: trio.CancelScope | None = None
         """Cancel scope of the fetch in flight, if there is one."""
-        self._is_overtaking = False
-        """Whether the fetch in flight may bring items that come after some that were handed back meanwhile."""
-        self.is_lost: Callable[[T], bool] = lambda _item: False
-        """Returns whether an item must be handed back, because it is no longer this consumer's."""
         self.is_closed = False
 
     def close(self) -> None:
@@ -422,35 +418,21 @@ class PrefetchBuffer(ABC, Generic[T]):
     def take(self) -> T | None:
         """Return the next buffered item, or None if there is none.
 
-        Items that are lost or stale are handed back to the trio thread instead of being returned.
+        Items that have been buffered for more than `MAX_AGE_S` seconds are handed back instead.
         """
-        self._drop_stale()
-        while self._items:
-            if not self.is_lost(item := self._items.popleft()):
-                return item
-            self._portal.post(self._put_back, [item])
+        if not self._items or self.is_closed:
+            return None
+        now, fetched_at = _both_clocks(), self._fetched_at
+        if now[0] - fetched_at[0] <= MAX_AGE_S and now[1] - fetched_at[1] <= MAX_AGE_S:
+            return self._items.popleft()
+        self._put_back(list(self._items))
+        self._items.clear()
+        self._limit = 1
         return None
 
-    def _drop_stale(self) -> None:
-        """Hand the items back to the trio thread if they have been buffered for more than `MAX_AGE_S` seconds."""
-        if not self._items:
-            return
-        now, fetched_at = _both_clocks(), self._fetched_at
-        if now[0] - fetched_at[0] > MAX_AGE_S or now[1] - fetched_at[1] > MAX_AGE_S:
-            self._portal.post(self._put_back, list(self._items))
-            self._items.clear()
-            self._limit, self._is_overtaking = 1, self._is_fetching
-
-    async def watch(self) -> None:
-        """Drop stale items while the program is too busy to take any. They would keep their queues from moving."""
-        while not self.is_closed:
-            await trio.sleep(MAX_AGE_S)
-            if self._items:
-                self._portal.post_back(self.sweep)
-
-    def sweep(self) -> None:
-        """Drop stale items, in the thread in which `arrive` is called."""
-        self._drop_stale()
+    def add(self, item: T) -> None:
+        """Buffer an item without waking anybody, because the caller is about to ask for one."""
+        self._items.append(item)
 
     def effective_timeout(self, timeout: float) -> float:
         """Return `timeout`, extended if necessary so that the background thread has time to refill this buffer.
@@ -473,11 +455,8 @@ class PrefetchBuffer(ABC, Generic[T]):
     def arrive(self, items: Sequence[T]) -> None:
         """Buffer the `items` fetched by the trio thread, and wake the waiting receivers."""
         self._fetched_at = _both_clocks()
-        if self._is_overtaking:
-            self._portal.post(self._put_back, items)
-        else:
-            self._items.extend(items)
-        self._is_fetching = self._is_overtaking = False
+        self._items.extend(items)
+        self._is_fetching = False
         self.notify(len(items))
 
     @abstractmethod

@@ -208,18 +208,13 @@ class ThreadPrefetchBuffer(PrefetchBuffer[T]):
                 self.request(len(self._waiting))
             wakeup.wait(remaining)
 
-    def get_batch(self, limit: int, timeout: float | None = None) -> list[T]:
-        """Like `get`, but return up to `limit` buffered items. The list is empty on timeout."""
-        item, items = self.get(timeout), []
+    def take(self) -> T | None:
         with self.lock:
-            while item is not None:
-                items.append(item)
-                item = self.take() if len(items) < limit and not self.is_closed else None
-        return items
+            return super().take()
 
-    def sweep(self) -> None:
+    def add(self, item: T) -> None:
         with self.lock:
-            super().sweep()
+            super().add(item)
 
     def arrive(self, items: Sequence[T]) -> None:
         with self.lock:

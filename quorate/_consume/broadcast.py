@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 import trio
 from attrs import define
 
+from quorate._consume.assigned_queue import AssignedQueue
 from quorate._consume.member import MemberOptions
-from quorate._consume.process_queue import ProcessQueue
 from quorate._consume.queue_puller import QueuePuller
 from quorate._consume.rebalancing import PullMember
 from quorate._session.routes import TopicRoute
@@ -18,9 +17,10 @@ from quorate.errors import RequestRefused, Unavailable
 from quorate.pull import search_offset
 from quorate.remoting.bodies import ConsumerData
 from quorate.remoting.message import MessageExt, MessageQueue
+from quorate.remoting.windows import Window
 
 if TYPE_CHECKING:
-    from quorate._consume.source import MessageSource
+    from quorate._consume.core import Dispatcher
     from quorate._session.instance import ClientInstance
 
 UNWATCHED_S = 1.0
@@ -40,7 +40,6 @@ class Bookmark:
 class BroadcastPuller(QueuePuller):
     """Checks its offset against a `Bookmark` after each interruption, because no broker keeps that offset valid."""
 
-    __slots__ = ("bookmark", "pulled_at", "was_disconnected")
     bookmark: Bookmark
     pulled_at: float
     """When the last pull succeeded, unless one has begun since."""
@@ -58,9 +57,11 @@ class BroadcastPuller(QueuePuller):
             if self._client.remoting.connection(address) is None:
                 return self._client.retry_pause()
             self.was_disconnected = True  # a node without a leader gets no new messages, but serves its backlog
-        offset = self.state.next_pull
+        offset = self.state.progress.next_pull
         pause = await super()._pull_from(address)
-        if self.state.next_pull > offset and self.pulled_at == -math.inf:  # the broker has moved this member ahead
+        if (
+            self.state.progress.next_pull > offset and self.pulled_at == -math.inf
+        ):  # the broker has moved this member ahead
             self._skip_earlier()
         return pause
 
@@ -76,16 +77,21 @@ class BroadcastPuller(QueuePuller):
         state, bookmark = self.state, self.bookmark
         unseen = await search_offset(self._client, state.queue, bookmark.unseen_ms)
         if unseen < bookmark.seen_end:
-            self._client.log.warning("queue was set back", queue=str(state.queue), old=state.next_pull, new=unseen)
+            self._client.log.warning(
+                "queue was set back", queue=str(state.queue), old=state.progress.next_pull, new=unseen
+            )
             bookmark.seen_end = unseen
-            state.jump(min(unseen, state.committed))
+            state.jump(min(unseen, state.progress.committed))
         else:  # this goes back only over messages that the filter has rejected
-            state.next_pull = min(unseen, state.next_pull)
+            state.progress.next_pull = min(unseen, state.progress.next_pull)
+            state.progress.end = min(unseen, state.progress.end)
 
     def _add(self, messages: list[MessageExt], next_offset: int) -> None:
         super()._add(messages, next_offset)
         self.pulled_at = self._client.clock.monotonic()
-        if last := next((each for each in reversed(messages) if each.queue_offset < self.state.next_pull), None):
+        if last := next(
+            (each for each in reversed(messages) if each.queue_offset < self.state.progress.next_pull), None
+        ):
             self.bookmark.unseen_ms, self.bookmark.seen_end = last.store_timestamp + 1, last.queue_offset + 1
 
 
@@ -94,10 +100,8 @@ class BroadcastMember(PullMember):
 
     _puller_type = BroadcastPuller
 
-    def __init__(
-        self, client: ClientInstance, options: MemberOptions, *, offer: Callable[[MessageSource], None]
-    ) -> None:
-        super().__init__(client, options, strategy=lambda _client_id, queues, _members: list(queues), offer=offer)
+    def __init__(self, client: ClientInstance, options: MemberOptions, dispatcher: Dispatcher) -> None:
+        super().__init__(client, options, dispatcher, lambda _client_id, queues, _members: list(queues))
         self._offsets: dict[MessageQueue, int] = {}
         """Where to continue in a queue that returns to the route, as it does after an outage of its Raft group."""
         self._bookmarks: dict[MessageQueue, Bookmark] = {}
@@ -120,18 +124,17 @@ class BroadcastMember(PullMember):
     async def _start_offset(self, queue: MessageQueue) -> int:
         return self._offsets[queue] if queue in self._offsets else await self._first_offset(queue)
 
-    def _take(self, state: ProcessQueue) -> QueuePuller:
-        puller = cast(BroadcastPuller, super()._take(state))
+    def _new_puller(self, state: AssignedQueue) -> QueuePuller:
+        puller = cast(BroadcastPuller, super()._new_puller(state))
         puller.was_disconnected, puller.pulled_at = state.queue in self._bookmarks, self._clock.monotonic()
         puller.bookmark = self._bookmarks.setdefault(state.queue, Bookmark(self._clock.wall_ms() + 1))
         return puller
 
-    async def _persist(self, assignment: QueuePuller, timeout: float) -> bool:
-        state = assignment.state
-        state.persisted = self._offsets[state.queue] = state.committed
+    async def _commit(self, state: AssignedQueue, window: Window, timeout: float) -> bool:
+        self._offsets[state.queue] = window.offset
         return True
 
-    def _offset_to_commit(self, state: ProcessQueue) -> None:
+    def _offset_to_commit(self, state: AssignedQueue) -> None:
         return None
 
     async def _lock(self, queues: list[MessageQueue]) -> dict[MessageQueue, float]:

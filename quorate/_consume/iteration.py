@@ -1,50 +1,161 @@
-"""Detects how a user's `for` loop over messages exited, which decides whether its last message is acknowledged.
+"""Loops over an inbox, and decides from how a loop has ended whether its last message is acknowledged.
 
-Python does not notify an iterator when a loop ends early, but it does drop the iterator. The iterator's `__del__` calls
-this module, which inspects the bytecode instruction that the user's code is executing. POP_TOP or POP_ITER means
-`break` or `return`. Any other instruction means an exception.
+Python does not notify an iterator when a loop ends early, but it does drop the iterator. Its `__del__` therefore looks
+at the bytecode instruction that the user's code is executing. Anything but a known kind of success is a failure.
 """
 
 from __future__ import annotations
 
 import dis
 import math
-import sys
-from typing import Literal
+from collections.abc import Coroutine
+from contextlib import suppress
+from functools import lru_cache
+from sys import _getframe
+from types import CodeType, FrameType
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 import trio
 
-Left = Literal["done", "failed", "cancelled"]
+from quorate._consume.core import Left
+
+if TYPE_CHECKING:
+    from quorate._consume.adapter import Adapter
+    from quorate._consume.core import Ticket
+    from quorate._consume.message import ReceivedMessage
+
+M = TypeVar("M", bound="ReceivedMessage")
+T = TypeVar("T")
 
 _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
+_LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
+_PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple"})
+"""Functions that return every message that they take, and run no user code."""
 
 
-def _instruction_of_caller() -> str:
-    """Return the name of the bytecode instruction that the user's code, three frames up, is executing."""
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends, without an event loop."""
     try:
-        frame = sys._getframe(3)
-    except ValueError:  # no such frame: an abandoned iterator was garbage-collected
-        return ""
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]]
+        coroutine.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise RuntimeError("a handler waited for an event loop")
+
+
+def _instruction(code: CodeType, at: int) -> str:
+    return dis.opname[code.co_code[at]]
 
 
 def is_loop() -> bool:
-    """Return whether the iterator is being created by a `for` statement, rather than by a call such as `iter()`.
-
-    This inspects the call stack, so call it directly from `__aiter__` or `__iter__`.
-    """
-    return _instruction_of_caller() in _LOOP_BEGINS
+    """Return whether a `for` statement has called the `__iter__` or `__aiter__` that calls this."""
+    caller = _getframe(2)
+    return _instruction(caller.f_code, caller.f_lasti) in _LOOP_BEGINS
 
 
 def how_left() -> Left:
-    """Return how the user's `for` loop exited: "done" (`break` or `return`), "failed" (exception) or "cancelled".
-
-    This inspects the call stack, so call it directly from the iterator's `__del__`.
-    """
-    try:
+    """Return how a plain `for` statement has dropped the iterator whose `__del__` calls this."""
+    with suppress(RuntimeError):  # not in a trio task
         if trio.current_effective_deadline() == -math.inf:
             return "cancelled"
-    except RuntimeError:
-        pass  # not in a task
-    return "done" if _instruction_of_caller() in _LOOP_IS_LEFT else "failed"
+    caller = _getframe(1).f_back
+    return "done" if caller and _instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT else "failed"
+
+
+@lru_cache(maxsize=256)
+def _is_only_taken(code: CodeType, created_at: int, asked_at: int, line: int) -> bool:
+    """Return whether an expression that begins in `line` only takes messages, as `next(iter(inbox))` does."""
+    steps = [(each, each.positions.lineno or 0) for each in dis.get_instructions(code) if each.positions]
+    between = [(each, number) for each, number in steps if created_at <= each.offset <= asked_at]
+    if not between or between[-1][1] != line:
+        return False
+    names = {each.argval for each, at in steps if line <= at <= between[0][1] and each.opcode in dis.hasname}
+    return sum(each.opname.startswith("CALL") for each, _ in between[:-1]) < len(names & _PASS_ON)
+
+
+class _Loop(Generic[M]):
+    """The state of an iterator. A pending step refers only to this, so that it does not keep the iterator alive."""
+
+    def __init__(self, adapter: Adapter[M]) -> None:
+        self._adapter = adapter
+        self._owner = adapter.current_task()
+        self._ticket: Ticket | None = None
+        self.message: M | None = None
+        self.is_dropped = False
+
+    async def step(self) -> M:
+        """Finish the previous message, and wait for the next one. Cancel-safe."""
+        adapter, done, self._ticket = self._adapter, self._ticket, None
+        for each in adapter.begin_loop(self._owner) if done is None else (done,):
+            if not adapter.succeed(each, continues=True):
+                await adapter.send_back(each, each.level or 0)
+        if (ticket := adapter.claim_buffered() or await adapter.next(None, adapter.claim)) is None:
+            raise StopAsyncIteration
+        self._ticket = ticket
+        message = self.message = adapter.deliver(ticket)
+        if self.is_dropped:  # as by `anext(aiter(inbox))`
+            self.end("done")
+        return message
+
+    def end(self, how: Left) -> None:
+        ticket, self._ticket = self._ticket, None
+        if ticket is not None:
+            self._adapter.end_loop(self._owner, ticket, how)
+
+
+class InboxIterator(Generic[M]):
+    """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
+
+    def __init__(self, adapter: Adapter[M]) -> None:
+        self._loop = _Loop(adapter)
+        caller = _getframe(2)
+        self._created = self._asked = caller.f_code, caller.f_lasti
+
+    def _resumed(self) -> Self:
+        """Treat a second loop over this iterator as a sign that the first one may have failed."""
+        if _instruction(*self._asked) in _LOOP_STEPS:
+            self._loop.end("failed")
+        return self
+
+    def __del__(self) -> None:
+        self._loop.is_dropped = True
+        if self._loop.message is not None:
+            how, caller = how_left(), _getframe().f_back
+            if how != "cancelled":
+                how = "done" if caller and self._has_succeeded(caller, how) else "failed"
+            self._loop.end(how)
+
+    def _has_succeeded(self, caller: FrameType, how: Left) -> bool:
+        (code, asked_at), at = self._asked, caller.f_lasti
+        if caller.f_code is not code:
+            return False
+        if _instruction(code, asked_at) not in _LOOP_STEPS:
+            return self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
+        if at == asked_at or _instruction(code, at - 2) == "END_FOR":
+            # A wrapper has ended the loop. Unlike `islice`, `map` and `zip` may not have passed the message on.
+            return any(each is self._loop.message for each in caller.f_locals.values())
+        return how == "done"
+
+
+class AsyncIterator(InboxIterator[M]):
+    def __aiter__(self) -> Self:
+        return self._resumed() if is_loop() else self
+
+    def __anext__(self) -> Coroutine[Any, Any, M]:
+        caller = _getframe(1)
+        self._asked = caller.f_code, caller.f_lasti
+        return self._loop.step()
+
+
+class BlockingIterator(InboxIterator[M]):
+    def __iter__(self) -> Self:
+        return self._resumed() if is_loop() else self
+
+    def __next__(self) -> M:
+        caller = _getframe(1)
+        self._asked = caller.f_code, caller.f_lasti
+        try:
+            return run_blocking(self._loop.step())
+        except StopAsyncIteration:
+            raise StopIteration from None

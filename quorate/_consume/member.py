@@ -108,6 +108,8 @@ class Member(ABC):
         self._missing_topics: dict[str, float] = {}
         """When each topic was first found to have no route, or infinity once the warning has been logged."""
         self.has_unregistered = False
+        self.expects_order_keys = False
+        """Whether the next pulled message without an `order_key` causes a warning."""
         self.joined = trio.Event()
         """Set once this member is in its group. It may still be waiting for other members to release its queues."""
         self.assigned = trio.Event()

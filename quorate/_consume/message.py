@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Awaitable, Callable, Generator
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import trio
 
-from quorate._consume.iteration import Left
+from quorate._consume.core import Ticket
 from quorate._produce.request_reply import send_reply
-from quorate._session.arguments import Body, level_of
-from quorate.remoting.message import PROPERTY_PRIORITY, MessageExt, MessageQueue
+from quorate._session.arguments import Body
+from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY, MessageExt, MessageQueue
 from quorate.remoting.message_types import parse_priority
 
 if TYPE_CHECKING:
-    from quorate._consume.source import MessageSource
     from quorate._session.instance import ClientInstance
     from quorate.hooks import Handling, Interceptor
+
+T = TypeVar("T")
 
 ORDERLY_RETRY_S = 1.0
 KEYED_RETRIES_S = (1, 2, 4, 8, 16, 32, 64, 128, 256, 300)
 """The default back-off of a key."""
 DEAD_LETTER = -1
 """Delay level that sends a message to the dead-letter queue."""
+_LAST_SECOND = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 
 
 class Settled:
@@ -57,19 +59,13 @@ _ACKNOWLEDGED = Settled(is_done=True)
 
 
 class MessageOwner(Protocol):
-    """The methods that this package needs from the consumer (`Inbox`) that delivered a `ReceivedMessage`."""
+    """What a `ReceivedMessage` needs from the adapter that has delivered it."""
 
-    _leaving: bool
-    _client: ClientInstance
+    client: ClientInstance
 
-    @property
-    def _membership(self) -> object: ...
-
-    def acknowledge(self, message: ReceivedMessage) -> None: ...
-
-    def _close(self, message: ReceivedMessage) -> None: ...
-
-    def _return_soon(self, message: ReceivedMessage, delay_level: int, delay_s: float | None = None) -> Settled: ...
+    def ack(self, ticket: Ticket) -> None: ...
+    def nak(self, ticket: Ticket, delay: float | timedelta | None) -> None: ...
+    def call(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> Awaitable[T]: ...
 
 
 class ReceivedMessage:
@@ -88,45 +84,12 @@ class ReceivedMessage:
     ```
     """
 
-    __slots__ = (
-        "_assignment",
-        "_error",
-        "_failed_in_batch",
-        "_finished",
-        "_handling",
-        "_how_left",
-        "_inbox",
-        "_is_taken",
-        "_key",
-        "_level",
-        "_task",
-        "raw",
-    )
+    __slots__ = ("_inbox", "_ticket", "raw")
 
-    def __init__(self, raw: MessageExt, assignment: MessageSource, inbox: MessageOwner | None = None) -> None:
+    def __init__(self, raw: MessageExt, assignment: Ticket, inbox: MessageOwner | None = None) -> None:
         self.raw = raw
-        self._assignment = assignment
+        self._ticket = assignment or Ticket.__new__(Ticket)  # a handler's unit test may pass None
         self._inbox = inbox
-        self._level: int | None = None
-        self._finished = False
-        self._error: tuple[str, str] | None = None
-        """The type and the text of the exception that the handler raised."""
-        self._failed_in_batch = False
-        """Whether that exception may have been caused by another message."""
-        self._is_taken = False
-        """Whether the message has been passed to user code, or is about to be."""
-        self._how_left: Left | None = None
-        """How the user's `for` loop over the messages exited while this was its current message.
-
-        It is set to "done" on delivery, and changed after an exception or cancellation. None if no loop received the
-        message.
-        """
-        self._task: trio.lowlevel.Task | None = None
-        """The task whose `async for` loop received the message."""
-        self._handling: Interceptor[Handling] | None = None
-        """The user's `handling` hooks (context managers) that were entered for this message."""
-        self._key: object = None
-        """The message's `order_by` key, or the exception raised while computing it."""
 
     def __repr__(self) -> str:
         return f"<ReceivedMessage {self.raw.topic} {self.queue} @{self.raw.queue_offset} {self.message_id}>"
@@ -160,7 +123,7 @@ class ReceivedMessage:
     @property
     def queue(self) -> MessageQueue:
         """The queue that the message was read from. For a redelivery, this may be a queue of the retry topic."""
-        return self._assignment.state.queue
+        return self._ticket.source.queue
 
     @property
     def queue_offset(self) -> int:
@@ -177,12 +140,23 @@ class ReceivedMessage:
         return parse_priority(self.raw.properties.get(PROPERTY_PRIORITY))
 
     @property
-    def _is_passed(self) -> bool:
-        return self._assignment.state.is_passed(self.raw.queue_offset)
+    def order_key(self) -> str | None:
+        """The `order_key` that the message was sent with, if any."""
+        return self.raw.properties.get(PROPERTY_SHARDING_KEY)
+
+    @property
+    def sent_at(self) -> datetime:
+        """When the message was sent, by the producer's clock."""
+        return _time_of(self.raw.born_timestamp)
+
+    @property
+    def stored_at(self) -> datetime:
+        """When the message was stored in its queue, by the broker's clock. A delay or a retry stores it again."""
+        return _time_of(self.raw.store_timestamp)
 
     def ack(self) -> Settled:
         """Acknowledge the message. Raises ValueError if it was already acknowledged or returned for redelivery."""
-        self._owner.acknowledge(self)
+        self._owner.ack(self._ticket)
         return _ACKNOWLEDGED
 
     def nak(self, delay: float | timedelta | None = None) -> Settled:
@@ -195,11 +169,10 @@ class ReceivedMessage:
         The message is sent back to the broker in the background. To wait for that, use `await message.nak()`. Raises
         ValueError if the message was already acknowledged or sent back.
         """
-        if delay is None:
-            return self._owner._return_soon(self, 0)
-        level = level_of(delay)
-        seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
-        return self._owner._return_soon(self, level, seconds)
+        self._owner.nak(self._ticket, delay)
+        if not isinstance(self._ticket.returned, Settled):
+            raise ValueError(f"the inbox of {self!r} is closed")
+        return self._ticket.returned
 
     async def reply(self, body: Body, *, timeout: float = 3.0) -> bool:
         """Reply to a message that was sent with `Client.request`. Returns False if the requester no longer waits.
@@ -207,7 +180,15 @@ class ReceivedMessage:
         Replying does not acknowledge the message. Raises InvalidArgument if the message is not a request, and
         Unavailable or RequestRefused if the reply cannot be sent.
         """
-        return await send_reply(self._owner._client, self.raw, self.queue, body, timeout)
+        return await self._owner.call(send_reply, self._owner.client, self.raw, self.queue, body, timeout)
+
+    @property
+    def _handling(self) -> Interceptor[Handling] | None:
+        return self._ticket.handling
+
+    @_handling.setter
+    def _handling(self, handling: Interceptor[Handling] | None) -> None:
+        self._ticket.handling = handling
 
     @property
     def _owner(self) -> MessageOwner:
@@ -224,11 +205,19 @@ class ReceivedMessage:
         """
         if delay_level < 0:
             raise ValueError("a delay level must be 0 or higher")
-        self._level = delay_level
+        self._ticket.level = delay_level
 
     def reject(self) -> None:
         """Mark the message as a dead letter.
 
         It moves to the group's dead-letter queue when your handler or the body of your `for` loop ends.
         """
-        self._level = DEAD_LETTER
+        self._ticket.level = DEAD_LETTER
+
+
+def ticket_of(message: ReceivedMessage) -> Ticket:
+    return message._ticket
+
+
+def _time_of(unix_ms: int) -> datetime:
+    return datetime.fromtimestamp(min(max(0, unix_ms / 1000), _LAST_SECOND), UTC)  # a producer may send any number

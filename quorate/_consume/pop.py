@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from attrs import define, evolve
 
-from quorate._consume.process_queue import insert_in_order
-from quorate._consume.source import Demand
+from quorate._consume.core import Dispatcher, Lane, MessageSource, Ticket
+from quorate._consume.demand import Demand
 from quorate.errors import PullFailed, RequestRefused, refusal
 from quorate.pull import GRACE_S, prepare
 from quorate.remoting.bodies import BatchAck, BatchAckMessageRequestBody, SubscriptionData, encode_body
@@ -239,7 +239,6 @@ class LeaseOwner(Protocol):
     """The methods that a `PopBatch` needs from the consumer that popped its messages."""
 
     demand: Demand
-    is_stopped: bool
 
     def held_until(self, lease: Lease) -> float:
         """Return the monotonic time until which no other consumer can have a message, as far as is known now."""
@@ -255,44 +254,23 @@ class LeaseOwner(Protocol):
         """Make the popped messages in `leases` visible to other consumers again. User code must not have seen them."""
 
 
-class PopBatch:
+class PopBatch(MessageSource):
     """The messages that one POP request took from one queue. They are delivered in offset order."""
 
-    __slots__ = (
-        "_leases",
-        "_member",
-        "broker_name",
-        "in_flight",
-        "last_consumed_at",
-        "paused_until",
-        "priority",
-        "queue",
-        "queued",
-        "topic",
-        "waiting",
-    )
-    is_lost = False
-
-    def __init__(self, member: LeaseOwner, topic: str, leases: Sequence[Lease]) -> None:
+    def __init__(self, member: LeaseOwner, dispatcher: Dispatcher, topic: str, leases: Sequence[Lease]) -> None:
         """Create a batch of the popped messages in `leases`, which `member` will acknowledge.
 
         `topic` is the topic named in the POP request, even if the messages come from the corresponding retry topic.
         """
+        super().__init__(dispatcher, leases[0].popped.queue)
         self.topic = topic
-        self.queue = leases[0].popped.queue
         self.broker_name = self.queue.broker_name
-        self.queued = False
-        self.waiting = deque(lease.popped.message for lease in leases)
-        self.priority = max(parse_priority(each.properties.get(PROPERTY_PRIORITY)) or 0 for each in self.waiting)
-        self.in_flight = 0
-        self.paused_until = 0.0
-        self.last_consumed_at = 0
+        self._lane = self.lanes[None] = Lane(self, None)
+        waiting = self._lane.waiting = deque(lease.popped.message for lease in leases)
+        self.priority = max(parse_priority(each.properties.get(PROPERTY_PRIORITY)) or 0 for each in waiting)
         self._leases = {lease.popped.message.queue_offset: lease for lease in leases}
         self._member = member
-
-    @property
-    def state(self) -> PopBatch:
-        return self
+        self._is_withheld = False
 
     @property
     def leases(self) -> Collection[Lease]:
@@ -300,44 +278,39 @@ class PopBatch:
         return self._leases.values()
 
     def may_start(self, message: MessageExt, now: float) -> bool:
-        lease = self.lease_of(message)
-        return lease is not None and now < self._member.held_until(lease)
-
-    def is_passed(self, offset: int) -> bool:
-        return False  # messages are acknowledged one by one, so none holds back another
-
-    def take(self) -> MessageExt:
-        self.in_flight += 1
-        self._member.demand.ready -= 1
-        return self.waiting.popleft()
-
-    def put_back(self, message: MessageExt) -> None:
-        self.in_flight -= 1
         lease = self._leases.get(message.queue_offset)
-        if lease is None:
-            return
-        if self._member.is_stopped:
-            self._member.release(self, [lease])
-            return
-        insert_in_order(self.waiting, message)
-        self._member.demand.ready += 1
+        return lease is not None and (not self.dispatcher.is_ordered or now < self._member.held_until(lease))
+
+    def reserve(self, lane: Lane) -> Ticket:
+        self._member.demand.ready -= 1
+        return super().reserve(lane)
+
+    def _put_back(self, ticket: Ticket) -> None:
+        lease = self.lease_of(ticket.raw)
+        if lease is None or self._is_withheld:
+            self._member.release(self, [lease] if lease else [])
+            self._end(ticket)
+        else:
+            self._member.demand.ready += 1
+            super()._put_back(ticket)
 
     @property
     def unseen(self) -> list[Lease]:
         """The messages of this batch that have not been passed to user code yet, as `Lease` objects."""
-        return [self._leases[message.queue_offset] for message in self.waiting]
+        messages = (*(ticket.raw for ticket in self.reserved.copy()), *self._lane.waiting)
+        return list(filter(None, map(self.lease_of, messages)))
 
     def withhold(self) -> list[Lease]:
         """Stop delivering from this batch, and return the messages that user code has not received yet."""
+        self.void()
+        self._is_withheld = True
         unseen = self.unseen
         self._member.demand.ready -= len(unseen)
-        self.waiting.clear()
+        self._lane.waiting.clear()
         return unseen
 
-    def acknowledge(self, offset: int) -> None:
-        self.in_flight -= 1
-        lease = self._leases.pop(offset, None)
-        self._member.finished(self, lease)
+    def _finished(self, offset: int) -> None:
+        self._member.finished(self, self._leases.pop(offset, None))
 
     def lease_of(self, message: MessageExt) -> Lease | None:
         return self._leases.get(message.queue_offset)
@@ -350,6 +323,6 @@ class PopBatch:
         """Remove a message from this batch, for example because it has become visible to other consumers again."""
         message, lease.is_settled = lease.popped.message, True
         self._leases.pop(message.queue_offset, None)
-        others = deque(each for each in self.waiting if each is not message)
-        self._member.demand.ready -= len(self.waiting) - len(others)
-        self.waiting = others
+        others = deque(each for each in self._lane.waiting if each is not message)
+        self._member.demand.ready -= len(self._lane.waiting) - len(others)
+        self._lane.waiting = others

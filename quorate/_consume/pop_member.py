@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
+from quorate._consume.demand import Demand
 from quorate._consume.member import Member, MemberOptions, by_raft_group
+from quorate._consume.message import ReceivedMessage, ticket_of
 from quorate._consume.owner import Owner
 from quorate._consume.pop import Lease, PopBatch, PoppedMessage, acknowledge, change_invisible_time, pop
 from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S, UNKNOWN_MEMBER, is_group_paused
-from quorate._consume.source import Demand
 from quorate._session.hedging import LeaderChanged
 from quorate._session.instance import TRY_ANOTHER_MEMBER
 from quorate.errors import AccessDenied, InvalidArgument, NoRoute, PullFailed, RequestRefused, Unavailable
@@ -27,8 +28,7 @@ from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeou
 from quorate.remoting.message import MessageExt, MessageQueue, java_hash
 
 if TYPE_CHECKING:
-    from quorate._consume.message import MessageOwner, ReceivedMessage
-    from quorate._consume.source import MessageSource
+    from quorate._consume.core import Dispatcher
     from quorate._session.instance import ClientInstance
 
 RENEW_CHECK_S: Final = 1.0
@@ -193,18 +193,17 @@ class PopPoller:
 
 
 class PopMember(Member):
-    """A consumer group member in POP mode. Passes each batch of popped messages to the `offer` callback."""
+    """A consumer group member in POP mode."""
 
     def __init__(
         self,
         client: ClientInstance,
         options: MemberOptions,
-        *,
+        dispatcher: Dispatcher,
+        receivers: trio.lowlevel.ParkingLot,
         invisible_s: float,
         max_pause_s: float,
         max_reconsume_times: int | None,
-        receivers: trio.lowlevel.ParkingLot,
-        offer: Callable[[MessageSource], None],
     ) -> None:
         super().__init__(client, options)
         if options.max_buffered_bytes is not None:
@@ -212,7 +211,7 @@ class PopMember(Member):
         self._invisible_s = invisible_s
         self.owner = Owner(client, options.group, invisible_s, max_pause_s)
         self._max_reconsume_times = max_reconsume_times
-        self._offer = offer
+        self._dispatcher = dispatcher
         self.demand = Demand(client.clock, receivers, options.batch_size)
         self.is_stopped = False
         self._pollers: dict[tuple[str, str], PopPoller] = {}
@@ -369,23 +368,18 @@ class PopMember(Member):
                 return True
         return False
 
-    @staticmethod
-    def of(inbox: MessageOwner) -> PopMember:
-        """Return the member behind a subscription with `pop=True`."""
-        return cast(PopMember, inbox._membership)
-
     def lease_of(self, message: ReceivedMessage) -> Lease | None:
         """Return the lease of a delivered message, or None if the message is no longer hidden from other consumers."""
-        return cast(PopBatch, message._assignment).lease_of(message.raw)
+        return cast(PopBatch, ticket_of(message).source).lease_of(message.raw)
 
-    async def requeue(self, inbox: MessageOwner, message: ReceivedMessage) -> None:
+    async def requeue(self, message: ReceivedMessage) -> None:
         """Make a delivered message visible again, without counting an attempt. If that fails, its lease expires."""
-        inbox._close(message)
-        batch = cast(PopBatch, message._assignment)
-        batch.in_flight -= 1
+        (ticket := ticket_of(message)).close()
+        batch = cast(PopBatch, ticket.source)
         if (lease := batch.lease_of(message.raw)) is not None:
             await self._release(batch, lease)
             batch.forget(lease)
+        batch.give_back(ticket)
 
     def _take(self, poller: PopPoller, found: Sequence[PoppedMessage]) -> None:
         ends_at = self._deadline(self._invisible_s)
@@ -397,7 +391,7 @@ class PopMember(Member):
             for lease in list(batch.leases) if batch.queue in by_queue else ():
                 batch.forget(lease)
         for leases in by_queue.values():
-            batch = PopBatch(self, poller.topic, leases)
+            batch = PopBatch(self, self._dispatcher, poller.topic, leases)
             self.demand.ready += len(leases)
             self._batches[batch] = None
             for lease in leases:
@@ -408,7 +402,7 @@ class PopMember(Member):
             if self.is_stopped:
                 self.release(batch, batch.withhold())
             else:
-                self._offer(batch)
+                batch.offer()
 
     def _wants(self, message: MessageExt, subscription: SubscriptionData) -> bool:
         """Return whether a message matches the filter, or is an ordered one that has matched a former filter."""
@@ -534,7 +528,7 @@ class PopMember(Member):
             elif lease.popped.is_owned:
                 lease.ends_at = ends_at
         for batch in dict.fromkeys(batch for batch, _lease in held):
-            self._offer(batch)  # an ordered batch delivers nothing while its time seems to be over
+            batch.offer()  # an ordered batch delivers nothing while its time seems to be over
 
     def _lose(self, batch: PopBatch, lease: Lease, reason: str) -> None:
         self._give_up(batch, [lease])
@@ -562,7 +556,7 @@ class PopMember(Member):
     async def _renew(self, batch: PopBatch, lease: Lease) -> None:
         try:
             await self._change(batch, lease, self._invisible_s)
-            self._offer(batch)
+            batch.offer()
         except Unavailable as error:
             self._client.log.debug("lease not renewed yet", queue=str(batch.queue), reason=str(error))
         except RequestRefused as error:

@@ -1,175 +1,152 @@
-"""Tracks the messages that a consumer has pulled from one queue, until they are acknowledged. Does no I/O."""
+"""Tracks which of the messages that a consumer has pulled from one queue are finished. Does no I/O."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Mapping
 
+from quorate._consume.core import insert_in_order
 from quorate.remoting.message import MessageExt, MessageQueue
+from quorate.remoting.windows import DelayedKey, Window
 
 CACHE_MESSAGES = 1000
 CACHE_BYTES = 64 * 1024 * 1024
 """The default limit on the bodies that one subscription caches, in all its queues together."""
 
 
-def insert_in_order(waiting: deque[MessageExt], message: MessageExt) -> None:
-    """Insert a message among messages that are sorted by offset, unless one of them has its offset."""
-    offset = message.queue_offset
-    place = next((place for place, each in enumerate(waiting) if each.queue_offset >= offset), len(waiting))
-    if place == len(waiting) or waiting[place].queue_offset != offset:  # otherwise it was pulled again after a jump
-        waiting.insert(place, message)
+class Progress:
+    """A member's progress in a queue, as an offset or a window. Neither passes an unfinished message."""
 
-
-class ProcessQueue:
-    """Tracks one queue's messages from pull to acknowledgement.
-
-    The offset to commit is that of the first unacknowledged message. After a restart, later messages may be consumed
-    again, but none is skipped.
-    """
-
-    __slots__ = (
-        "_done",
-        "_order",
-        "_sizes",
-        "bytes_cached",
-        "committed",
-        "dropped",
-        "in_flight",
-        "is_doubtful",
-        "is_withheld",
-        "last_consumed_at",
-        "last_pulled_at",
-        "locked_until",
-        "next_pull",
-        "paused_until",
-        "persisted",
-        "queue",
-        "waiting",
-    )
-
-    def __init__(self, queue: MessageQueue, start_offset: int) -> None:
-        self.queue = queue
+    def __init__(self, start_offset: int, *, by_key: bool = False) -> None:
         self.next_pull = start_offset
         self.persisted: int | None = None
         """The offset that the broker has stored; None before the first update."""
-        self.committed = start_offset
-        self.waiting: deque[MessageExt] = deque()
-        """Messages that have been pulled but not delivered yet."""
-        self.in_flight = 0
         self.bytes_cached = 0
-        self.dropped = False
-        self.is_doubtful = False
-        """Whether the queue may have been reassigned to another consumer. If so, the offset stored on the broker must
-        be checked before this consumer commits its own."""
-        self.is_withheld = False
-        """Whether delivery is suspended until this consumer's ownership of the queue is confirmed."""
-        self.paused_until = 0.0
-        self.locked_until = math.inf
-        self.last_pulled_at = 0
-        self.last_consumed_at = 0
-        self._order: deque[int] = deque()
-        self._done: set[int] = set()
-        self._sizes: dict[int, int] = {}
+        self.messages: dict[int, MessageExt] = {}
+        """The pulled messages that are unfinished, by offset."""
+        self.end = start_offset
+        """Each message before this offset is finished, unless it is in `messages` or `unpulled`."""
+        self.unpulled: dict[int, tuple[int, float]] = {}
+        """The attempts and the monotonic retry time of each unfinished message that has to be pulled, by offset."""
+        self._pulled: deque[int] = deque(maxlen=0 if by_key else None)
+
+    @property
+    def committed(self) -> int:
+        """The offset of the first unfinished message."""
+        return min(self.next_pull, min(self.messages, default=self.next_pull))
 
     @property
     def cached(self) -> int:
-        """The number of cached messages: the oldest unacknowledged message and all that were pulled after it."""
-        return len(self._order)
+        """The messages that a restart would deliver: the unfinished ones, and unless by key, all after them."""
+        pulled = self._pulled
+        while pulled and pulled[0] not in self.messages:
+            pulled.popleft()
+        return len(pulled or self.messages)
 
     @property
     def has_room(self) -> bool:
-        return len(self._order) < CACHE_MESSAGES
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether another consumer has probably taken over the queue."""
-        return self.dropped or self.is_withheld
-
-    def may_start(self, _message: MessageExt, now: float, /) -> bool:
-        return not self.is_lost and now < self.locked_until
-
-    def add(self, messages: list[MessageExt], next_offset: int) -> None:
-        """Cache the messages of one pull, and record the offset for the next pull."""
-        first = self.next_pull
-        messages = [message for message in messages if message.queue_offset >= first]
-        offsets = [message.queue_offset for message in messages]
-        sizes = [len(message.body) for message in messages]
-        self._order.extend(offsets)
-        self._sizes.update(zip(offsets, sizes, strict=True))
-        self.bytes_cached += sum(sizes)
-        self.waiting.extend(messages)
-        self.next_pull = max(first, next_offset)
-        self._advance()
-
-    def take(self) -> MessageExt:
-        """Return the next message to deliver, and count it as in flight."""
-        self.in_flight += 1
-        return self.waiting.popleft()
-
-    def put_back(self, message: MessageExt) -> None:
-        """Put an in-flight message back among the undelivered messages, which stay sorted by offset.
-
-        The message is dropped if the queue's offset was reset after the message was pulled.
-        """
-        self.in_flight -= 1
-        if message.queue_offset in self._sizes:
-            insert_in_order(self.waiting, message)
-
-    def acknowledge(self, offset: int) -> None:
-        """Mark the in-flight message at `offset` as finished, because it was consumed or sent back to the broker."""
-        self.in_flight -= 1
-        size = self._sizes.pop(offset, None)
-        if size is None:
-            return  # delivered before a jump
-        self.bytes_cached -= size
-        order = self._order
-        if self._done or order[0] != offset:
-            self._done.add(offset)
-            self._advance()
-        else:  # the usual case: messages are acknowledged in order
-            order.popleft()
-            self.committed = order[0] if order else self.next_pull
-
-    def has(self, offset: int) -> bool:
-        """Return whether the message at `offset` is pulled and unfinished. After a jump, earlier ones are not."""
-        return offset in self._sizes
-
-    def is_passed(self, offset: int) -> bool:
-        """Return whether a message after `offset` has been acknowledged."""
-        return any(done > offset for done in self._done)
-
-    def _advance(self) -> None:
-        order, done = self._order, self._done
-        while order and order[0] in done:
-            done.discard(order.popleft())
-        self.committed = order[0] if order else self.next_pull
-
-    def jump(self, offset: int) -> None:
-        """Discard all pulled messages and continue at `offset`, because the old offset is out of range or was reset."""
-        self._order.clear()
-        self._done.clear()
-        self._sizes.clear()
-        self.waiting.clear()
-        self.bytes_cached = 0
-        self.next_pull = offset
-        self.committed = offset
-        self.persisted = None
-
-    def rewind(self) -> None:
-        """Discard the undelivered messages after the last delivered one, so that they are pulled again."""
-        waiting, order = self.waiting, self._order
-        while waiting and order and waiting[-1].queue_offset == order[-1] and order[-1] in self._sizes:
-            waiting.pop()
-            self.next_pull = order.pop()
-            self.bytes_cached -= self._sizes.pop(self.next_pull)
-
-    def is_moved(self, stored: int) -> bool:
-        """Return whether another consumer or an operator has changed the group's offset in this queue.
-
-        `stored` is the committed offset that the broker now reports.
-        """
-        return not (self.persisted or 0) <= stored <= self.committed
+        return self.cached < CACHE_MESSAGES
 
     @property
     def dirty(self) -> bool:
         return self.persisted != self.committed
+
+    def is_moved(self, stored: int) -> bool:
+        """Return whether another consumer or an operator has changed the group's offset, which is now `stored`."""
+        return not (self.persisted or 0) <= stored <= self.committed
+
+    def accept(self, messages: list[MessageExt], next_offset: int) -> list[MessageExt]:
+        """Record the result of a pull, and return those of its messages that are new and unfinished."""
+        first, unpulled = max(self.end, self.next_pull), self.unpulled
+        new = {at: each for each in messages if (at := each.queue_offset) >= first or at in unpulled}
+        for offset in unpulled.keys() & new.keys():
+            new[offset].reconsume_times = max(unpulled[offset][0], new[offset].reconsume_times)
+        self.messages.update(new)
+        self._pulled.extend(new)
+        self.bytes_cached += sum([len(each.body) for each in new.values()])
+        if next_offset > self.next_pull:
+            self._continue_at(next_offset)
+        return list(new.values())
+
+    def _continue_at(self, offset: int) -> None:
+        """Pull the next unfinished message from `offset` on. Earlier ones have expired, or no longer match."""
+        self.unpulled = {at: retry for at, retry in self.unpulled.items() if at >= offset}
+        self.next_pull = min(self.unpulled, default=max(offset, self.end))
+
+    def finish(self, offset: int) -> None:
+        self.bytes_cached -= len(self.messages.pop(offset).body)
+        if offset >= self.end:
+            self.end = offset + 1
+
+    def forget(self, due_times: Mapping[int, float]) -> None:
+        """Drop the unfinished messages with these offsets, so that they are pulled again."""
+        self.end = max(self.end, self.next_pull)
+        for offset, due_at in due_times.items():
+            self.unpulled[offset] = self.messages[offset].reconsume_times, due_at
+            self.finish(offset)
+        self._pulled = deque(sorted(self.messages), self._pulled.maxlen)
+        self._continue_at(0)
+
+    def jump(self, offset: int) -> None:
+        """Discard all pulled messages and continue at `offset`, because the old offset is out of range or was reset."""
+        if offset <= self.next_pull:
+            self.end, self.unpulled = offset, {}
+        self.messages.clear()
+        self._pulled.clear()
+        self.bytes_cached, self.persisted = 0, None
+        self._continue_at(offset)
+
+    def restore(self, window: Window, now: float) -> None:
+        """Discard all pulled messages, and continue from stored progress."""
+        self.jump(0)
+        retries = {at: (attempts, now + wait_ms / 1000) for at, attempts, wait_ms in window.retries}
+        self.unpulled = {at: retries.get(at, (0, 0.0)) for at in window.unfinished}
+        self.end = window.end
+        self.next_pull = self.persisted = window.offset
+
+    def window(self, now: float, due_times: Mapping[int, float], delayed: list[DelayedKey]) -> Window:
+        """Return the window to commit. `due_times` has the monotonic times of the retries, by offset."""
+        tried = ((at, each.reconsume_times) for at, each in self.messages.items() if each.reconsume_times)
+        failed = {at: (attempts, due_times.get(at, 0.0)) for at, attempts in tried}
+        failed |= {at: retry for at, retry in self.unpulled.items() if retry[0]}
+        end = max(self.end, max(failed, default=-1) + 1, self.committed)
+        return Window(
+            end,
+            sorted(at for at in (*self.messages, *self.unpulled) if at < end),
+            [(at, attempts, math.ceil(1000 * max(0.0, due_at - now))) for at, (attempts, due_at) in failed.items()],
+            delayed,
+        )
+
+
+class ProcessQueue(Progress):
+    """Adds a list of undelivered messages. Release 0.1.0 offered this class; the consumer uses `AssignedQueue`."""
+
+    __slots__ = ("queue", "waiting")
+    in_flight = last_pulled_at = last_consumed_at = bytes_cached = next_pull = 0
+    dropped, paused_until, locked_until, persisted = False, 0.0, math.inf, None
+
+    def __init__(self, queue: MessageQueue, start_offset: int) -> None:
+        super().__init__(start_offset)
+        self.queue, self.waiting = queue, deque[MessageExt]()
+
+    def add(self, messages: list[MessageExt], next_offset: int) -> None:
+        self.waiting.extend(self.accept(messages, next_offset))
+
+    def take(self) -> MessageExt:
+        self.in_flight += 1
+        return self.waiting.popleft()
+
+    def put_back(self, message: MessageExt) -> None:
+        self.in_flight -= 1
+        if message.queue_offset in self.messages:
+            insert_in_order(self.waiting, message)
+
+    def acknowledge(self, offset: int) -> None:
+        self.in_flight -= 1
+        if offset in self.messages:
+            self.finish(offset)
+
+    def jump(self, offset: int) -> None:
+        super().jump(offset)
+        self.waiting.clear()

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from quorate._consume.process_queue import CACHE_BYTES, CACHE_MESSAGES, ProcessQueue
+from quorate._consume.assigned_queue import AssignedQueue
+from quorate._consume.process_queue import CACHE_BYTES, CACHE_MESSAGES
 from quorate._session.hedging import LeaderChanged
 from quorate.errors import AccessDenied, NoRoute, NoTopic, PullFailed, RequestRefused
 from quorate.pull import pull_from
@@ -44,60 +45,39 @@ def is_group_paused(error: Exception) -> bool:
 
 
 class QueuePuller:
-    """Long-polls one assigned queue in the background, and buffers its messages in a `ProcessQueue`."""
-
-    __slots__ = (
-        "_batch_size",
-        "_capacity_freed",
-        "_client",
-        "_commit",
-        "_free_bytes",
-        "_group",
-        "_is_paused",
-        "_offer",
-        "_pull_scope",
-        "_register",
-        "_rejections",
-        "_report_pause",
-        "_scope",
-        "_subscription",
-        "_suggested_id",
-        "_wanted",
-        "is_full",
-        "queued",
-        "state",
-    )
-    priority = 0
+    """Long-polls one assigned queue in the background, and buffers its messages in an `AssignedQueue`."""
 
     def __init__(
         self,
         client: ClientInstance,
         group: str,
-        state: ProcessQueue,
+        state: AssignedQueue,
         subscription: SubscriptionData,
         batch_size: int,
-        offer: Callable[[QueuePuller], None],
+        inspect: Callable[[list[MessageExt]], None],
         register: Callable[[], None],
-        commit: Callable[[ProcessQueue], int | None],
+        commit: Callable[[AssignedQueue], int | None],
         report_pause: Callable[[bool], None],
-        free_bytes: Callable[[ProcessQueue], int] = lambda _state: CACHE_BYTES,
+        free_bytes: Callable[[AssignedQueue], int] = lambda _state: CACHE_BYTES,
     ) -> None:
         """Prepare to pull the queue whose messages and offsets `state` tracks.
 
-        - `offer` is called when pulled messages are ready for delivery.
+        - `inspect` is called with the messages of each pull.
         - `register` is called when a broker does not know this consumer.
         - `commit` returns the consumer offset to commit with the next pull request, or None.
         - `report_pause` is called with True while the consumer group is paused, and then once with False.
         - `free_bytes` returns how many more bytes of bodies the queue may cache.
         """
         self.state = state
-        self.queued = False
-        """Whether the consumer has already listed this puller as having messages ready for delivery."""
+        state.on_finished = self.resume
+        self.requests = trio.Lock()
+        """Held by the task that opens or commits the queue."""
+        self.last_pulled_at = 0
         self._client = client
         self._group = group
         self._subscription = subscription
         self._batch_size = self._wanted = batch_size
-        self._offer = offer
+        self._inspect = inspect
         self._register = register
         self._commit = commit
         self._report_pause = report_pause
@@ -111,12 +91,6 @@ class QueuePuller:
         self._rejections = 0
         """Consecutive pulls that were rejected or had an unreadable response."""
 
-    def acknowledge(self, offset: int) -> None:
-        """Mark the message at `offset` as finished."""
-        self.state.acknowledge(offset)
-        if self.is_full:
-            self.resume()
-
     def resume(self) -> None:
         """Resume pulling if the prefetch buffer was full, and has space again."""
         if self.is_full and self._has_room:
@@ -125,7 +99,7 @@ class QueuePuller:
 
     @property
     def _has_room(self) -> bool:
-        return self.state.has_room and self._free_bytes(self.state) > 0
+        return self.state.progress.has_room and not self.state.is_draining and self._free_bytes(self.state) > 0
 
     def jump(self, offset: int) -> None:
         """Drop the cached messages and continue pulling at `offset`."""
@@ -144,7 +118,7 @@ class QueuePuller:
     async def run(self) -> None:
         """Keep pulling messages until stopped. Pause while the queue's prefetch buffer is full."""
         with self._scope:
-            while not self.state.dropped:
+            while True:
                 with trio.CancelScope() as self._pull_scope:
                     await self._pull()
 
@@ -184,7 +158,7 @@ class QueuePuller:
         also refreshes the topic's route.
         """
         client, state = self._client, self.state
-        queue, offset = state.queue, state.next_pull
+        queue, offset = state.queue, state.progress.next_pull
         try:
             result = await pull_from(
                 client,
@@ -218,9 +192,9 @@ class QueuePuller:
             self._report_pause(False)
         self._rejections = 0
         self._suggested_id = result.suggested_broker_id
-        if state.next_pull != offset:
+        if state.progress.next_pull != offset:
             return None  # the response arrived together with a jump
-        state.last_pulled_at = client.clock.wall_ms()
+        self.last_pulled_at = client.clock.wall_ms()
         if result.status == "OFFSET_ILLEGAL":
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
@@ -239,8 +213,8 @@ class QueuePuller:
         count = max(1, bisect_right(sizes, self._free_bytes(self.state)))
         if count < len(messages):
             self._wanted, next_offset = count, messages[count].queue_offset
-        self.state.add(messages[:count], next_offset)
-        self._offer(self)
+        self.state.fetched(messages[:count], next_offset)
+        self._inspect(messages)
 
     async def _pause_after(self, error: RequestRefused) -> float | None:
         if error.code == ResponseCode.FLOW_CONTROL:

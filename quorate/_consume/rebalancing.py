@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
+from quorate._consume.assigned_queue import NO_ORDER_KEY, AssignedQueue, OpenWindow, Request
 from quorate._consume.member import LOCK_VALID_S, Member, MemberOptions, by_raft_group
-from quorate._consume.process_queue import CACHE_BYTES, ProcessQueue
+from quorate._consume.process_queue import CACHE_BYTES
 from quorate._consume.queue_puller import QueuePuller
 from quorate._session.routes import TopicRoute
 from quorate.errors import NoRoute, RequestRefused, Unavailable
@@ -24,11 +25,12 @@ from quorate.remoting.bodies import (
 )
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError
-from quorate.remoting.message import MessageQueue
+from quorate.remoting.message import PROPERTY_SHARDING_KEY, MessageExt, MessageQueue
 from quorate.remoting.pop_owners import OWNED_LOCK_S
+from quorate.remoting.windows import Window
 
 if TYPE_CHECKING:
-    from quorate._consume.source import MessageSource
+    from quorate._consume.core import Dispatcher
     from quorate._session.instance import ClientInstance
 
 PERSIST_S = 5.0
@@ -44,29 +46,25 @@ MEMBER_S = 90.0
 Brokers drop a member 120 s after its last heartbeat, and that heartbeat may already be 30 s old when the pause begins.
 """
 PAUSE_CHECK_S = 1.0
+OPENING_MAX = 128
+"""How many queues of one Raft group a member opens at once."""
 
 
 class PullMember(Member):
     """A consumer group member in pull mode, which pulls the queues that are assigned to it."""
 
     _puller_type: type[QueuePuller] = QueuePuller
+    _by_key = False
 
     def __init__(
-        self,
-        client: ClientInstance,
-        options: MemberOptions,
-        *,
-        strategy: Strategy,
-        offer: Callable[[MessageSource], None],
+        self, client: ClientInstance, options: MemberOptions, dispatcher: Dispatcher, strategy: Strategy
     ) -> None:
         super().__init__(client, options)
         self._batch_size = options.batch_size
         self._strategy = strategy
-        self._offer = offer
+        self._dispatcher = dispatcher
         self._assignments: dict[MessageQueue, QueuePuller] = {}
-        self._revoked: dict[QueuePuller, trio.Event] = {}
-        """Queues that this member is giving up, each with an event that is set once its final offset commit has
-        ended."""
+        self._unlocking: set[MessageQueue] = set()
         self._nursery: trio.Nursery | None = None
         self._is_refused = False
         """Whether a warning about a rejected offset commit has been logged. Reset by the next successful commit."""
@@ -80,31 +78,38 @@ class PullMember(Member):
         self._owner: dict[str, object] = {}
         """The header fields that tie this member's locks to its process. Empty until `lock_queues` is called."""
         self._owner_times = 0.0, 0.0
-        self.may_resume: Callable[[QueuePuller], bool] = lambda _assignment: True
-        """Returns False while messages of a withheld queue may yet be put back, which later ones must not overtake."""
         self._renewers: dict[str, trio.CancelScope] = {}
         """The tasks that renew locks, by Raft group."""
 
     @property
     def queues(self) -> list[MessageQueue]:
         """The queues currently assigned to this member, sorted. Includes the queues of the retry topic."""
-        return sorted(self._assignments)
+        return sorted(queue for queue, each in self._assignments.copy().items() if not each.state.is_idle)  # any thread
 
     @property
     def buffered_bytes(self) -> int:
-        return sum(assignment.state.bytes_cached for assignment in list(self._assignments.values()))  # any thread
+        return sum(
+            assignment.state.progress.bytes_cached for assignment in list(self._assignments.values())
+        )  # any thread
 
-    def _free_bytes(self, state: ProcessQueue) -> int:
+    def _free_bytes(self, state: AssignedQueue) -> int:
         """Return how many more bytes a queue may cache. Each has an equal share, so that none can starve another."""
         share = self._max_buffered_bytes // max(1, len(self._assignments))
-        free = share - state.bytes_cached
+        free = share - state.progress.bytes_cached
         if free >= share // 4:
             free = min(free, self._max_buffered_bytes - self.buffered_bytes)
         # Less space is not worth a pull. An empty queue takes a message of any size.
-        return max(1, free) if not state.bytes_cached else free if free >= share // 4 else 0
+        return max(1, free) if not state.progress.bytes_cached else free if free >= share // 4 else 0
 
-    def _offer_queue(self, assignment: QueuePuller) -> None:
-        self._offer(assignment)
+    def is_full(self, queue: MessageQueue) -> bool:
+        return queue in self._assignments and self._assignments[queue].is_full
+
+    def _inspect(self, messages: list[MessageExt]) -> None:
+        for message in messages if self.expects_order_keys else ():
+            if PROPERTY_SHARDING_KEY not in message.properties:
+                self.expects_order_keys = False
+                self._client.log.warning(NO_ORDER_KEY, group=self.group, message_id=message.message_id)
+                break
 
     def on_receive_waiting(self) -> None:
         """Do nothing. Only POP mode needs to know that a task is waiting for a message."""
@@ -133,14 +138,9 @@ class PullMember(Member):
             for assignment in self._assignments.values():
                 assignment.resume()  # other queues may have freed the space that it waits for
                 if now >= assignment.state.locked_until:
-                    self._withhold(assignment.state)
-                elif assignment.state.is_withheld:
+                    assignment.state.suspend()
+                if assignment.state.is_suspended:
                     self.rebalance_soon()
-
-    def _withhold(self, state: ProcessQueue) -> None:
-        """Deliver nothing from a queue until a rebalance has confirmed its lock, and checked its stored offset."""
-        state.is_doubtful = state.is_withheld = True
-        self.rebalance_soon()
 
     def detect_pause(self) -> None:
         """Mark all queues as possibly reassigned if this process has just resumed from a long suspension.
@@ -158,7 +158,7 @@ class PullMember(Member):
         )
         self._pauses += 1
         for assignment in self._assignments.values():
-            assignment.state.is_doubtful = assignment.state.is_withheld = True
+            assignment.state.suspend()
         self._register()
         self.rebalance_soon()
 
@@ -171,21 +171,7 @@ class PullMember(Member):
         for queue, assignment in self._assignments.items() if not self._owner else ():
             route = self._client.routes.known(queue.topic)
             if route is None or route.leader(queue.broker_name) in (None, address):
-                assignment.state.is_doubtful = True
-
-    async def _check_stored_offset(self, assignment: QueuePuller, timeout: float) -> None:
-        """Fetch a queue's committed offset. If another member has changed it, continue consuming at the new offset.
-
-        Raises RequestRefused or Unavailable.
-        """
-        state, pauses = assignment.state, self._pauses
-        stored = await query_offset(self._client, self.group, state.queue, timeout=timeout, is_held=True)
-        self.detect_pause()
-        if stored is not None and state.is_moved(stored):
-            assignment.jump(stored)
-            state.persisted = stored
-            self._client.log.info("another member had the queue", queue=str(state.queue), offset=stored)
-        state.is_doubtful = self._pauses != pauses
+                assignment.state.doubt()
 
     # -------------------------------------------------------------------------------------------------------- rebalance
 
@@ -253,118 +239,99 @@ class PullMember(Member):
 
         Returns False if some queue could not be acquired or released yet.
         """
-        wanted = dict.fromkeys(mine)
-        log = self._client.log.bind(group=self.group, topic=topic)
+        wanted, pauses = set(mine), self._pauses
         leaving = [queue for queue in self._assignments if queue.topic == topic and queue not in wanted]
-        lost = [queue for queue in leaving if not self._is_worked_on(queue)]
-        if lost:
-            log.info("queues go to other members", queues=[str(queue) for queue in lost])
-        # Run concurrently, here and below, so that a Raft group without a leader does not delay the others.
-        async with trio.open_nursery() as nursery:
-            for queue in lost:
-                assignment = self._assignments.pop(queue)
-                assignment.state.dropped = True  # now, or the inbox could deliver from it before the task starts
-                nursery.start_soon(self._revoke, assignment)
-        pauses = self._pauses
         new = [queue for queue in mine if not self._is_surely_held(queue)]
+        for queue in leaving:
+            self._assignments[queue].state.unassign()
+        # Run concurrently, so that a Raft group without a leader does not delay the others.
+        async with trio.open_nursery() as nursery:
+            for queues in by_raft_group(leaving).values():
+                nursery.start_soon(self._release, queues)
         async with trio.open_nursery() as nursery:
             for queues in by_raft_group(new).values():
                 nursery.start_soon(self._hold, queues, pauses)
-        if self._pauses != pauses:
-            return False
-        return len(lost) == len(leaving) and all(map(self._is_surely_held, new))
+        is_released = self._assignments.keys().isdisjoint(leaving)
+        return self._pauses == pauses and is_released and all(map(self._is_surely_held, new))
 
     async def _hold(self, queues: list[MessageQueue], pauses: int) -> None:
         """Start or resume consuming `queues`, which are all in one Raft group.
 
         A queue is skipped if its offset cannot be fetched. `pauses` is how often this process had been suspended (by
-        SIGSTOP, for example) before the call. After another suspension, the remaining queues are skipped, because they
-        may have been reassigned.
+        SIGSTOP, for example) before the call. After another suspension, the queues may have been reassigned.
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
-        was_exclusive = self._is_exclusive
-        granted_until = await self._lock(queues) if was_exclusive else dict.fromkeys(queues, math.inf)
-        states: list[ProcessQueue] = []
-        for queue in queues:
-            held = self._assignments.get(queue)
-            if queue not in granted_until:
-                continue
-            try:
-                if held is None:
-                    states.append(await self._new_state(queue))
-                else:
-                    await self._check_stored_offset(held, 5.0)
-            except RequestRefused as error:
-                log.debug("offset unknown", queue=str(queue), reason=str(error))
-                continue
-            except Unavailable as error:
-                log.debug("offsets unknown", broker=queue.broker_name, reason=str(error))
-                break
+        was_exclusive, limiter = self._is_exclusive, trio.CapacityLimiter(OPENING_MAX)
+        granted_until = await self._lock(queues) if was_exclusive else dict.fromkeys(queues)
+        opened: dict[MessageQueue, QueuePuller] = {}
+
+        def is_valid() -> bool:
             self.detect_pause()
-            if self._pauses != pauses or self._is_exclusive != was_exclusive:
-                return
-            if held is not None and held.state.is_withheld and self.may_resume(held):
-                held.state.is_withheld = self._clock.monotonic() >= held.state.locked_until
-                held.state.is_withheld |= not self.may_resume(held)  # a handler's thread has just seen the old value
-                self._offer_queue(held)
-        self.detect_pause()
-        if states and self._pauses == pauses and self._is_exclusive == was_exclusive:
+            return self._pauses == pauses and self._is_exclusive == was_exclusive
+
+        async def hold(queue: MessageQueue) -> None:
+            try:
+                async with limiter:
+                    if (puller := self._assignments.get(queue)) is None:
+                        start = await self._start_offset(queue)
+                        state = AssignedQueue(self._dispatcher, queue, start, granted_until[queue], by_key=self._by_key)
+                        puller = opened[queue] = self._new_puller(state)
+                    await self._synchronize(puller, 5.0, is_commit_due=False)
+            except (RequestRefused, Unavailable) as error:
+                log.debug("offset unknown", queue=str(queue), reason=str(error))
+
+        async with trio.open_nursery() as nursery:
+            for queue in filter(granted_until.__contains__, queues if is_valid() else ()):
+                if queue in self._assignments:
+                    self._assignments[queue].state.assign()
+                    self._assignments[queue].resume()
+                nursery.start_soon(hold, queue)
+        if is_valid() and (taken := sorted(queue for queue, each in opened.items() if each.state.is_sure)):
             # All at once, so that a consumer that leaves after its first message commits where each queue starts.
-            for state in states:
-                state.locked_until = granted_until[state.queue]
-                state.is_withheld = self._clock.monotonic() >= state.locked_until
-                self._take(state)
-            log.info("queues taken", queues=[str(state.queue) for state in states])
-
-    async def _new_state(self, queue: MessageQueue) -> ProcessQueue:
-        """Return the state in which this member begins a queue. Raises RequestRefused or Unavailable."""
-        return ProcessQueue(queue, await self._start_offset(queue))
-
-    def _is_worked_on(self, queue: MessageQueue) -> bool:
-        """Return whether `queue` is consumed in order and one of its messages is still being handled.
-
-        If so, also stop delivering from the queue. The queue must not be released yet, or its next owner would handle
-        the same message concurrently.
-        """
-        state = self._assignments[queue].state
-        if not self._is_exclusive or not state.in_flight:
-            return False
-        state.is_withheld = True
-        return True
+            for queue in taken:
+                self._take(opened[queue])
+            log.info("queues taken", queues=list(map(str, taken)))
 
     def _is_surely_held(self, queue: MessageQueue) -> bool:
-        assignment = self._assignments.get(queue)
-        return assignment is not None and not assignment.state.is_doubtful and not assignment.state.is_withheld
+        state = self._assignments[queue].state if queue in self._assignments else None
+        return state is not None and state.is_sure and not state.is_suspended and not state.is_draining
 
-    def _take(self, state: ProcessQueue) -> QueuePuller:
-        assignment = self._assignments[state.queue] = self._puller_type(
+    def _new_puller(self, state: AssignedQueue) -> QueuePuller:
+        state.on_idle = self.rebalance_soon
+        return self._puller_type(
             self._client,
             self.group,
             state,
             self._subscriptions[state.queue.topic],
             self._batch_size,
-            self._offer_queue,
+            self._inspect,
             self._register,
             self._offset_to_commit,
             self._report_pause,
             self._free_bytes,
         )
+
+    def _take(self, assignment: QueuePuller) -> None:
+        self._assignments[assignment.state.queue] = assignment
         if self._nursery is not None and not self._is_stopped:
             self._nursery.start_soon(assignment.run)
-        return assignment
 
-    async def _revoke(self, assignment: QueuePuller) -> None:
-        """Release a queue to another member: stop pulling, commit the offset and unlock."""
-        self._revoked[assignment] = is_over = trio.Event()
-        assignment.stop()
-        try:
-            await self._persist(assignment, timeout=2.0)
-            self._warn_uncommitted([assignment])
-            if self._is_exclusive:
-                await self._unlock([assignment.state.queue])
-        finally:
-            del self._revoked[assignment]
-            is_over.set()
+    async def _release(self, queues: list[MessageQueue]) -> None:
+        """Commit and unlock those of the draining `queues` whose calls have ended."""
+        async with trio.open_nursery() as nursery:
+            for queue in queues:
+                nursery.start_soon(partial(self._synchronize, self._assignments[queue], 2.0, is_commit_due=False))
+        if not (queues := [queue for queue in queues if self._assignments[queue].state.is_drained]):
+            return
+        names = list(map(str, queues))
+        self._client.log.info("queues go to other members", group=self.group, topic=queues[0].topic, queues=names)
+        self._warn_uncommitted(self._assignments[queue] for queue in queues)
+        for queue in queues:
+            self._assignments.pop(queue).stop()
+        if self._is_exclusive:
+            self._unlocking.update(queues)
+            await self._unlock(queues)
+            self._unlocking.difference_update(queues)
 
     # ---------------------------------------------------------------------------------------------------------- offsets
 
@@ -378,7 +345,7 @@ class PullMember(Member):
         outcomes: list[bool] = []
 
         async def persist(assignment: QueuePuller) -> None:
-            outcomes.append(await self._persist(assignment, timeout))
+            outcomes.append(await self._synchronize(assignment, timeout, is_commit_due=True))
 
         async with trio.open_nursery() as nursery:
             for assignment in self._assignments.values():
@@ -386,46 +353,71 @@ class PullMember(Member):
                     nursery.start_soon(persist, assignment)
         return all(outcomes)
 
-    def _offset_to_commit(self, state: ProcessQueue) -> int | None:
+    def _offset_to_commit(self, state: AssignedQueue) -> int | None:
         """Return the consumer offset to commit with the next pull request.
 
         Returns None if the offset is unchanged, or if the queue may have been reassigned to another member.
         """
         self.detect_pause()
-        return state.committed if state.dirty and not state.is_doubtful else None
+        return state.progress.committed if state.dirty and state.is_sure else None
 
-    async def _persist(self, assignment: QueuePuller, timeout: float) -> bool:
-        """Commit a queue's offset, without overwriting another member's later commit. Return whether that succeeded."""
-        state, clock = assignment.state, self._clock
-
-        def is_doubtful() -> bool:
+    async def _synchronize(self, assignment: QueuePuller, timeout: float, *, is_commit_due: bool) -> bool:
+        """Send the requests that a queue asks for. Return whether its progress up to this call is stored."""
+        state, now = assignment.state, self._clock.monotonic
+        deadline, is_stored = now() + timeout, None
+        with self._clock.move_on_at(deadline) as waiting:
+            await assignment.requests.acquire()
+        if waiting.cancelled_caught:
+            return False
+        try:
             self.detect_pause()
-            return state.is_doubtful
-
-        await trio.lowlevel.checkpoint()
-        deadline = clock.monotonic() + timeout
-        while state.dirty:
-            remaining = max(0.001, deadline - clock.monotonic())
-            offset = state.committed
-            try:
-                if is_doubtful():
-                    await self._check_stored_offset(assignment, remaining)
-                    continue
-                is_stored = await update_offset(
-                    self._client, self.group, state.queue, offset, timeout=remaining, unless=is_doubtful
-                )
-                if not is_stored:
-                    await self._check_stored_offset(assignment, remaining)
+            while now() < deadline:
+                if (request := state.next_request(now(), is_commit_due=is_commit_due and is_stored is None)) is None:
                     break
-            except (RequestRefused, Unavailable) as error:
-                if is_doubtful() and clock.monotonic() < deadline and isinstance(error, Unavailable):
-                    continue
-                self._log_commit_failure(state.queue, error)
-                break
-            state.persisted = offset
+                try:
+                    outcome = await self._send(assignment, request, deadline - now())
+                except (RequestRefused, Unavailable) as error:
+                    self._log_commit_failure(state.queue, error)
+                    if not state.failed(is_refused=isinstance(error, RequestRefused)):
+                        break
+                except BaseException:
+                    state.failed(is_refused=False)
+                    raise
+                else:
+                    is_stored = outcome if is_stored is None else is_stored
+        finally:
+            assignment.requests.release()
+        return not state.dirty if is_stored is None else is_stored
+
+    async def _send(self, assignment: QueuePuller, request: Request, timeout: float) -> bool | None:
+        """Send a request, and return whether it was stored if it is a commit. Raises RequestRefused or Unavailable."""
+        state, epoch, is_stored = assignment.state, assignment.state.epoch, None
+        if isinstance(request, Window):
+            is_stored = await self._commit(state, request, timeout)
             self._is_refused = False
-            return True
-        return not state.dirty
+            self.detect_pause()
+            state.committed(self._clock.monotonic(), is_stored=is_stored)
+        else:
+            stored = await self._open(state, timeout)
+            self.detect_pause()
+            state.opened(stored, self._clock.monotonic())
+        if state.epoch != epoch and state.queue in self._assignments:
+            assignment.restart()
+            offset = state.progress.committed
+            self._client.log.info("continuing from the stored progress", queue=str(state.queue), offset=offset)
+        return is_stored
+
+    async def _open(self, state: AssignedQueue, timeout: float) -> OpenWindow | int | None:
+        return await query_offset(self._client, self.group, state.queue, timeout=timeout, is_held=True)
+
+    async def _commit(self, state: AssignedQueue, window: Window, timeout: float) -> bool:
+        def is_unsure() -> bool:  # offsets have no fence, so a repeated request could overwrite another member's
+            self.detect_pause()
+            return not state.is_sure
+
+        return await update_offset(
+            self._client, self.group, state.queue, window.offset, timeout=timeout, unless=is_unsure
+        )
 
     def _log_commit_failure(self, queue: MessageQueue, error: Exception) -> None:
         """Log a failed offset commit.
@@ -469,8 +461,8 @@ class PullMember(Member):
             self._owner = {"owner": self._client.env.ids.salt(12).hex(), "invisibleTime": int(invisible_s * 1000)}
             self._owner_times = invisible_s, max_pause_s
             for assignment in self._assignments.values():
-                assignment.state.locked_until = 0.0
-                self._withhold(assignment.state)
+                assignment.state.require_lock()
+                self.rebalance_soon()
 
     async def _lock(self, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
         if self._is_leaving or self._nursery is None:
@@ -486,15 +478,12 @@ class PullMember(Member):
     async def _lock_with_held(self, via: MessageQueue, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
         """Lock `queues`, and renew this member's other locks in the Raft group of the queue `via`."""
         held = {queue: each.state for queue, each in self._assignments.items() if queue.broker_name == via.broker_name}
-        asked_at, valid_s = self._clock.monotonic(), OWNED_VALID_S if self._owner else LOCK_VALID_S
+        valid_s = OWNED_VALID_S if self._owner else LOCK_VALID_S
         granted = await self._request_locks(next(iter(held), via), list({*queues, *held}), self._owner, valid_s)
         self.detect_pause()
         for queue, state in held.items():
-            if queue in granted and not state.dropped:
-                if asked_at >= state.locked_until:  # another member may have held the lock in between
-                    state.is_doubtful = state.is_withheld = True
-                state.locked_until = max(state.locked_until, granted[queue])
-                self._offer_queue(self._assignments[queue])
+            if queue in granted:
+                state.renewed(self._clock.monotonic(), granted[queue])
         return granted
 
     async def _renew_locks(self, via: MessageQueue) -> None:
@@ -521,21 +510,19 @@ class PullMember(Member):
         """Commit the offsets, release the locks and unregister."""
         try:
             await self.persist_now(timeout=self._client.shutdown.commit_s(ELECTION_S))
-            for is_over in list(self._revoked.values()):
-                await is_over.wait()
         finally:  # the caller's deadline may have passed
             self._warn_uncommitted(self._assignments.values())
         self._is_leaving = True
         for renewer in self._renewers.values():
             renewer.cancel()
         if self._is_exclusive:
-            await self._unlock(list(self._assignments))
+            await self._unlock([*self._assignments, *sorted(self._unlocking)])
         await self._unregister()
 
     # ----------------------------------------------------------------------------------------------- reports to brokers
 
     def offsets_body(self) -> bytes:
-        table = {queue: assignment.state.committed for queue, assignment in sorted(self._assignments.items())}
+        table = {queue: assignment.state.progress.committed for queue, assignment in sorted(self._assignments.items())}
         return encode_body(GetConsumerStatusBody(message_queue_table=table))
 
     def running_info_body(self, failed: int) -> bytes:
@@ -545,21 +532,22 @@ class PullMember(Member):
         """
         now = self._clock.monotonic()
         queues = {
-            queue: _queue_info(assignment.state, locked=self._is_exclusive and now < assignment.state.locked_until)
+            queue: _queue_info(assignment, locked=self._is_exclusive and now < assignment.state.locked_until)
             for queue, assignment in sorted(self._assignments.items())
         }
         return self._running_info(failed, queues)
 
 
-def _queue_info(state: ProcessQueue, *, locked: bool) -> ProcessQueueInfo:
+def _queue_info(assignment: QueuePuller, *, locked: bool) -> ProcessQueueInfo:
+    state = assignment.state
     return ProcessQueueInfo(
-        commit_offset=state.committed,
-        cached_msg_min_offset=state.committed if state.cached else 0,
-        cached_msg_max_offset=state.next_pull - 1 if state.cached else 0,
-        cached_msg_count=state.cached,
-        cached_msg_size_in_mi_b=state.bytes_cached // (1024 * 1024),
+        commit_offset=state.progress.committed,
+        cached_msg_min_offset=state.progress.committed if state.progress.cached else 0,
+        cached_msg_max_offset=state.progress.next_pull - 1 if state.progress.cached else 0,
+        cached_msg_count=state.progress.cached,
+        cached_msg_size_in_mi_b=state.progress.bytes_cached // (1024 * 1024),
         locked=locked,
-        droped=state.dropped,
-        last_pull_timestamp=state.last_pulled_at,
+        droped=state.is_draining,
+        last_pull_timestamp=assignment.last_pulled_at,
         last_consume_timestamp=state.last_consumed_at,
     )

@@ -28,7 +28,7 @@ from quorate.remoting.message import (
 )
 
 if TYPE_CHECKING:
-    from quorate._consume.source import MessageSource
+    from quorate._consume.core import MessageSource
     from quorate._session.instance import ClientInstance
     from quorate.producer import Producer
 
@@ -109,13 +109,13 @@ class Redelivery:
     ) -> bool:
         """Send the message back to the broker for redelivery, and return whether that succeeded.
 
-        `held` is the `QueuePuller` or `PopBatch` that delivered the message. `delay_s` is the redelivery delay in
+        `held` is the `AssignedQueue` or `PopBatch` that delivered the message. `delay_s` is the redelivery delay in
         seconds. It overrides `delay_level`, except on brokers that support only delay levels. `error` has the type and
         the text of the handler's exception.
         """
         if isinstance(held, PopBatch) and not held.holds(message):
             return True
-        queue = held.state.queue
+        queue = held.queue
         delay_ms = None if delay_s is None else math.ceil(delay_s * 1000)
         if self.becomes_dead_letter(message, delay_level):
             delay_level, delay_ms = DEAD_LETTER, None

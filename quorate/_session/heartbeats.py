@@ -92,7 +92,7 @@ class Heartbeats:
             else self._producer.transaction_groups
         )
         producers = [ProducerData(group_name=group) for group in sorted(groups)]
-        members = (inbox for _, inbox in sorted(self._inboxes.items()) if inbox._is_member)
+        members = (inbox for _, inbox in sorted(self._inboxes.items()) if not inbox._membership.has_unregistered)
         consumers: list[ConsumerData] = [inbox.heartbeat_data() for inbox in members]
         return encode_body(
             HeartbeatData(client_id=client.client_id, producer_data_set=producers, consumer_data_set=consumers)

@@ -6,16 +6,16 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sized
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import trio
 from attrs import Factory, define
 
 from quorate._celery_format import DUE_MS
+from quorate._consume.demand import MAX_PER_POP, Demand
 from quorate._consume.message import DEAD_LETTER, ReceivedMessage
 from quorate._consume.pop import Lease
 from quorate._consume.pop_member import PopMember
-from quorate._consume.source import MAX_PER_POP, Demand
 from quorate.celery._session import Session
 from quorate.celery._topics import SEND_S
 from quorate.client import Client, background_nursery
@@ -110,7 +110,7 @@ class Receiver:
             max_pause=self._options.get("max_pause"),
             max_reconsume_times=REDELIVERIES,
         ) as inbox:
-            feed = self.feeds[queue] = Feed(inbox, PopMember.of(inbox))
+            feed = self.feeds[queue] = Feed(inbox, cast(PopMember, inbox._membership))
             feed.member.demand = _Turns(self, feed)
             task_status.started()
             try:
@@ -180,7 +180,7 @@ class Receiver:
         self.client.log.warning("task starts before its acknowledgement is stored", message_id=message_id)
 
     async def requeue(self, feed: Feed, message: ReceivedMessage) -> None:
-        await feed.member.requeue(feed.inbox, message)
+        await feed.member.requeue(message)
         feed.requeued_at = self.client.clock.monotonic()
         self.reconsider()
 

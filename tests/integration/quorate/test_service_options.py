@@ -123,7 +123,7 @@ async def test_a_queue_moves_although_a_busy_thread_has_prefetched_from_it():
             first.subscribe("t", **options) as inbox,
         ):
             for message in inbox:
-                if message.queue.queue_id == 0 and any(each.queue.queue_id == 1 for each in inbox._prefetch._items):
+                if message.queue.queue_id == 0 and any(each.source.queue.queue_id for each in inbox._prefetch._items):
                     with second.subscribe("t", **options) as other:
                         return other.receive(timeout=HANG_S).queue.queue_id
         return None

@@ -42,7 +42,7 @@ def test_a_batch_and_another_thread_get_different_things(monkeypatch: pytest.Mon
         return clocks()
 
     monkeypatch.setattr(portal, "_both_clocks", look_at_clocks)
-    assert prefetch.get_batch(10) == [1, 2]
+    assert list(iter(prefetch.take, None)) == [1, 2]
     others[0].join()
     assert got == [None]
 

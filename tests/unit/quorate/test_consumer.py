@@ -514,14 +514,14 @@ async def test_an_orderly_queue_changes_hands_between_two_messages(env: Env) -> 
 
 async def test_a_revoked_queue_delivers_nothing_before_its_release_begins(monkeypatch: pytest.MonkeyPatch) -> None:
     """The release runs in a task of its own, and the program may receive before that task starts."""
-    revoke, revoked, may_start = membership.PullMember._revoke, [], trio.Event()
+    revoke, revoked, may_start = membership.PullMember._release, [], trio.Event()
 
-    async def late(member: membership.PullMember, assignment: Any) -> None:
-        revoked.append(assignment.state.queue)
+    async def late(member: membership.PullMember, queues: Any) -> None:
+        revoked.extend(queues)
         await may_start.wait()
-        await revoke(member, assignment)
+        await revoke(member, queues)
 
-    monkeypatch.setattr(membership.PullMember, "_revoke", late)
+    monkeypatch.setattr(membership.PullMember, "_release", late)
     env = make_env()
     async with (
         fake_cluster(env) as cluster,

@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from quorate._consume.process_queue import ProcessQueue
+from quorate._consume.assigned_queue import AssignedQueue
 from quorate._consume.queue_puller import REFUSED_PULL_S, QueuePuller
 from quorate.errors import NoTopic
 from quorate.pull import subscription_of
@@ -33,7 +33,7 @@ async def test_a_queue_of_a_deleted_topic_asks_for_its_route_once_a_second() -> 
         retry_pause=lambda: 0.05,
         routes=SimpleNamespace(known=lambda _topic: None, refresh=refresh),
     )
-    state = ProcessQueue(MessageQueue("t", "broker-a", 0), 7)
+    state = AssignedQueue(None, MessageQueue("t", "broker-a", 0), 7, None, by_key=False)
     queue = QueuePuller(client, "g", state, subscription_of("t", "*", 1), 32, print, print, lambda _state: None, print)
     await queue.run()
     assert pauses == [REFUSED_PULL_S, REFUSED_PULL_S]

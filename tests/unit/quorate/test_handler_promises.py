@@ -16,7 +16,7 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.events import Link, Seen, send_events, worker
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.keyed_work import fill_keys
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import now, whole_cluster
 from tests.support.env import wait_until
 
 PULL = {"group": "g", "start": "first"}
@@ -256,3 +256,26 @@ async def test_a_member_with_locks_sends_nothing_to_its_retry_topic():
             inbox.stop()
     assert int(group.sent_back[0]["delayLevel"]) >= 18
     assert group.stored("%RETRY%g") == []
+
+
+@pytest.mark.parametrize("mistake", [{"concurrency": 0}, {"order_by": "tag"}, {"timeout": -1}, {"handler": None}])
+async def test_a_handler_that_ends_on_a_bad_argument_is_logged_and_not_ready(tmp_path, caplog, mistake):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 1)
+        async with mq.subscribe("events", **PULL) as inbox:
+            with pytest.raises(quorate.InvalidArgument), trio.fail_after(5):
+                await inbox.run_handler(**{"handler": print, **mistake})
+            assert not await mq.is_ready() and "no more messages are handled" in caplog.text
+            assert await inbox.receive(timeout=5) and await mq.is_ready()
+
+
+async def test_a_message_tells_its_order_key_and_when_it_was_sent_and_stored(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        before = now(mq)
+        await send_events(mq, "a", 1)
+        await mq.send("events", "later", key="b", delay=5)
+        async with mq.subscribe("events", **PULL) as inbox:
+            first, second = [await inbox.receive(timeout=10) for _ in range(2)]
+        assert (first.order_key, second.order_key) == ("a", None)
+        assert before <= first.sent_at <= first.stored_at <= now(mq)
+        assert round((second.stored_at - second.sent_at).total_seconds()) == 5

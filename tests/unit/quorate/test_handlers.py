@@ -108,7 +108,7 @@ async def test_messages_waiting_for_their_key_move_with_their_queue_to_another_m
 
         async with trio.open_nursery() as nursery, mq.subscribe("t", group="g", start="first") as inbox:
             nursery.start_soon(lambda: inbox.run_handler(handle, order_by="key"))
-            await wait_until(lambda: len(inbox._open) == 8, what="all to be taken")
+            await wait_until(lambda: len(inbox._subscription.dispatcher.tickets) == 8, what="all to be taken")
             async with other.subscribe("t", group="g", start="first") as second:
                 nursery.start_soon(lambda: second.run_handler(theirs.append, order_by="key"))
                 await trio.sleep(10)
@@ -171,7 +171,7 @@ async def test_a_batch_that_was_not_full_before_the_stop_was_not_tried() -> None
         fill(cluster, 5, queues=1)
         async with mq.subscribe("t", group="g", start="first") as inbox, trio.open_nursery() as nursery:
             nursery.start_soon(lambda: inbox.run_batches(_unexpected, max_wait=60))  # type: ignore[arg-type]
-            await wait_until(lambda: len(inbox._open) == 5, what="the batch to grow")
+            await wait_until(lambda: len(inbox._subscription.dispatcher.tickets) == 5, what="the batch to grow")
             inbox.stop()
         assert offsets(cluster) in ({}, {0: 0})
         assert cluster.groups["broker-a"].sent_back == []

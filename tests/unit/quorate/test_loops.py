@@ -4,40 +4,48 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from itertools import islice, takewhile
+from textwrap import indent
 from typing import Any
 
 import pytest
 import trio
 
 import quorate
-from quorate._consume.iteration import how_left, is_loop
+from quorate._consume.iteration import AsyncIterator, BlockingIterator
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.messages import fill, offsets, take
 
 
 class Numbers:
-    """Says whether a loop began, and how it was left."""
+    """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
-    def __init__(self, said: list[Any]) -> None:
-        self.said = said
+    claim = current_task = claim_buffered = staticmethod(lambda: None)
 
-    def __aiter__(self) -> Steps:
-        self.said.append(is_loop())
-        return Steps(self.said)
+    def __init__(self):
+        self.said = []
 
+    def __aiter__(self):
+        return AsyncIterator(self)
 
-class Steps:
-    def __init__(self, said: list[Any]) -> None:
-        self.said = said
+    def __iter__(self):
+        return BlockingIterator(self)
 
-    def __aiter__(self) -> Steps:
-        return self
+    async def next(self, _timeout, _admit):
+        return object()
 
-    async def __anext__(self) -> int:
-        return 1
+    def deliver(self, ticket):
+        return ticket
 
-    def __del__(self) -> None:
-        self.said.append(how_left())
+    def begin_loop(self, _task):
+        return ()
+
+    def succeed(self, _ticket, *, continues):
+        self.said.append("next")
+        return True
+
+    def end_loop(self, _task, _ticket, how):
+        self.said.append(how)
 
 
 @asynccontextmanager
@@ -115,10 +123,73 @@ async def is_cancelled(numbers: Numbers) -> None:
     ],
 )
 async def test_how_a_loop_was_left(run: Callable[[Numbers], Awaitable[object]], how: str) -> None:
-    said: list[Any] = []
     with suppress(ValueError):
-        await run(Numbers(said))
-    assert said == [True, how]
+        await run(numbers := Numbers())
+    assert numbers.said == [how]
+
+
+WRAPPERS = ("inbox", "iter(inbox)", "enumerate(inbox)", "zip(range(9), inbox)", "map(id, inbox)", "islice(inbox, 9)")
+PROGRAMS = {
+    **{f"for m in {each}: break": "done" for each in WRAPPERS},
+    **{f"for m in {each}: return m": "done" for each in WRAPPERS},
+    **{f"for m in {each}: bad(m)": "failed" for each in WRAPPERS},
+    "for m in islice(inbox, 2): pass": "next done",
+    "for _, m in zip(range(2), inbox): pass": "next done",
+    "for m, _ in zip(inbox, range(2)): pass": "next next failed",
+    "for m in takewhile(callable, inbox): pass": "failed",
+    "for m in map(bad, inbox): pass": "failed",
+    "for m in generator(inbox): bad(m)": "failed",
+    "[id(m) for m in islice(inbox, 2)]": "next done",
+    "[bad(m) for m in islice(inbox, 2)]": "failed",
+    "list(map(bad, inbox))": "failed",
+    "list(islice(map(bad, iter(inbox)), 2))": "failed",
+    "next(map(bad, inbox))": "failed",
+    "next(iter(inbox))": "done",
+    "id(next(\n    iter(inbox),\n    None,\n))": "done",
+    "list(islice(inbox, 2))": "next done",
+    "it = iter(inbox)\nbad(next(it))": "failed",
+    "it = iter(inbox)\nwith suppress(TypeError):\n    for m in it: bad(m)\nfor m in it: bad(m)": "failed failed",
+    "await anext(aiter(inbox))": "done",
+    "it = aiter(inbox)\nbad(await anext(it))": "failed",
+    "async for m in aiter(inbox): break": "done",
+    "async for m in aiter(inbox): bad(m)": "failed",
+}
+
+
+def generator(inbox):
+    yield from inbox
+
+
+@pytest.mark.parametrize(("program", "expected"), PROGRAMS.items())
+async def test_only_a_certain_success_acknowledges_the_last_message_of_a_wrapped_loop(program, expected):
+    names = {
+        "bad": float.fromhex,
+        "islice": islice,
+        "takewhile": takewhile,
+        "generator": generator,
+        "suppress": suppress,
+    }
+    exec(f"async def run(inbox):\n  with suppress(TypeError):\n{indent(program, '    ')}", names)
+    for _ in range(70):  # until the interpreter has specialized the bytecode
+        await names["run"](inbox := Numbers())
+        assert inbox.said == expected.split()
+
+
+def test_an_assertion_that_pytest_has_rewritten_acknowledges_its_message():
+    inbox = Numbers()
+    assert next(iter(inbox)) is not None
+    assert inbox.said == ["done"]
+
+
+async def test_an_iterator_that_outlives_the_block_leaves_its_message_unacknowledged():
+    async with fake_client() as (cluster, mq):
+        fill(cluster, 3, queues=1)
+        async with mq.subscribe("t", group="g", start="first") as inbox:
+            messages = aiter(inbox)
+            with suppress(ValueError):
+                async for _ in messages:
+                    await fail()
+        assert offsets(cluster) == {0: 0}
 
 
 async def test_a_worker_that_catches_errors_around_its_loop_continues() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate import consumer
+from quorate._consume import subscription
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.messages import fill
@@ -21,9 +21,9 @@ async def test_prefetched_messages_are_returned_without_waiting() -> None:
             assert await inbox.receive(timeout=0) is None
 
 
-@pytest.mark.parametrize("look_s", [consumer.LOOK_S, 0.0], ids=["idle machine", "no time is left"])
+@pytest.mark.parametrize("look_s", [subscription.LOOK_S, 0.0], ids=["idle machine", "no time is left"])
 async def test_a_consumer_begins_to_pop_without_waiting(look_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consumer, "LOOK_S", look_s)
+    monkeypatch.setattr(subscription, "LOOK_S", look_s)
     async with fake_client(nodes=1) as (cluster, mq):
         cluster.topics["t"] = 1
         there = cluster.groups["broker-a"]

@@ -401,3 +401,26 @@ async def test_a_commit_succeeds_although_a_later_one_has_begun(tmp_path):
             for _ in range(300):
                 (await inbox.receive(timeout=5)).ack()
                 assert await inbox.persist_now()
+
+
+@pytest.mark.parametrize("content", [{"key": "a"}, {}, {"order_key": "a"}], ids=["key", "nothing", "order key"])
+@pytest.mark.parametrize("how", [{}, {"order_by": "key"}], ids=["subscription", "handler"])
+async def test_messages_without_an_order_key_cause_one_warning(tmp_path, caplog, content, how):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        for number in range(8):
+            await mq.send("events", f"a{number}", **content)
+        async with worker(namesrv, seen.handle, BY_KEY | {"order_by": None if how else "key"}, **how):
+            await wait_until(lambda: seen.count == 8)
+    assert caplog.text.count("send it with order_key=") == ("order_key" not in content)
+
+
+async def test_a_key_that_fills_the_buffer_of_its_queue_is_named(tmp_path, caplog):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "z", 3000)
+        async with worker(namesrv, partial(seen.handle, seconds=0.2)):
+            await wait_until(lambda: seen.count >= 100, limit=30, every=0.1)
+            assert [each.key for each in (await mq.admin.describe_group("g")).delayed_keys] == ["z"]
+    (warning,) = [each for each in caplog.messages if "one key fills the buffer" in each]
+    assert "key='z'" in warning

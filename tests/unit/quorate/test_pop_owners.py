@@ -204,7 +204,7 @@ async def test_a_consumer_that_pauses_for_too_long_loses_its_message_and_learns_
         worker.pause()
         assert 40 < await redelivery_s(other) < 40 + 22
         worker.resume()
-        await wait_until(lambda: not worker.message._assignment.holds(worker.message.raw))
+        await wait_until(lambda: not worker.message._ticket.source.holds(worker.message.raw))
 
 
 async def test_a_paused_consumer_keeps_its_message_if_one_of_its_connections_ends(tmp_path):
@@ -323,7 +323,7 @@ async def test_an_ordered_batch_starts_no_retry_that_was_lost_during_an_earlier_
         async with mq.subscribe("jobs", group="g", start="first", pop=True, orderly=True) as inbox:
 
             async def handle(batch):
-                calls.append([each._assignment.holds(each.raw) for each in batch])
+                calls.append([each._ticket.source.holds(each.raw) for each in batch])
                 if len(calls) == 2:  # the first pop takes only one message
                     raise LookupError
                 if len(calls) == 3:

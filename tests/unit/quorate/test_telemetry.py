@@ -23,6 +23,7 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message import Message, MessageExt
 from quorate.runtime.logs import get_logger
 from quorate.telemetry import OpenTelemetryHooks, context_of
+from tests.support.client.whole_cluster import whole_cluster
 
 GIVEN = "00-11111111111111111111111111111111-2222222222222222-01"
 
@@ -199,3 +200,14 @@ def test_without_opentelemetry_the_import_says_what_to_install(monkeypatch: pyte
     monkeypatch.delitem(sys.modules, "quorate.telemetry")
     with pytest.raises(ImportError, match=r"install 'quorate-mq\[opentelemetry\]'"):
         import_module("quorate.telemetry")
+
+
+async def test_the_log_line_of_a_failure_has_the_trace_of_its_message(collected, tmp_path, caplog, monkeypatch):
+    traces = {}
+    monkeypatch.setattr(caplog.handler, "emit", lambda line: traces.update({line.levelname: trace.get_current_span()}))
+    hooks = [OpenTelemetryHooks(tracer_provider=collected.provider)]
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv, hooks=hooks) as traced:
+        await mq.send("orders", "x", properties={"traceparent": GIVEN})
+        async with traced.subscribe("orders", group="g", start="first") as inbox:
+            await inbox.run_handler(lambda message: inbox.stop() or int(message.body))
+    assert f"{traces['ERROR'].get_span_context().trace_id:x}" == 32 * "1"

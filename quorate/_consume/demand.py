@@ -1,75 +1,16 @@
-"""The interfaces that supply a consumer with messages in pull and POP mode.
-
-Also contains `Demand`, which decides how many messages a POP request asks for.
-"""
+"""Decides how many messages a POP request asks for."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 import trio
 
-from quorate.remoting.message import MessageExt, MessageQueue
 from quorate.runtime.env import Clock
 
 RATE_WINDOW_S: Final = 0.1
 MAX_PER_POP: Final = 32
 """Maximum number of messages that brokers allow in one POP request."""
-
-
-class QueueState(Protocol):
-    """Tracks which of one queue's fetched messages are undelivered or in flight. Delivery is in offset order."""
-
-    paused_until: float
-    last_consumed_at: int
-
-    @property
-    def queue(self) -> MessageQueue: ...
-    @property
-    def waiting(self) -> Sequence[MessageExt]:
-        """The undelivered messages."""
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether another consumer has probably taken over the queue. Always False in POP mode."""
-
-    @property
-    def in_flight(self) -> int: ...
-    def may_start(self, message: MessageExt, now: float, /) -> bool:
-        """Return whether no other member can have a message of an ordered subscription at the monotonic time `now`."""
-
-    def take(self) -> MessageExt:
-        """Return the next message to deliver, and count it as in flight."""
-
-    def put_back(self, message: MessageExt) -> None:
-        """Undo `take`: put `message` back among the undelivered messages, which stay sorted by offset."""
-
-    def is_passed(self, offset: int) -> bool:
-        """Return whether a message after `offset` has been acknowledged.
-
-        If so, the unfinished message at `offset` is holding back the committed offset.
-        """
-
-
-class MessageSource(Protocol):
-    """Supplies messages to a consumer, and accepts the consumer's acknowledgements.
-
-    Implemented by `QueuePuller`, `KeySource` and `PopBatch`.
-    """
-
-    queued: bool
-    """Whether the consumer has already listed this object as having messages ready for delivery."""
-
-    @property
-    def priority(self) -> int:
-        """The priority of these messages. The consumer delivers them before a topic's messages of lower priority."""
-
-    @property
-    def state(self) -> QueueState: ...
-
-    def acknowledge(self, offset: int) -> None:
-        """Mark the in-flight message at `offset` as finished."""
 
 
 class Demand:

@@ -1,0 +1,169 @@
+"""Connects user code to a `Subscription`: claims tickets, and reports what has become of their messages.
+
+The same coroutines serve trio, asyncio and plain threads. In a plain thread they block instead of suspending.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from weakref import WeakKeyDictionary
+
+import trio
+
+from quorate._consume.message import ReceivedMessage
+from quorate._session.arguments import level_of
+
+if TYPE_CHECKING:
+    from quorate._consume.core import Left, Ticket
+    from quorate._consume.subscription import Subscription
+
+M = TypeVar("M", bound=ReceivedMessage)
+T = TypeVar("T")
+
+
+class Adapter(Generic[M]):
+    """The adapter for trio. Its subclasses in `quorate._bridge.inbox` run in the user's thread."""
+
+    def __init__(self, subscription: Subscription, message_type: Callable[..., M]) -> None:
+        self.subscription = subscription
+        self.client = subscription.client
+        self.now = subscription.client.clock.monotonic
+        self.message_type = message_type
+        self.lock: AbstractContextManager[object] = nullcontext()
+        """Held while `admit` runs."""
+        self._left: WeakKeyDictionary[Any, list[Ticket]] = WeakKeyDictionary()
+        """By task or thread, the last messages of the loops that it has left without an error."""
+
+    # ------------------------------------------------------------------------------------ what differs between threads
+
+    def post(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Have the trio thread call a function, after those that were posted earlier."""
+        function(*arguments)
+
+    def call(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> Awaitable[T]:
+        return function(*arguments)
+
+    def next(self, timeout: float | None, admit: Callable[[Ticket], bool] | None) -> Awaitable[Ticket | None]:
+        """Wait for a ticket that `admit` accepts, which keeps the others. The result is None on timeout or stop."""
+        return self.subscription.next(timeout, admit)
+
+    def more(self, limit: int) -> list[Ticket]:
+        """Return up to `limit` tickets without waiting. Call this right after `next`."""
+        return self.subscription.more(limit)
+
+    def claim_buffered(self) -> Ticket | None:
+        """Return a claimed ticket if that is cheaper than `next`."""
+        return None
+
+    def current_task(self) -> object:
+        return trio.lowlevel.current_task()
+
+    def is_cancelled(self) -> bool:
+        """Return whether the task is being cancelled in a way that `how_left` does not see."""
+        return False
+
+    # -------------------------------------------------------------------------------------------------------- starting
+
+    def claim(self, ticket: Ticket, grace_s: float = 0.0) -> bool:
+        """Return whether a message starts now. Otherwise it is given back."""
+        if ticket.claim(self.now(), grace_s):
+            return True
+        self.give_back([ticket])
+        return False
+
+    def give_back(self, tickets: Sequence[Ticket]) -> None:
+        """Have the messages that are still undecided delivered again, in order and at no cost of an attempt."""
+        if tickets := [each for each in tickets if not each.is_decided]:
+            for ticket in tickets:
+                ticket.refuse()
+            self.post(self.subscription.give_back, tickets)
+
+    def deliver(self, ticket: Ticket) -> M:
+        """Return the message of a claimed ticket, and start the user's hooks for it."""
+        message = self.message_type(ticket.raw, ticket, self)
+        if self.client.hooks is not None:
+            self.client.hooks.handling(self.subscription.group, [message]).begin()
+        return message
+
+    async def receive(self, max_messages: int, timeout: float | None) -> list[M]:
+        """Return up to `max_messages` messages, or none on timeout or stop. Raises RuntimeError after the block."""
+        self.subscription.is_unattended = False
+        if self.is_closed or (first := await self.next(timeout, self.claim)) is None:
+            if self.is_closed:
+                raise RuntimeError("the inbox is closed")
+            return []
+        return [self.deliver(each) for each in (first, *filter(self.claim, self.more(max_messages - 1)))]
+
+    @property
+    def is_closed(self) -> bool:
+        return self.subscription.is_leaving
+
+    @contextmanager
+    def running_handlers(self) -> Iterator[None]:
+        """Report the end of `run_handler` or `run_batches`, which goes unnoticed in a task that nobody awaits."""
+        subscription = self.subscription
+        subscription.runs.add(run := object())
+        subscription.is_unattended = False
+        try:
+            yield
+        except Exception as error:
+            self.client.log.error("no more messages are handled", group=subscription.group, reason=repr(error))
+            raise
+        finally:
+            subscription.runs.remove(run)
+            subscription.is_unattended = not subscription.runs
+
+    # ------------------------------------------------------------------------------------------------------- finishing
+
+    def _decide(self, ticket: Ticket) -> None:
+        if ticket.is_decided:
+            raise ValueError(f"{self.message_type(ticket.raw, ticket, self)!r} was already acknowledged or sent back")
+        ticket.is_decided = True
+
+    def ack(self, ticket: Ticket) -> None:
+        self._decide(ticket)
+        self.post(self.subscription.acknowledge, ticket)
+
+    def nak(self, ticket: Ticket, delay: float | timedelta | None) -> None:
+        level = 0 if delay is None else level_of(delay)
+        self._decide(ticket)
+        ticket.level = level
+        self.post(
+            self.subscription.return_soon, ticket, delay.total_seconds() if isinstance(delay, timedelta) else delay
+        )
+
+    async def send_back(self, ticket: Ticket, level: int) -> None:
+        self._decide(ticket)
+        ticket.level = level
+        self.post(self.subscription.return_soon, ticket)  # in a task of its own, which a cancellation does not end
+        await self.call(self.subscription.wait_returned, ticket)
+
+    def succeed(self, ticket: Ticket, *, continues: bool) -> bool:
+        """Acknowledge a handled message, unless user code has. Return False if it must be sent back instead.
+
+        `continues` means that the caller asks for its next message at once.
+        """
+        if ticket.level is None and not ticket.is_decided:
+            self.subscription.acknowledge(ticket)
+        return ticket.is_decided
+
+    def abandon(self, ticket: Ticket, how: Left) -> None:
+        """Have an interrupted message delivered again. A finalizer may call this."""
+        if not ticket.is_decided:
+            ticket.how_left = how
+            self.subscription.abandoned.append(ticket)
+
+    def begin_loop(self, task: object) -> Sequence[Ticket]:
+        """Return the messages that the earlier loops of a task or thread have left to be finished."""
+        self.subscription.is_unattended = False
+        return self._left.pop(task, ())
+
+    def end_loop(self, task: object, ticket: Ticket, how: Left) -> None:
+        if (how := "cancelled" if self.is_cancelled() else how) != "done":
+            self.abandon(ticket, how)
+        elif not ticket.is_decided:
+            ticket.how_left = "done"
+            self._left.setdefault(task, []).append(ticket)

@@ -1,0 +1,280 @@
+"""Decides when a fetched message may start, for every way of consuming. Has no I/O or clock.
+
+A message waits in a *lane*: its key with order by key, and otherwise its queue or POP response. `Dispatcher.reserve`
+takes it out with a `Ticket`, which may then wait in a buffer or a batch. User code gets it only after `Ticket.claim`.
+
+**The first message of a lane may start if its source allows it, the consumer has not stopped, and the lane is neither
+paused nor, if it is ordered, in use.** Whatever withdraws that permission voids all unclaimed tickets of the source for
+good, so no ticket can overtake one that was refused.
+
+Only the trio thread may call this module, except where a method says otherwise.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from quorate.hooks import Handling, Interceptor
+    from quorate.remoting.message import MessageExt, MessageQueue
+
+Left = Literal["done", "failed", "cancelled"]
+
+
+def insert_in_order(waiting: deque[MessageExt], message: MessageExt) -> None:
+    """Insert a message among messages that are sorted by offset, unless one of them has its offset."""
+    offset = message.queue_offset
+    place = next((place for place, each in enumerate(waiting) if each.queue_offset >= offset), len(waiting))
+    if place == len(waiting) or waiting[place].queue_offset != offset:
+        waiting.insert(place, message)
+
+
+class Lane:
+    """Messages that start in the order of their offsets."""
+
+    __slots__ = ("error", "in_flight", "is_listed", "key", "paused_until", "source", "waiting")
+
+    def __init__(self, source: MessageSource, key: Hashable) -> None:
+        self.source = source
+        self.key = key
+        self.waiting: deque[MessageExt] = deque()
+        self.in_flight = 0
+        """The number of tickets that are reserved, running, or returning to the broker."""
+        self.paused_until = 0.0
+        self.is_listed = False
+        self.error = ""
+        """The exception of the last attempt, if the first message has failed."""
+
+
+class Reservation(dict["Ticket", bool]):
+    """The unclaimed tickets of a source, oldest first. The thread that removes a ticket decides what becomes of it."""
+
+    is_refused = False
+
+
+class Ticket:
+    """One delivery of a message."""
+
+    started_at: float | None = None
+    following: Ticket | None = None
+    """The lane's next ticket, if it was reserved ahead. Whoever finishes this one successfully may take it."""
+
+    # The adapters keep their notes here. They have no effect on when a message starts.
+    is_decided = False
+    """Whether the message has been acknowledged or given back, even if the trio thread does not know yet."""
+    returned: Awaitable[None] | None = None
+    """Completes when the attempt to send the message back has ended."""
+    level: int | None = None
+    """The delay level with which user code wants the message to be sent back."""
+    error: tuple[str, str] | None = None
+    """The type and the text of the exception that the handler raised."""
+    failed_in_batch = False
+    """Whether that exception may have been caused by another message."""
+    how_left: Left | None = None
+    """How the loop or the handler ended that has left the message unfinished."""
+    handling: Interceptor[Handling] | None = None
+    key: object = None
+    """The result of the `order_by` function of `run_handler`, or its exception."""
+
+    def __init__(self, raw: MessageExt, lane: Lane, source: MessageSource) -> None:
+        self.raw = raw
+        self.lane = lane
+        self.source = source
+        self.epoch = source.epoch
+        self._reservation = source.reserved
+
+    def claim(self, now: float, grace_s: float = 0.0) -> bool:
+        """Return whether the message starts now, at most `grace_s` after a stop. Any thread may call this, once.
+
+        After a refusal, have the trio thread call `MessageSource.give_back`.
+        """
+        reservation, source = self._reservation, self.source
+        if now >= source.dispatcher.stopped_at + grace_s or not source.may_start(self.raw, now):
+            reservation.is_refused = True
+        if reservation.is_refused or not reservation.pop(self, False):
+            return False
+        self.started_at = now
+        return True
+
+    def close(self) -> bool:
+        """Take the message from user code, and return False if that has already happened."""
+        self.is_decided = True
+        if self.handling is not None:
+            self.handling.end()
+        return self.returned is None and self in self.source.dispatcher.tickets
+
+    def refuse(self) -> None:
+        """Keep later tickets from starting until this one has been given back. Any thread may call this."""
+        (self._reservation if self.started_at is None else self.source.reserved).is_refused = True
+
+
+class MessageSource(ABC):
+    """The fetched and unfinished messages of one queue."""
+
+    priority = 0
+    """The messages start before those of the same topic with a lower priority."""
+
+    def __init__(self, dispatcher: Dispatcher, queue: MessageQueue) -> None:
+        self.dispatcher = dispatcher
+        self.queue = queue
+        self.lanes: dict[Hashable, Lane] = {}
+        self.reserved = Reservation()
+        self.in_flight = 0
+        self.epoch = 0
+        """Counts the resets. A call from an earlier epoch keeps its lane in use, and finishes nothing."""
+        self.last_consumed_at = 0
+
+    @abstractmethod
+    def may_start(self, message: MessageExt, now: float) -> bool:
+        """Return whether this member may handle a message at the monotonic time `now`. Any thread may call this."""
+
+    @abstractmethod
+    def _finished(self, offset: int) -> None: ...
+
+    def is_passed(self, offset: int) -> bool:
+        """Return whether an unfinished message keeps the stored progress from covering a later, finished one."""
+        return False
+
+    def reserve(self, lane: Lane) -> Ticket:
+        ticket = Ticket(lane.waiting.popleft(), lane, self)
+        self.reserved[ticket] = self.dispatcher.tickets[ticket] = True
+        lane.in_flight += 1
+        self.in_flight += 1
+        return ticket
+
+    def reserve_behind(self, last: Ticket) -> Ticket | None:
+        """Reserve the next message of an ordered lane, whose `last` ticket is unclaimed. A retry stays alone."""
+        waiting = last.lane.waiting
+        if not waiting or last not in self.reserved or last.following is not None:
+            return None
+        return None if last.raw.reconsume_times or waiting[0].reconsume_times else self.reserve(last.lane)
+
+    def reserve_ahead(self, last: Ticket, count: int) -> None:
+        """Reserve up to `count` messages behind `last`, each as the `following` ticket of the one before it."""
+        while count and (ticket := self.reserve_behind(last)) is not None:
+            last.following, last, count = ticket, ticket, count - 1
+
+    def finish(self, ticket: Ticket) -> None:
+        """Record that a started message was handled, or that the broker has taken it back."""
+        if ticket.following in self.reserved:
+            self.void()
+        if ticket.epoch == self.epoch:
+            ticket.lane.error = ""
+            self._finished(ticket.raw.queue_offset)
+        self._end(ticket)
+
+    def retry(self, ticket: Ticket, due_at: float) -> None:
+        """Count a failed attempt, and return the message to its lane, which pauses until `due_at`."""
+        if ticket.following in self.reserved:
+            self.void()
+        if ticket.epoch == self.epoch:
+            ticket.raw.reconsume_times += 1
+            ticket.lane.error = ": ".join(ticket.error or ())
+            self.dispatcher.pause(ticket.lane, due_at)
+        self._put_back(ticket)
+
+    def give_back(self, ticket: Ticket) -> None:
+        """Return a refused, unwanted or cancelled message to its lane. A void ticket is ignored."""
+        if ticket in self.dispatcher.tickets:
+            self.void()
+        if ticket in self.dispatcher.tickets:
+            self._put_back(ticket)
+
+    def void(self) -> None:
+        """Return the messages of all unclaimed tickets to their lanes."""
+        reserved, self.reserved = self.reserved, Reservation()
+        reserved.is_refused = True
+        with suppress(KeyError):  # another thread may have claimed the last one
+            while reserved:
+                self._put_back(reserved.popitem()[0])
+
+    def offer(self) -> None:
+        """Call this when `may_start` may have become true."""
+        for lane in self.lanes.values():
+            self.dispatcher.offer(lane)
+
+    def _put_back(self, ticket: Ticket) -> None:
+        if ticket.epoch == self.epoch:
+            insert_in_order(ticket.lane.waiting, ticket.raw)
+        self._end(ticket)
+
+    def _end(self, ticket: Ticket) -> None:
+        lane = ticket.lane
+        del self.dispatcher.tickets[ticket]
+        lane.in_flight -= 1
+        self.in_flight -= 1
+        if lane.waiting:
+            if not lane.is_listed:
+                self.dispatcher.offer(lane)
+        elif not lane.in_flight:
+            del self.lanes[lane.key]
+        if not self.in_flight:
+            self._became_idle()
+
+    def _became_idle(self) -> None:  # noqa: B027
+        """Called when the last ticket in flight has ended."""
+
+
+class Dispatcher:
+    """Takes messages from the lanes of one consumer in turn."""
+
+    def __init__(
+        self, on_ready: Callable[[], None], on_pause: Callable[[Lane, float], None], *, is_ordered: bool
+    ) -> None:
+        """`on_ready` is called when `reserve` may succeed. `on_pause(lane, time)` asks for a `wake` at that time."""
+        self.is_ordered = is_ordered
+        self.tickets: dict[Ticket, bool] = {}
+        """The tickets in flight, oldest first."""
+        self.ready: deque[Lane] = deque()
+        self.stopped_at = math.inf
+        self._on_ready = on_ready
+        self._on_pause = on_pause
+
+    def reserve(self, now: float) -> Ticket | None:
+        """Return a ticket for the next message that may start, if there is one."""
+        ready = self.ready
+        while ready and now < self.stopped_at:
+            lane = ready.popleft()
+            lane.is_listed = False
+            if self._is_free(lane) and lane.source.may_start(lane.waiting[0], now):
+                ticket = lane.source.reserve(lane)
+                if lane.waiting and not self.is_ordered:
+                    self._list(lane)
+                return ticket
+        return None
+
+    def _is_free(self, lane: Lane) -> bool:
+        return not (not lane.waiting or lane.paused_until or (self.is_ordered and lane.in_flight))
+
+    def offer(self, lane: Lane) -> None:
+        if not lane.is_listed and self._is_free(lane):
+            self._list(lane)
+            self._on_ready()
+
+    def _list(self, lane: Lane) -> None:
+        lane.is_listed = True
+        self.ready.append(lane)
+        if priority := lane.source.priority:
+            for each in [each for each in self.ready if each.source.priority < priority]:
+                if each.source.queue.topic == lane.source.queue.topic:
+                    self.ready.remove(each)
+                    self.ready.append(each)
+
+    def pause(self, lane: Lane, until: float) -> None:
+        if until > lane.paused_until:
+            lane.paused_until = until
+            self._on_pause(lane, until)
+
+    def wake(self, lane: Lane, now: float) -> None:
+        if lane.paused_until <= now:
+            lane.paused_until = 0.0
+            self.offer(lane)
+
+    def stop(self, now: float) -> None:
+        """Start no further message. Any thread, and a signal handler, may call this."""
+        self.stopped_at = min(self.stopped_at, now)

@@ -1,0 +1,54 @@
+"""An exhaustive search of the consumer's delivery core, and the faults that it must find."""
+
+import pytest
+
+from chaos.selftest.injection import reword
+from quorate._consume.assigned_queue import AssignedQueue
+from quorate._consume.core import Dispatcher, MessageSource, Ticket
+from quorate._consume.pop import PopBatch
+from tests.support.client.core_search import MODES, search
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_every_interleaving_with_one_disturbance_keeps_the_invariants(mode):
+    assert search(MODES[mode], "aa", 1) > 50
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("mode", MODES)
+def test_every_interleaving_with_two_disturbances_keeps_the_invariants(mode):
+    """Without an order, messages are independent, so a third one adds only permutations."""
+    assert search(MODES[mode], "aba" if MODES[mode].order else "ab", 2) > 500
+
+
+FAULTS = {
+    "a refusal is not final": ("handler by key", "skips", Ticket, "refuse", "is_refused = True", "is_refused = False"),
+    "a batch starts after its lock": (
+        "orderly in batches", "without permission", Ticket, "claim", " or not source.may_start(self.raw, now)", "",
+    ),
+    "a retry shares its batch": (
+        "by key in batches", "not alone", MessageSource, "reserve_behind",
+        "last.raw.reconsume_times or waiting[0].reconsume_times", "False",
+    ),
+    "a busy lane goes on": ("orderly", "skips", Dispatcher, "_is_free", "self.is_ordered and", "False and"),
+    "traffic delays a hand-over": ("by key", "traffic", AssignedQueue, "fetched", "self.is_draining", "False"),
+    "commits overlap": ("by key", "overlap", AssignedQueue, "next_request", "self._request is not None or ", ""),
+    "a queue moves during a call": (
+        "handler by key", "during a call", AssignedQueue, "unassign", "self.void()", "self.is_exclusive = False",
+    ),
+    "a lock is renewed unchecked": (
+        "by key", "without permission", AssignedQueue, "renewed", "self.suspend()", "self.offer()",
+    ),
+    "an ordered pop starts after its lease": (
+        "orderly pop in batches", "without permission", PopBatch, "may_start", "self._member.held_until(lease)", "9",
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_search_finds_a_fault(monkeypatch, fault):
+    mode, expected, owner, name, *change = FAULTS[fault]
+    reword(monkeypatch, owner, name, change)
+    with pytest.raises(AssertionError, match=expected):
+        search(MODES[mode], "aa", 1)

@@ -1,0 +1,67 @@
+"""Queues move between members quickly, and no message overtakes another meanwhile."""
+
+import pytest
+import trio
+
+from tests.support import virtual
+from tests.support.client.events import BY_KEY, Seen, send_events, worker
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+PULL = {"group": "g", "start": "first"}
+
+
+def queues_of(inbox):
+    return [queue for queue in inbox.queues if queue.topic == "events"]
+
+
+@pytest.mark.parametrize("mode", [BY_KEY, PULL | {"orderly": True}], ids=["by key", "orderly"])
+async def test_a_retried_batch_keeps_its_order_while_a_member_joins_and_leaves(tmp_path, mode):
+    seen, keys, failures = Seen(), "abcdefgh", [ValueError]
+
+    async def handle(messages):
+        if failures:
+            await send_events(mq, keys, 5, first=10)
+            raise failures.pop()
+        for message in messages:
+            await seen.handle(message, 0.3)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, keys, 10, queues=2)
+        async with worker(namesrv, handle, mode, max_messages=200):
+            await wait_until(lambda: seen.count)
+            async with mq.subscribe("events", **mode):
+                await trio.sleep(3)
+            await wait_until(lambda: seen.count == 120, limit=60, every=0.1)
+    seen.check(15)
+
+
+async def test_traffic_does_not_delay_a_hand_over(tmp_path, monkeypatch):
+    monkeypatch.setattr(virtual, "LATENCY_S", 0.005)
+    seen = Seen()
+
+    async def send():
+        for number in range(1, 10_000):
+            for key in "ab":
+                await mq.send_soon("events", f"{key}{number}", order_key=key)
+                await trio.sleep(0.005)
+
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), trio.open_nursery() as nursery:
+        await cluster.nodes[await cluster.leader()].registration.routed.wait()
+        await send_events(mq, "ab", 1, queues=2)
+        async with worker(namesrv, seen.handle):
+            await wait_until(lambda: seen.count == 2)
+            nursery.start_soon(send)
+            async with worker(namesrv, seen.handle) as (_, second):
+                await wait_until(lambda: queues_of(second), limit=2)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("mode", [BY_KEY, PULL], ids=["by key", "plain"])
+async def test_a_member_opens_many_queues_at_once(tmp_path, monkeypatch, mode):
+    monkeypatch.setattr(virtual, "LATENCY_S", 0.01)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await cluster.nodes["n0"].registration.routed.wait()
+        await mq.admin.create_topic("events", queues=256)
+        async with mq.subscribe("events", **mode) as inbox:
+            await wait_until(lambda: len(queues_of(inbox)) == 256, limit=1)
