@@ -10,7 +10,8 @@ A pop that names an owner is logged with an endless invisible time, and the lead
 
 Queue locks that name an owner end in the same way (see `broker.state.locks`).
 
-Only the leases are replicated. A new leader learns the rest from the members' reports.
+The leases are replicated, and so is the end of an owner whose locks must outlast it. A new leader learns the rest from
+the members' reports.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from broker.access.service import AccessService
 from broker.cluster.health import BrokerHealth
 from broker.loop import NodeLoop
 from broker.peer_messages import OWNERS_ATTACHED, OWNERS_DETACHED, broadcast
+from broker.peer_versions import GONE_OWNERS_SINCE
 from broker.pop.ack import AckService
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.changes import IdleWait
@@ -254,7 +256,11 @@ class OwnerService:
                 if self._access.is_enforcing and now < self._recheck_until:
                     self._release_denied(token)
                 is_present = self._presence.is_present(token, now)
-                if not is_present:
+                if is_present is not None and not state.raft.older_members(GONE_OWNERS_SINCE):
+                    self._locks.set_gone(token, not is_present)
+                if is_present is None and self._locks.is_gone(token):
+                    self._locks.release_expired(token)
+                elif not is_present:
                     self._check(token, -math.inf if is_present is False else missing.get(token, now), now)
 
     def _release_denied(self, token: str) -> None:

@@ -8,6 +8,7 @@ once the lease is over and the owner has gone, or renews its other locks without
 
 A new leader does not know the expiry times, so it gives every lock a new lease. A failover therefore never lets two
 clients hold one lock. These leases last at most 35 s (`CLIENT_LEASE_S`), so that the locks of dead clients expire soon.
+A lock whose owner was logged as gone gets none. A renewal would be logged too, so its lease counts from the mark.
 """
 
 from __future__ import annotations
@@ -43,11 +44,13 @@ class Holder(NamedTuple):
     user: str = ""
     host: str = ""
     """The principal whose rights the owner needs. Empty without access control."""
+    is_gone: bool = False
+    """Whether the owner has lost its last connection, and has not renewed the lock since."""
 
     @property
     def fields(self) -> list[Any]:
-        """The holder's part of a row. Without an owner, it has the form that releases before 0.6.0 read."""
-        return list(self) if self.owner else [self.client_id]
+        """The holder's part of a row. It omits unused fields, which earlier releases cannot read."""
+        return list(self if self.is_gone else self[:-1]) if self.owner else [self.client_id]
 
 
 class QueueLocks:
@@ -63,6 +66,8 @@ class QueueLocks:
         self._lease_s = lease_s
         self._holders: PendingTable[LockKey, Holder] = PendingTable()
         self._leases: dict[LockKey, float] = {}
+        self._gone_at: dict[LockKey, float] = {}
+        """When this node learnt of each committed `Holder.is_gone`, which was after the lock's last renewal."""
         self.owned: dict[str, dict[LockKey, Holder]] = {}
         """The committed locks of each owner."""
 
@@ -89,8 +94,8 @@ class QueueLocks:
             holder = self._holders.get_pending(key)
             if holder is not None and holder[:2] == asking[:2]:
                 self._leases[key] = until
-                if self._holders.is_pending(key):
-                    # The lock is not committed yet. Log it again, so that the response waits for the commit.
+                if holder.is_gone or self._holders.is_pending(key):
+                    # The next leader might not honour this renewal. Log it, so that the response waits for the commit.
                     changes.append([*key, *asking.fields])
             elif holder is None or (not holder.owner and self._is_free_for(client_id, key, holder, now)):
                 changes.append([*key, *asking.fields])
@@ -125,6 +130,20 @@ class QueueLocks:
         expired = [key for key in owned if self._leases.get(key, 0.0) <= now and not self._holders.is_pending(key)]
         if expired:
             self._propose([[*key, None] for key in expired], ignore_result)
+
+    def set_gone(self, owner: str, is_gone: bool) -> None:
+        """Log for later leaders that an owner has gone, or is back. Has an effect only on the leader."""
+        changes = [
+            [*key, *holder._replace(is_gone=is_gone).fields]
+            for key, holder in self.owned.get(owner, {}).items()
+            if holder.is_gone != is_gone and not self._holders.is_pending(key)
+        ]
+        if changes:
+            self._propose(changes, ignore_result)
+
+    def is_gone(self, owner: str) -> bool:
+        """Return whether an owner has locks, and all of them say that it has gone."""
+        return owner in self.owned and all(holder.is_gone for holder in self.owned[owner].values())
 
     def unlock(self, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done) -> None:
         """Release those of `queues` that the client holds. `done` is called after the commit."""
@@ -184,7 +203,7 @@ class QueueLocks:
         self._leases = {
             key: now + (OWNED_LOCK_S if (holder := self._holders.get_pending(key)) and holder.owner else lease_s)
             for key in (*self._holders.committed, *self._holders.pending_keys())
-        }
+        } | {key: at + OWNED_LOCK_S for key, at in self._gone_at.items() if not self._holders.is_pending(key)}
 
     # --------------------------------------------------------------------------------------------------- state machine
 
@@ -212,6 +231,7 @@ class QueueLocks:
 
     def _unindex(self, key: LockKey) -> None:
         if (holder := self._holders.get(key)) is not None and holder.owner:
+            self._gone_at.pop(key, None)
             del self.owned[holder.owner][key]
             if not self.owned[holder.owner]:
                 del self.owned[holder.owner]
@@ -222,6 +242,8 @@ class QueueLocks:
                 self._leases.pop(key, None)
         elif holder.owner:
             self.owned.setdefault(holder.owner, {})[key] = holder
+            if holder.is_gone:
+                self._gone_at[key] = self._monotonic()
 
     def discard(self, rows: list[LockRow]) -> None:
         for group, topic, queue_id, *_holder in reversed(rows):
@@ -244,7 +266,7 @@ class QueueLocks:
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
         self._holders = PendingTable()
-        self._leases, self.owned = {}, {}
+        self._leases, self._gone_at, self.owned = {}, {}, {}
         for group, topic, queue_id, *holder in snapshot or ():
             self._holders.committed[group, topic, queue_id] = Holder(*holder)
             self._index((group, topic, queue_id))
