@@ -16,6 +16,7 @@ from namesrv.health import NamesrvHealth
 from namesrv.registry import Change, Registry
 from namesrv.route_manager import EXPIRY_S, DeltaMismatch, Ignored, Registration, Rejected, RouteManager
 from quorate.remoting.bodies import (
+    DOWN_QUEUES_OF,
     GROUP_ADDRESS,
     WITH_DOWN_MEMBERS,
     WITH_LEADERS,
@@ -291,6 +292,8 @@ class Processors:
                 ResponseCode.TOPIC_NOT_EXIST,
                 remark=f"No topic route info in name server for the topic: {topic}",
             )
+        if DOWN_QUEUES_OF in request.ext:
+            route.down_queues = self._routes.down_queues(require(request.ext, DOWN_QUEUES_OF, str))
         if WITH_DOWN_MEMBERS in request.ext:
             for broker in route.broker_datas:
                 broker.down_addrs = self._routes.down_members(broker.broker_name, self._now())

@@ -30,6 +30,7 @@ _TERMS_KEPT = 1_000
 DOWN_MEMBER_S = 3_600.0
 """How long after its last heartbeat a broker still counts as a member of its Raft group that is down."""
 _DOWN_MEMBERS_KEPT = 4
+_DOWN_GROUPS_KEPT = 64
 
 
 @frozen
@@ -160,6 +161,8 @@ class RouteManager:
         self._clusters: dict[str, dict[str, None]] = {}  # ordered sets of broker names
         self._live: dict[tuple[str, str], LiveBroker] = {}
         self._leader_terms: dict[str, int] = {}
+        self._down: dict[str, dict[str, int]] = {}
+        """The number of writable queues by topic of each Raft group that has left the routes, oldest first."""
         self._wiped: frozenset[str] = frozenset()
 
     # ---------------------------------------------------------------------------------------------------- registration
@@ -301,6 +304,8 @@ class RouteManager:
         group.topics_version = registration.data_version
         group.held_version = (registration.topics_version or "") if until is None else ""
         group.next_part = until
+        if until is None:
+            self._down.pop(name, None)
         group.is_edited = group.is_edited and not (is_full and not after)
         for topic, config in registration.topics.items():
             if (queues := self._topics.get(topic)) is None:
@@ -355,7 +360,15 @@ class RouteManager:
         if not group.addresses:
             del self._groups[live.broker_name]
             self._leave_cluster(live.broker_name, group)
+            self._remember_queues(live.broker_name)
             self._drop_queues(live.broker_name, list(self._topics))
+
+    def _remember_queues(self, name: str) -> None:
+        for topic, queues in self._topics.items():
+            if (own := queues.get(name)) is not None:
+                self._down.setdefault(name, {})[topic] = own.write_queue_nums if own.perm & PERM_WRITE else 0
+        if len(self._down) > _DOWN_GROUPS_KEPT:
+            del self._down[next(iter(self._down))]
 
     def _leave_cluster(self, broker_name: str, group: _Group) -> None:
         names = self._clusters.get(group.cluster)
@@ -468,6 +481,12 @@ class RouteManager:
             if last_seen + DOWN_MEMBER_S > now and self._is_free_for(broker_name, group.cluster, address)
         ]
 
+    def down_queues(self, topic: str) -> dict[str, int]:
+        """Return `TopicRouteData.down_queues`. A Raft group is known once its leader has registered all topics."""
+        up = [name for name, group in self._groups.items() if group.topics_version and group.next_part is None]
+        down = {name: counts.get(topic, 0) for name, counts in self._down.items()}
+        return down | dict.fromkeys([*up, *sorted(self._wiped)], 0)
+
     def _is_free_for(self, broker_name: str, cluster: str, address: str) -> bool:
         """Return whether no broker of another Raft group has taken over the address."""
         live = self._live.get((cluster, address))
@@ -558,11 +577,13 @@ class RouteManager:
         return self.topic_count(broker_name)
 
     def topic_count(self, broker_name: str) -> int:
-        return sum(broker_name in queues for queues in self._topics.values())
+        return len(self._down.get(broker_name, ())) or sum(broker_name in queues for queues in self._topics.values())
 
     def delete_topic(self, topic: str, cluster: str | None = None) -> None:
         """Remove a topic's route, or only its queues in `cluster`. A later broker registration can restore the
         route."""
+        for counts in self._down.values():
+            counts.pop(topic, None)
         queues = self._topics.get(topic)
         if queues is None:
             return

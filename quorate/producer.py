@@ -133,7 +133,7 @@ def in_order_of(key: Text) -> Choice:
     topic is expected to get, so the choice stays the same after the topic is created.
     """
     selector = by_key(key)
-    return lambda route, message: selector(route.writable, message)
+    return lambda route, message: selector(route.selectable, message)
 
 
 class Preferred(MessageQueue, frozen=True):
@@ -641,7 +641,7 @@ class _Send:
         """
         self.body = self.producer._complete(self.message, self.batch)
         if self.selector is not None:
-            queue = self.selector(route.writable, self.message)
+            queue = self.selector(route.selectable, self.message)
             if not isinstance(queue, MessageQueue):
                 raise InvalidArgument(f"a selector must return one of the queues that it is given, not {queue!r}")
             self._choose(queue)
@@ -714,6 +714,8 @@ class _Send:
         """
         elsewhere = len(route.members) > 1 and self.chosen is None and len(self.failed_groups) < RETRIES_ELSEWHERE
         self.failed_groups.append(target.broker_name)
+        if target.broker_name not in route.members and not self.problems:
+            self.problems.append(f"Raft group {target.broker_name} is down, or does not have the topic")
         with self.clock.move_on_at(self.deadline):
             await self.producer.refresh_route(self.message.topic, self.problems)
             if not elsewhere:

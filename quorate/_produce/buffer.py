@@ -330,7 +330,7 @@ class SendBuffer:
             with self._clock.move_on_at(deadline):
                 await self.producer.refresh_route(lane.topic, [])
                 route = self.client.routes.known(lane.topic)
-                if route is not None and route.writable and lane.queue not in route.writable:
+                if route is not None and route.writable and lane.queue not in route.selectable:
                     return True
                 await self._clock.sleep(self.client.retry_pause())
         return False

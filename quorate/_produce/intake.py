@@ -123,7 +123,7 @@ def _choice_of(queue: MessageQueue | None, selector: Selector | None, order_key:
     if order_key is not None:
         return in_order_of(text_of("an order key", order_key))
     if selector is not None:
-        return lambda route, message: selector(route.writable, message)
+        return lambda route, message: selector(route.selectable, message)
     if not isinstance(queue, MessageQueue):
         raise InvalidArgument(f"queue must be a MessageQueue, as in `MessageQueue(topic, broker_name, {queue!r})`")
     return None

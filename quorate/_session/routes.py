@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import trio
-from attrs import field, frozen
+from attrs import Factory, evolve, field, frozen
 
 from quorate.errors import AccessDenied, CertificateError, NoRoute, NoTopic, QuorateError, RequestRefused, refusal
-from quorate.remoting.bodies import WITH_LEADERS, TopicRouteData, decode_topic_route
+from quorate.remoting.bodies import DOWN_QUEUES_OF, WITH_LEADERS, TopicRouteData, decode_topic_route
 from quorate.remoting.codes import (
     CONTROL_PLANE_STALE,
     MASTER_ID,
@@ -55,6 +55,8 @@ class TopicRoute:
     fetched_at: float = field(eq=False)
     provisional: bool = False
     """True if the topic does not exist yet, so its queues are predicted from RocketMQ's template topic, TBW102."""
+    selectable: tuple[MessageQueue, ...] = Factory(lambda route: route.writable, takes_self=True)
+    """The queues among which keys and selectors choose: `writable`, and those of Raft groups that are down."""
 
     def leader(self, broker_name: str) -> str | None:
         """Return the address of a Raft group's leader, or None if the name server knew none."""
@@ -94,6 +96,18 @@ def route_of(topic: str, data: TopicRouteData, fetched_at: float, *, provisional
         if queues.perm & PERM_READ:
             readable += [MessageQueue(topic, name, number) for number in range(queues.read_queue_nums)]
     return TopicRoute(topic, tuple(sorted(writable)), tuple(sorted(readable)), members, fetched_at, provisional)
+
+
+def _with_down_queues(route: TopicRoute, counts: Mapping[str, int] | None, before: TopicRoute | None) -> TopicRoute:
+    """Keep the queues of Raft groups that are down selectable, because every key would move without them."""
+    if counts is None:  # this name server cannot tell an outage from a removal
+        return route
+    down = {MessageQueue(route.topic, name, number) for name, count in counts.items() for number in range(count)}
+    if before is not None and not before.provisional:  # a restarted name server has yet to learn of some groups
+        known = {*counts, *(queue.broker_name for queue in route.writable)}
+        down |= {queue for queue in before.selectable if queue.broker_name not in known}
+    up = () if route.provisional else route.writable
+    return evolve(route, selectable=tuple(sorted({*up, *down}))) if down else route
 
 
 class _Lookup:
@@ -247,30 +261,30 @@ class RouteCache:
         now = self._clock.monotonic()  # other errors mean an invalid name, which must not be polled
         self._wanted.setdefault(topic, now)
         self._missing.pop(topic, None)
+        route = self._routes.get(topic)
         if data is not None:
             self._lost.pop(topic, None)
-            return route_of(topic, data, now)
-        route = self._routes.get(topic)
+            return _with_down_queues(route_of(topic, data, now), data.down_queues, route)
         if route is not None and not route.provisional and now < self._lost.setdefault(topic, now) + KEPT_S:
             raise NoTopic(f"no name server knows topic {topic} any more")
         self._lost.pop(topic, None)
         if for_publish:
-            template = await self.ask_name_server(SYSTEM_TOPIC_TEMPLATE)
+            template = await self.ask_name_server(SYSTEM_TOPIC_TEMPLATE, template_for=topic)
             if template is not None:
                 route = route_of(topic, template, self._clock.monotonic(), provisional=True)
                 if route.writable:
-                    return route
+                    return _with_down_queues(route, template.down_queues, None)
         self._routes.pop(topic, None)
         self._missing[topic] = None
         if len(self._missing) > MISSING_MAX:
             self.forget(next(iter(self._missing)))
         raise NoTopic(f"no name server knows topic {topic}")
 
-    async def ask_name_server(self, topic: str) -> TopicRouteData | None:
+    async def ask_name_server(self, topic: str, *, template_for: str = "") -> TopicRouteData | None:
         """Query the name servers for a topic's route. Returns None if none knows the topic. Raises NoRoute."""
         response = await self.ask_name_servers(
             RequestCode.GET_ROUTEINFO_BY_TOPIC,
-            {"topic": topic, "acceptStandardJsonOnly": True, WITH_LEADERS: True},
+            {"topic": topic, "acceptStandardJsonOnly": True, WITH_LEADERS: True, DOWN_QUEUES_OF: template_for or topic},
             accept=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST),
             is_known=lambda response: response.code == ResponseCode.SUCCESS,
         )

@@ -372,6 +372,8 @@ WITH_LEADERS = "withLeaders"
 
 Quorate's clients and brokers set it, because they switch to another member by themselves.
 """
+DOWN_QUEUES_OF = "downQueuesOf"
+"""A header field of GET_ROUTEINFO_BY_TOPIC: the topic for which to set `TopicRouteData.down_queues`."""
 GROUP_ADDRESS = "groupAddress"
 """A header field of REGISTER_BROKER: the address of the load balancer in front of the broker's Raft group."""
 
@@ -410,6 +412,8 @@ class TopicRouteData(Body):
     filter_server_table: dict[str, list[str]] = {}
     order_topic_conf: str | None = None
     topic_queue_mapping_by_broker: dict[str, Any] | None = None
+    down_queues: dict[str, int] | None = None
+    """For each Raft group that the name server knows, how many writable queues are missing because it is down."""
 
 
 class ClusterInfo(Body):
