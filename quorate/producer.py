@@ -105,13 +105,17 @@ _STATUS = {
 }
 
 
-def by_key(key: Text) -> Selector:
+def by_key(key: Text, *, java: bool = False) -> Selector:
     """Return a `selector` that picks a queue by hashing `key`.
 
-    The same key always selects the same queue, as long as the number of queues is unchanged.
+    The same key always selects the same queue, as long as the number of queues is unchanged. It is the queue of the
+    same `order_key`, or with `java`, the one that Java's `SelectMessageQueueByHash` selects.
     """
     text = text_of("a key", key)
     code = java_hash(text)
+    if java and isinstance(key, int):  # the hash code of an Integer, or else of a Long
+        code = key if -(2**31) <= key < 2**31 else ((key ^ key >> 32) + 2**31) % 2**32 - 2**31
+    code = abs(code) if java else code
 
     def select(queues: Sequence[MessageQueue], message: Message) -> MessageQueue:
         message.properties[PROPERTY_SHARDING_KEY] = text

@@ -485,3 +485,15 @@ async def test_producers_introduce_themselves_to_leaders_only() -> None:
         await wait_until(lambda: nodes[0].heartbeats, what="a heartbeat")
         assert [data.group_name for data in nodes[0].heartbeats[-1].producer_data_set] == ["pg"]
         assert not nodes[1].heartbeats
+
+
+@pytest.mark.parametrize(
+    ("key", "index"),
+    # The hash code of the second key is -2**31, and that of the last one is 1 ^ 2.
+    [("a", 97 % 7), ("polygenelubricants", 2), (10, 3), (-10, 3), (2**32 + 2, 3)],
+)
+def test_a_java_selector_agrees_with_select_message_queue_by_hash(key: str | int, index: int) -> None:
+    queues, message = [quorate.MessageQueue("t", "a", each) for each in range(7)], quorate.Message(topic="t", body=b"")
+    assert quorate.by_key(key, java=True)(queues, message) == queues[index]
+    assert message.properties == {"__SHARDINGKEY": str(key)}
+    assert quorate.by_key("polygenelubricants")(queues, message) == queues[5]
