@@ -20,6 +20,7 @@ from amqp.exceptions import RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
 from attrs import Factory, define
 from celery._state import _get_active_apps
+from celery.backends.rpc import RPCBackend
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
@@ -55,6 +56,7 @@ Envelope = dict[str, Any]
 
 UNLIMITED_PREFETCH: Final = 64
 """How many messages are popped ahead for a channel without a prefetch count."""
+RPC_BACKEND: Final = "the result backend rpc://, which needs a queue for each client: use Redis, a database or none"
 
 
 @define
@@ -103,6 +105,7 @@ class Channel(virtual.Channel):
         """The unacknowledged messages, by delivery tag."""
         self._without_acks: set[str] = set()
         self._consuming_session: Session | None = None
+        self._awaits_results = False
         self._shares_broker: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
         """Whether each Celery application of the process has this channel's broker."""
 
@@ -143,11 +146,17 @@ class Channel(virtual.Channel):
         options = self.connection.declared.get(queue, {})
         return bool(options.get("auto_delete") and not options.get("durable"))
 
+    def _is_for_results(self, queue: str) -> bool:
+        """Return whether the result backend rpc:// has declared a queue. It names one by a UUID for each thread."""
+        is_like = self.connection.declared.get(queue, {}).get("auto_delete") and re.fullmatch("[0-9a-f-]{36}", queue)
+        return bool(is_like) and any(isinstance(app.backend, RPCBackend) for app in self._applications(queue))
+
     def _topic(self, queue: str) -> str:
+        if self._is_for_results(queue):
+            raise InvalidArgument(f"Quorate does not support {RPC_BACKEND}")
         if self._is_temporary(queue):
             raise InvalidArgument(
-                f"the temporary queue {queue} can be reached only through an exchange, so Quorate does not support "
-                "the result backend rpc://: declare the queue with durable=True, or use another backend"
+                f"the temporary queue {queue} can be reached only through an exchange: declare it with durable=True"
             )
         return self.connection.topic("queue", queue)
 
@@ -301,6 +310,7 @@ class Channel(virtual.Channel):
         self, queue: str, no_ack: bool, callback: Callable[[Any], None], *args: Any, **options: Any
     ) -> None:
         check_arguments(f"queue {queue}", options.get("arguments"), self.max_priority)
+        self._awaits_results = self._is_for_results(queue)
         if queue not in self.connection.listeners:
             self._feed(queue).is_wanted = True
         (self._without_acks.add if no_ack else self._without_acks.discard)(queue)
@@ -373,6 +383,8 @@ class Channel(virtual.Channel):
 
     def deliver_next(self) -> bool:
         """Pass one message that has arrived to its consumer, taking the queues in turn. Return False if none has."""
+        if self._awaits_results:  # the backend keeps its consumer after `basic_consume` has failed
+            raise InvalidArgument(f"Quorate does not support {RPC_BACKEND}")
         if self._consuming_session is None or self._consuming_session.has_ended:
             return False  # a child that gevent has forked keeps running the consumer's greenlet
         queues, listeners = self._active_queues, self.connection.listeners

@@ -12,6 +12,7 @@ from celery.signals import task_prerun
 
 from quorate._celery_format import NAME_BYTES
 from quorate._session.arguments import pop_time_of
+from quorate.celery._channel import RPC_BACKEND
 from quorate.celery._consumer import extend_consumer
 from quorate.celery._transport import Transport
 from quorate.celery._url import settings_of
@@ -66,7 +67,7 @@ def _problems(worker: Any) -> Iterator[str]:
     if "eventlet" in _pool_of(worker):
         yield "the eventlet pool, because its client needs a real thread: use --pool gevent or --pool threads"
     if isinstance(app.backend, RPCBackend):
-        yield "the result backend rpc://, which needs a queue for each client: use Redis, a database or none"
+        yield RPC_BACKEND
     for setting in ("control_queue_durable", "event_queue_durable"):
         if app.conf.get(setting):
             yield f"{setting}, because commands and events reach only the processes that are running: remove it"

@@ -435,3 +435,16 @@ def test_a_queue_is_read_again_after_a_broadcast_has_filled_the_prefetch_count(c
     wait_for(lambda: feed.requeued_at > 0, HANG_S, "the release of the task, for which there is no room")
     getattr(broadcast, finish)()
     assert receive().payload == "task"
+
+
+def test_reading_a_result_of_the_rpc_backend_names_the_cause_and_creates_no_topic(url, mq):
+    with Celery(broker=url, backend="rpc://", set_as_current=False) as app:
+        for _ in range(2):
+            result = app.send_task("add")
+            with pytest.raises(quorate.InvalidArgument, match="does not support the result backend rpc://"):
+                result.get(timeout=1)
+            with pytest.raises(quorate.InvalidArgument, match="does not support the result backend rpc://"):
+                result.ready()
+        assert not [topic for topic in mq.admin.topics() if app.thread_oid in topic]
+        app.backend.result_consumer.stop()
+    pools.reset()
