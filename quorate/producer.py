@@ -46,6 +46,8 @@ from quorate.remoting.message import (
     PROPERTY_CHOSEN_ID,
     PROPERTY_DELAY,
     PROPERTY_KEYS,
+    PROPERTY_MAX_OFFSET,
+    PROPERTY_POP_CK,
     PROPERTY_PRIORITY,
     PROPERTY_SEPARATOR,
     PROPERTY_SHARDING_KEY,
@@ -55,10 +57,12 @@ from quorate.remoting.message import (
     PROPERTY_WAIT,
     RESERVED_PROPERTIES,
     SYSFLAG_COMPRESSED,
+    SYSTEM_PROPERTIES,
     WAITING_PROPERTIES,
     Message,
     MessageQueue,
     java_hash,
+    own_properties,
     properties_to_string,
 )
 from quorate.remoting.message_codec import encode_batch
@@ -93,6 +97,7 @@ ADDED_PROPERTIES_BYTES = 128
 """Room to leave within the size limit of a message's properties, because brokers and this client add their own."""
 
 _MESSAGE_ID = re.compile("[!-~]{1,128}")
+_RECEIVED = frozenset({PROPERTY_UNIQ_KEY, PROPERTY_MAX_OFFSET, PROPERTY_POP_CK})
 
 SYSFLAG_PREPARED = 4
 """The sysFlag of a half (uncommitted transactional) message."""
@@ -199,6 +204,9 @@ class Producer:
             raise InvalidArgument("a message needs a topic")
         found: dict[str, str] = {}
         if properties:
+            # A received message has several reserved properties. One that the program has set is a mistake.
+            if not _RECEIVED.isdisjoint(properties) and len(RESERVED_PROPERTIES.intersection(properties)) > 1:
+                properties = own_properties(properties, SYSTEM_PROPERTIES)
             for name, value in properties.items():
                 if name in RESERVED_PROPERTIES:
                     raise InvalidArgument(f"property {name} is reserved by the protocol")

@@ -21,9 +21,8 @@ from quorate.remoting.message import (
     PROPERTY_TIMER_DELIVER_MS,
     PROPERTY_TRAN_MSG,
     PROPERTY_UNIQ_KEY,
-    RESERVED_PROPERTIES,
     SYSFLAG_COMPRESSED,
-    WAITING_PROPERTIES,
+    SYSTEM_PROPERTIES,
     bytes_to_host,
     offset_msg_id,
     string_to_properties,
@@ -31,13 +30,6 @@ from quorate.remoting.message import (
 
 INFLATED_BYTES_MAX: Final = MESSAGE_BYTES
 """A body that would be larger after decompression is delivered compressed. Stock producers send none so large."""
-SYSTEM_PROPERTIES: Final = (
-    RESERVED_PROPERTIES
-    | WAITING_PROPERTIES
-    | {PROPERTY_SHARDING_KEY, PROPERTY_PRIORITY, "__BORNHOST", "BORN_TIMESTAMP", "TRACE_CONTEXT"}
-    | {"TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "CHECK_IMMUNITY_TIME_IN_SECONDS", "TRANSACTION_CHECK_TIMES"}
-)
-"""The stored properties that gRPC clients do not see among a message's user properties."""
 TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
 """The end of the year 9999. Clients throw on later timestamps, and a remoting producer may store any number."""
 _DEAD_LETTERS: Final = b"%DLQ%"

@@ -35,6 +35,7 @@ from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError,
 from quorate.producer import Producer
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, ResponseCode
+from quorate.remoting.message import ADDED_PREFIXES as ADDED_PREFIXES
 from quorate.remoting.message import (
     PROPERTY_ERROR_TEXT,
     PROPERTY_ERROR_TYPE,
@@ -46,10 +47,10 @@ from quorate.remoting.message import (
     PROPERTY_RETRY_TOPIC,
     PROPERTY_TAGS,
     PROPERTY_UNIQ_KEY,
-    RESERVED_PROPERTIES,
     Message,
     MessageExt,
     MessageQueue,
+    own_properties,
 )
 
 if TYPE_CHECKING:
@@ -61,7 +62,6 @@ KEPT_PROPERTIES = frozenset(
     {PROPERTY_KEYS, PROPERTY_TAGS, PROPERTY_UNIQ_KEY, PROPERTY_RETRY_TOPIC, PROPERTY_ORIGIN_MESSAGE_ID}
 )
 """System properties that a resent copy keeps. All other system properties describe earlier deliveries."""
-ADDED_PREFIXES = ("TIMER_", "DLQ_ORIGIN_", PROPERTY_RESENT)
 PAGE_MESSAGES = 32
 COPIES_LOOKED_AT = 64
 """The page size of a search by message id."""
@@ -367,7 +367,7 @@ class DeadLetterAdmin(AdminRequests):
             unsendable.append(QuorateError(f"the dead letter {raw.message_id} {fault}, so it cannot be sent again"))
             return False
         named = [*_letters_named(raw), _first_id(raw)][-LETTERS_NAMED:]
-        properties = _own_properties(raw) | {
+        properties = own_properties(raw.properties) | {
             **{name: value for name, value in raw.properties.items() if name in KEPT_PROPERTIES},
             PROPERTY_UNIQ_KEY: raw.message_id,
             PROPERTY_RESENT: " ".join(named),
@@ -482,7 +482,7 @@ def _letter_of(group: str, raw: MessageExt, *, is_resent: bool | None) -> DeadLe
         message_id=raw.message_id,
         tag=raw.tags,
         keys=tuple(raw.keys.split()),
-        properties=_own_properties(raw),
+        properties=own_properties(raw.properties),
         reconsume_times=raw.reconsume_times,
         sent_at=nearest_datetime(raw.born_timestamp),
         died_at=nearest_datetime(raw.store_timestamp),
@@ -507,12 +507,3 @@ def _first_id(raw: MessageExt) -> str:
 
 def _letters_named(raw: MessageExt) -> list[str]:
     return raw.properties.get(PROPERTY_RESENT, "").split()
-
-
-def _own_properties(raw: MessageExt) -> dict[str, str]:
-    """Return the producer's properties, without those that clients and brokers add."""
-    return {
-        name: value
-        for name, value in raw.properties.items()
-        if name not in RESERVED_PROPERTIES and not name.startswith(ADDED_PREFIXES)
-    }

@@ -105,6 +105,15 @@ WAITING_PROPERTIES: Final = frozenset(
 )
 """Properties that delay a message's delivery. A message with one of them cannot be part of a batch."""
 
+SYSTEM_PROPERTIES: Final = (
+    RESERVED_PROPERTIES
+    | WAITING_PROPERTIES
+    | {PROPERTY_SHARDING_KEY, PROPERTY_PRIORITY, "__BORNHOST", "BORN_TIMESTAMP", "TRACE_CONTEXT"}
+    | {"TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "CHECK_IMMUNITY_TIME_IN_SECONDS", "TRANSACTION_CHECK_TIMES"}
+)
+"""The stored properties that gRPC clients do not see among a message's user properties, and that are not forwarded."""
+ADDED_PREFIXES: Final = ("TIMER_", "DLQ_ORIGIN_", PROPERTY_RESENT, "ORIGIN_BORN_TIMESTAMP", "__transactionId")
+
 NAME_VALUE_SEPARATOR: Final = "\x01"
 PROPERTY_SEPARATOR: Final = "\x02"
 PROPERTIES_LIMIT_BYTES: Final = PROPERTIES_BYTES
@@ -167,6 +176,11 @@ class MessageExt(Message, kw_only=True):
 
 
 # ------------------------------------------------------------------------------------------------------ properties
+
+
+def own_properties(properties: Mapping[str, str], system: frozenset[str] = RESERVED_PROPERTIES) -> dict[str, str]:
+    """Return the producer's properties, without the `system` ones and those that deliveries add."""
+    return {key: value for key, value in properties.items() if key not in system and not key.startswith(ADDED_PREFIXES)}
 
 
 def properties_to_string(properties: Mapping[str, str]) -> str:
