@@ -28,7 +28,7 @@ from quorate._admin.search import Cursors, MessageQuery, MessageSearch, origin_o
 from quorate._admin.stored_bodies import head_of
 from quorate._admin.times import nearest_datetime
 from quorate._admin.topics import TopicAdmin
-from quorate._celery_format import Task
+from quorate._celery_format import Task, queue_name
 from quorate._session.arguments import Text, Time, ms_of, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, SendRefused
@@ -297,7 +297,7 @@ class DeadLetterAdmin(AdminRequests):
         cursors: Cursors = dict.fromkeys(names)
         while cursors:
             page = await MessageSearch(self, None).page(query, COPIES_LOOKED_AT, cursors)
-            yield [raw for raw in page.messages if (raw.topic, raw.unique_key) == (query.topic, query.key)]
+            yield [raw for raw in page.messages if raw.topic == query.topic and _has_id(raw, query.key)]
             cursors = page.cursors
 
     async def _letters_for(self, group: str, letter: DeadLetter | str) -> list[MessageExt]:
@@ -494,6 +494,11 @@ def _letter_of(group: str, raw: MessageExt, *, is_resent: bool | None) -> DeadLe
         error_type=raw.properties.get(PROPERTY_ERROR_TYPE),
         error_text=raw.properties.get(PROPERTY_ERROR_TEXT),
     )
+
+
+def _has_id(raw: MessageExt, wanted: str) -> bool:
+    """Return whether `wanted` is a message's id, or the id of the Celery task in it, which is its key."""
+    return raw.unique_key == wanted or (raw.keys == wanted and queue_name(origin_of(raw)) is not None)
 
 
 def _first_position(raw: MessageExt) -> int:

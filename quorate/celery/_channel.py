@@ -24,10 +24,11 @@ from celery.backends.rpc import RPCBackend
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.utils.encoding import safe_str
 from kombu.utils.json import dumps, loads
 
 from quorate._celery_format import ENVELOPE_START, key_and_tag
-from quorate._limits import MESSAGE_BYTES
+from quorate._limits import ERROR_TEXT_CHARS, MESSAGE_BYTES
 from quorate.celery._malformed import rejecting_on_error
 from quorate.celery._options import check_arguments
 from quorate.celery._url import SCHEME, is_same_broker
@@ -411,6 +412,13 @@ class Channel(virtual.Channel):
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         self._finish(delivery_tag)
         self._reject(delivery_tag, requeue=requeue)
+
+    def note_reason(self, delivery_tag: int, reason: object) -> None:
+        """Keep the reason of a task's `Reject` for its dead letter."""
+        _, message = self._held.get(delivery_tag, (None, None))
+        if not isinstance(message, tuple | None):
+            text = "" if reason is None else safe_str(reason)[:ERROR_TEXT_CHARS].encode(errors="replace").decode()
+            message._error = "celery.exceptions.Reject", text
 
     def _restore(self, message: Any) -> None:
         self._reject(message.delivery_tag, requeue=True)

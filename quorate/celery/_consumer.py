@@ -6,8 +6,10 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Any, Final
+from weakref import ref
 
 import msgspec
+from celery.exceptions import Reject
 from kombu.utils.imports import symbol_by_name
 
 from quorate.celery._malformed import rejecting_on_error
@@ -29,6 +31,8 @@ def extend_consumer(worker: Any) -> None:
         with rejecting_on_error(partial(_reject, worker, request)):
             # The pool uses these later still.
             msgspec.convert((request.name, *request.time_limits), tuple[str, _TimeLimit, _TimeLimit])
+            if request.task.acks_late:  # a strong reference would keep the arguments until a garbage collection
+                request.on_failure = partial(_on_failure, ref(request))
             start_task(request)
 
     class Consumer(symbol_by_name(worker.consumer_cls)):  # type: ignore[misc]
@@ -51,6 +55,14 @@ def extend_consumer(worker: Any) -> None:
                 raise error
 
     worker.consumer_cls, worker._process_task = Consumer, start_checked
+
+
+def _on_failure(request_ref: Callable[[], Any], info: Any, *args: Any, **options: Any) -> Any:
+    """Pass the reason of a `Reject` to the channel, which Celery does not."""
+    request, error = request_ref(), getattr(info.exception, "exc", info.exception)
+    if isinstance(error, Reject):
+        request.message.channel.note_reason(request.message.delivery_tag, error.reason)
+    return type(request).on_failure(request, info, *args, **options)
 
 
 def _free_slots(worker: Any) -> int:

@@ -131,7 +131,7 @@ def _task_cells(task: Task | None) -> tuple[str, str, str]:
 @click.argument("message_id", metavar="ID", callback=given)
 @remote_command
 async def show(group: str, message_id: str, target: Target, as_json: bool) -> None:
-    """Show a dead letter of GROUP with its properties and its body. ID is the message id."""
+    """Show a dead letter of GROUP with its properties and its body. ID is a message id or a Celery task id."""
     async with connected(target) as mq:
         letter, raw = await stored_letter(mq.admin, group, message_id)
     document = letter_document(letter, task_of(raw, FRAME_BYTES))

@@ -111,7 +111,7 @@ def make_app(url: str, folder: Path) -> Celery:
     def rejected_once(name):
         note(name)
         if runs(folder)[name] == 1:
-            raise Reject(requeue=False)
+            raise Reject("no such customer", requeue=False)
 
     return app
 

@@ -147,3 +147,11 @@ def test_a_worker_has_its_celery_name_and_warns_about_a_key_prefix(app, url, mq,
         assert member.client_id.startswith("mail@test#")
         wait_for(lambda: app.control.ping(timeout=1, limit=1), HANG_S, "a reply in spite of deadletter_queue")
     assert (tmp_path / "log").read_text().count("Quorate ignores the broker option global_keyprefix") == 1
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_dead_letter_has_the_reason_of_its_reject(app, url, mq, topic, tmp_path, pool):
+    app.tasks["rejected_once"].delay("one")
+    with worker(url, tmp_path, "a", "-P", pool):
+        (letter,) = wait_for(lambda: mq.admin.dead_letters(topic), HANG_S, "the dead letter", 0.1)
+    assert (letter.error_type, letter.error_text) == ("celery.exceptions.Reject", "no such customer")

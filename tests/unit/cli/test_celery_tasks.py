@@ -150,3 +150,16 @@ async def test_lists_show_dead_tasks_and_the_names_of_queues(tmp_path, run):
             assert LONG in await run(namesrv, *words)
             document = await run(namesrv, *words, "--json")
             assert (document[0] if "list" in words else document)["celery_queue"] == LONG
+
+
+async def test_a_dead_task_is_shown_and_resent_by_its_task_id(tmp_path, run):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        topic = await declare_queue(mq)
+        async with mq.subscribe(topic, group=topic, pop=True, start="first") as inbox:
+            for task_id in ("t1", "t2"):
+                await send_task(mq, topic, task_id)
+                await inbox.send_back(await receive(inbox), -1)
+            assert (await run(namesrv, "dlq", "show", topic, "t1", "--json"))["task"]["id"] == "t1"
+            for count in (1, 0):
+                assert (await run(namesrv, "dlq", "resend", topic, "t1", "--json"))["sent"] == count
+            assert (await receive(inbox, within_s=40)).keys == ["t1"]
