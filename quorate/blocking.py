@@ -326,7 +326,8 @@ class PendingReceipt(BlockingReceipt):
 
         Raises the errors of `Client.send`, or TimeoutError after `timeout` seconds.
         """
-        return self._intake.result_of(self, timeout)
+        intake: ThreadIntake[PendingReceipt] = self._buffered.intake
+        return intake.result_of(self._buffered, timeout)
 
 
 class _ClientPortal(SendingPortal):

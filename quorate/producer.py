@@ -283,20 +283,14 @@ class Producer:
 
     def signed_request(self, message: Message, queue: MessageQueue) -> Command:
         """Return the request that sends `message`, which already has its id, to `queue`. Thread-safe."""
-        self._prepare(message)
-        body, sys_flag = self._compressed(message.body)
+        _prepare(self._client, message)
+        body, sys_flag = _compressed(self._client, message.body)
         properties = properties_to_string(message.properties)
         code, born_ms = RequestCode.SEND_MESSAGE_V2, self._clock.wall_ms()
         request = self._request(message, code, body, queue, born_ms, properties, sys_flag)
         if (sign := self._client.remoting.sign) is not None:
             sign(request)
         return request
-
-    def _compressed(self, body: bytes) -> tuple[bytes, int]:
-        """Return the body to send for one message, and the sysFlag that tells whether it is compressed."""
-        is_wanted = self._client.compress and DEFLATE_FROM_BYTES <= len(body) <= DEFLATE_UP_TO_BYTES
-        deflated = deflate(body) if is_wanted else None
-        return (body, 0) if deflated is None else (deflated, SYSFLAG_COMPRESSED)
 
     async def send_batch(
         self, topic: str, messages: Sequence[Message | Body], *, queue: MessageQueue | None, timeout: float
@@ -332,31 +326,6 @@ class Producer:
             return
         if problem := validate_topic(topic):
             raise InvalidArgument(problem)
-
-    def _prepare(self, message: Message) -> None:
-        if PROPERTY_UNIQ_KEY not in message.properties:
-            message.properties[PROPERTY_UNIQ_KEY] = self._client.next_unique_key()
-        message.properties.setdefault(PROPERTY_WAIT, "true")
-
-    def _complete(self, message: Message, batch: Sequence[Message] | None) -> bytes:
-        """Add a message id and RocketMQ's default properties to each outgoing message, and return the request body.
-
-        For a batch send, the outgoing messages are in `batch`. `message` then only supplies the request header, and
-        gets the id of the first message in `batch`.
-        """
-        if batch is None:
-            self._prepare(message)
-            return message.body
-        for item, unique_key in zip(batch, self._client.next_unique_keys(len(batch)), strict=True):
-            properties = item.properties
-            if PROPERTY_UNIQ_KEY not in properties:
-                properties[PROPERTY_UNIQ_KEY] = unique_key
-            elif PROPERTY_CHOSEN_ID in properties:
-                message.properties[PROPERTY_CHOSEN_ID] = "true"
-            if PROPERTY_WAIT not in properties:
-                properties[PROPERTY_WAIT] = "true"
-        message.properties[PROPERTY_UNIQ_KEY] = batch[0].properties[PROPERTY_UNIQ_KEY]
-        return encode_batch(batch)
 
     def _request(
         self,
@@ -470,7 +439,7 @@ class Producer:
         problems: list[str] = []
         route = await self.find_route(message.topic, self._clock.monotonic() + 3.0, problems)
         if route is not None:
-            self._prepare(message)
+            _prepare(self._client, message)
             properties = properties_to_string(message.properties)
             if not self.has_sent:
                 self.has_sent = True
@@ -651,7 +620,7 @@ class _Send:
         Call this only after the route lookup. The message id contains this client's IP address, which is not known
         until the lookup has opened a connection.
         """
-        self.body = self.producer._complete(self.message, self.batch)
+        self.body = _complete(self.client, self.message, self.batch)
         if self.selector is not None:
             queue = self.selector(route.selectable, self.message)
             if not isinstance(queue, MessageQueue):
@@ -659,7 +628,7 @@ class _Send:
             self._choose(queue)
         # Brokers recognise a repeat by its stored bytes, and it may arrive in a batch, which is never compressed.
         if self.batch is None and PROPERTY_CHOSEN_ID not in self.message.properties:
-            self.body, self.sys_flag = self.producer._compressed(self.body)
+            self.body, self.sys_flag = _compressed(self.client, self.body)
         if PROPERTY_TRAN_MSG in self.message.properties:
             self.sys_flag |= SYSFLAG_PREPARED
         self.properties = properties_to_string(self.message.properties)
@@ -736,6 +705,40 @@ class _Send:
                     tries.start_over()
                     pause_until = self.clock.monotonic() + self.client.retry_pause()
                     await tries.pause_until(min(self.deadline, pause_until))
+
+
+def _compressed(client: ClientInstance, body: bytes) -> tuple[bytes, int]:
+    """Return the body to send for one message, and the sysFlag that tells whether it is compressed."""
+    is_wanted = client.compress and DEFLATE_FROM_BYTES <= len(body) <= DEFLATE_UP_TO_BYTES
+    deflated = deflate(body) if is_wanted else None
+    return (body, 0) if deflated is None else (deflated, SYSFLAG_COMPRESSED)
+
+
+def _prepare(client: ClientInstance, message: Message) -> None:
+    if PROPERTY_UNIQ_KEY not in message.properties:
+        message.properties[PROPERTY_UNIQ_KEY] = client.next_unique_key()
+    message.properties.setdefault(PROPERTY_WAIT, "true")
+
+
+def _complete(client: ClientInstance, message: Message, batch: Sequence[Message] | None) -> bytes:
+    """Add a message id and RocketMQ's default properties to each outgoing message, and return the request body.
+
+    For a batch send, the outgoing messages are in `batch`. `message` then only supplies the request header, and
+    gets the id of the first message in `batch`.
+    """
+    if batch is None:
+        _prepare(client, message)
+        return message.body
+    for item, unique_key in zip(batch, client.next_unique_keys(len(batch)), strict=True):
+        properties = item.properties
+        if PROPERTY_UNIQ_KEY not in properties:
+            properties[PROPERTY_UNIQ_KEY] = unique_key
+        elif PROPERTY_CHOSEN_ID in properties:
+            message.properties[PROPERTY_CHOSEN_ID] = "true"
+        if PROPERTY_WAIT not in properties:
+            properties[PROPERTY_WAIT] = "true"
+    message.properties[PROPERTY_UNIQ_KEY] = batch[0].properties[PROPERTY_UNIQ_KEY]
+    return encode_batch(batch)
 
 
 def send_fields(group: str, message: Message, queue: MessageQueue, born_ms: int, properties: str) -> dict[str, str]:

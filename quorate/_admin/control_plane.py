@@ -6,7 +6,7 @@ from typing import Final
 
 from attrs import frozen
 
-from quorate._admin.requests import AdminRequests, map_concurrently
+from quorate._admin.requests import AdminRequests, ClusterReader, map_concurrently
 from quorate.access.audit import AuditLog
 from quorate.access.nodes import NodeProofs, session_of
 from quorate.errors import AccessDenied, RequestRefused, Unavailable
@@ -29,11 +29,11 @@ class ControlCopy:
     """Describes what the snapshot lacks, if anything."""
 
 
-class ControlPlaneReader(AdminRequests):
+class ControlPlaneReader(ClusterReader):
     """Fetches the most recent control-plane state that any name server has."""
 
     def __init__(self, admin: AdminRequests, env: Env) -> None:
-        super().__init__(admin._client)
+        super().__init__(admin, None)
         self._env = env
 
     async def read(self, secrets: ClusterSecrets | str) -> ControlCopy:

@@ -21,9 +21,10 @@ from urllib.parse import quote, unquote
 from attrs import asdict, evolve, frozen
 
 from quorate import _limits as limits
-from quorate._admin.groups import config_of, require_group
+from quorate._admin.group_progress import GroupReader
+from quorate._admin.groups import config_of
 from quorate._admin.lookup import stored_reader
-from quorate._admin.requests import AdminRequests, map_concurrently
+from quorate._admin.requests import AdminRequests, ClusterReader, map_concurrently
 from quorate._admin.search import Cursors, MessageQuery, MessageSearch, origin_of
 from quorate._admin.stored_bodies import head_of
 from quorate._admin.times import nearest_datetime
@@ -173,16 +174,17 @@ class DeadLetterAdmin(AdminRequests):
         group = text_of("a group", group)
         config = await config_of(self, group)
         producer = Producer(cast("ClientInstance", self._client))  # a Client has the attributes that Producer needs
+        reader = _LetterReader(self, None)
         unsendable: list[QuorateError] = []
         resend = partial(self._resend, config, await self._retry_queues(group), producer, unsendable)
 
         async def resend_unsent(raws: list[MessageExt]) -> int:
-            marks = await self._are_resent(group, raws)
+            marks = await reader.are_resent(group, raws)
             return sum(await map_concurrently(resend, list(compress(raws, map(not_, marks)))))
 
         sent = 0
         if letters is None:
-            async with aclosing(self._read(group, None, topic, key, since, until)) as pages:
+            async with aclosing(reader.read(group, None, topic, key, since, until)) as pages:
                 async for page in pages:
                     sent += await resend_unsent(page)
                     del unsendable[1:]
@@ -190,7 +192,7 @@ class DeadLetterAdmin(AdminRequests):
             raise InvalidArgument("pass either letters, or topic, key, since and until")
         else:
             given = [letters] if isinstance(letters, DeadLetter | str) else list(letters)
-            raws = await map_concurrently(partial(self._letters_for, group), given)
+            raws = await map_concurrently(partial(reader.letters_for, group), given)
             once = {raw.offset_message_id: raw for several in raws for raw in several}
             sent = await resend_unsent(list(once.values()))
         if unsendable:
@@ -206,141 +208,8 @@ class DeadLetterAdmin(AdminRequests):
         try:
             return await TopicAdmin(self._client).purge_topic(DLQ_TOPIC_PREFIX + group, before=before)
         except NoTopic:
-            await require_group(self, group)
+            await GroupReader(self, {}).require(group)
             return 0
-
-    # ---------------------------------------------------------------------------------------------------------- reading
-
-    async def _read(
-        self,
-        group: str,
-        after: DeadLetter | None,
-        topic: str | None,
-        key: Text | None,
-        since: Time | None,
-        until: Time | None,
-        unavailable: dict[str, str] | None = None,
-    ) -> AsyncGenerator[list[MessageExt], None]:
-        """Yield pages of the group's matching dead letters. Dead letters that arrive after reading has begun are
-        omitted."""
-        begin_ms = None if since is None else ms_of("since", since)
-        end_ms = None if until is None else ms_of("until", until)
-        wanted_key = None if key is None else text_of("a key", key)
-        consumer = stored_reader(self)
-        queues = await self._readable_queues(group, unavailable)
-        if after is not None:
-            queues = [
-                each for each in queues if (each.broker_name, each.queue_id) >= (after.broker_name, after.queue_id)
-            ]
-
-        async def after_moves(queue: MessageQueue, offset: int) -> int:
-            """Return the present place of an offset. Brokers redirect a pull from before a move."""
-            is_hidden = offset < await consumer.min_offset(queue)
-            return (await consumer.pull(queue, offset, max_messages=1)).next_offset if is_hidden else offset
-
-        async def range_of(queue: MessageQueue) -> tuple[MessageQueue, int, int]:
-            first = await (consumer.min_offset(queue) if begin_ms is None else consumer.search(queue, begin_ms))
-            end = await (consumer.max_offset(queue) if end_ms is None else consumer.search(queue, end_ms))
-            if after is not None and (queue.broker_name, queue.queue_id) == (after.broker_name, after.queue_id):
-                first = max(first, await after_moves(queue, after.queue_offset + 1))
-            return queue, first, end
-
-        async def ranges_in(name: str) -> list[tuple[MessageQueue, int, int]]:
-            return [await range_of(queue) for queue in queues if queue.broker_name == name]
-
-        ranges = await self._ask_each_group(ranges_in, unavailable, sorted({queue.broker_name for queue in queues}))
-        for queue, first, end in chain(*ranges.values()):
-            offset = first
-            while offset < end:
-                result = await consumer.pull(queue, offset, max_messages=min(PAGE_MESSAGES, end - offset))
-                if offset < result.min_offset:
-                    end = await after_moves(queue, end)
-                page = [
-                    raw
-                    for raw in result.messages
-                    if raw.queue_offset < end
-                    and (topic is None or origin_of(raw) == topic)
-                    and (wanted_key is None or wanted_key in raw.keys.split(" "))
-                ]
-                if page:
-                    yield page
-                if result.next_offset <= offset:
-                    break
-                offset = result.next_offset
-
-    async def _readable_queues(self, group: str, unavailable: dict[str, str] | None = None) -> list[MessageQueue]:
-        """Return the queues of the group's dead-letter topic, or [] if it does not exist yet. Raises NoGroup."""
-        dlq = DLQ_TOPIC_PREFIX + group
-        try:
-            route = await self.route(dlq)
-        except NoTopic:
-            with suppress(AccessDenied):  # only a user with Get on the cluster learns of a mistyped group
-                await config_of(self, group, unavailable)
-            return []
-        if set(route.writable) - set(route.readable):
-            # Brokers reject pulls from a write-only topic (NO_PERMISSION), so make it readable.
-            await TopicAdmin(self._client).create_topic(dlq, queues=1 + max(queue.queue_id for queue in route.writable))
-            self._client.log.info("made the dead-letter topic readable", topic=dlq)
-            route = await self.route(dlq)
-        return sorted(route.readable)
-
-    async def _letters_with_id(self, group: str, message_id: str) -> list[MessageExt]:
-        """Return all dead letters with `message_id`, oldest first. Raises QuorateError if there are none."""
-        names = sorted({queue.broker_name for queue in await self._readable_queues(group)})
-        pages = self._with_id(MessageQuery(DLQ_TOPIC_PREFIX + group, message_id), names)
-        if found := [raw async for page in pages for raw in page]:
-            return sorted(found, key=lambda raw: (raw.store_timestamp, raw.physical_offset))
-        raise QuorateError(f'group {group} has no dead letter with the message id "{message_id}"')
-
-    async def _with_id(self, query: MessageQuery, names: list[str]) -> AsyncGenerator[list[MessageExt], None]:
-        """Yield pages of the messages whose id is the query's key in the named Raft groups, newest first."""
-        cursors: Cursors = dict.fromkeys(names)
-        while cursors:
-            page = await MessageSearch(self, None).page(query, COPIES_LOOKED_AT, cursors)
-            yield [raw for raw in page.messages if raw.topic == query.topic and _has_id(raw, query.key)]
-            cursors = page.cursors
-
-    async def _letters_for(self, group: str, letter: DeadLetter | str) -> list[MessageExt]:
-        """Fetch the stored messages for `letter`, which is a `DeadLetter` or a message id."""
-        if isinstance(letter, str):
-            return await self._letters_with_id(group, letter)
-        if not isinstance(letter, DeadLetter) or letter.group != group:
-            raise InvalidArgument(f"not a dead letter of group {group}: {letter!r}")
-        queue = MessageQueue(DLQ_TOPIC_PREFIX + group, letter.broker_name, letter.queue_id)
-        result = await stored_reader(self).pull(queue, letter.queue_offset, max_messages=1)
-        if not result.messages:  # it may have been moved
-            result = await stored_reader(self).pull(queue, result.next_offset, max_messages=1)
-        found = [raw for raw in result.messages if raw.message_id == letter.message_id]
-        if not found:
-            raise QuorateError(f"the dead letter {letter.message_id} is no longer stored")
-        return found
-
-    # -------------------------------------------------------------------------------------------------------- resending
-
-    async def _are_resent(self, group: str, letters: Sequence[MessageExt]) -> list[bool]:
-        """Return whether each of the dead letters has been resent."""
-        by_id: dict[tuple[str, str], list[MessageExt]] = {}
-        for raw in letters:
-            by_id.setdefault((raw.broker_name, raw.message_id), []).append(raw)
-        unsent = await map_concurrently(partial(self._unsent, group), list(by_id.values()))
-        ids = {raw.offset_message_id for raw in chain(*unsent)}
-        return [raw.offset_message_id not in ids for raw in letters]
-
-    async def _unsent(self, group: str, letters: list[MessageExt]) -> list[MessageExt]:
-        """Return those of some dead letters with one message id and Raft group that no later message names.
-
-        A copy that has died again is evidence too, and outlasts the one in the retry topic.
-        """
-        first = min(letters, key=_first_position)
-        for topic in (RETRY_TOPIC_PREFIX + group, DLQ_TOPIC_PREFIX + group):
-            query = MessageQuery(topic, first.message_id, first.store_timestamp - CLOCKS_DIFFER_MS)
-            async with aclosing(self._with_id(query, [first.broker_name])) as pages:
-                async for page in pages:
-                    named = set(chain(*map(_letters_named, page)))
-                    letters = [raw for raw in letters if named.isdisjoint((raw.offset_message_id, _first_id(raw)))]
-                    if not letters:
-                        return []
-        return letters
 
     async def _retry_queues(self, group: str) -> tuple[MessageQueue, ...]:
         try:
@@ -395,6 +264,140 @@ class DeadLetterAdmin(AdminRequests):
         return True
 
 
+class _LetterReader(ClusterReader):
+    """Reads dead letters, and finds out which of them have been resent."""
+
+    async def read(
+        self,
+        group: str,
+        after: DeadLetter | None,
+        topic: str | None,
+        key: Text | None,
+        since: Time | None,
+        until: Time | None,
+    ) -> AsyncGenerator[list[MessageExt], None]:
+        """Yield pages of the group's matching dead letters. Dead letters that arrive after reading has begun are
+        omitted."""
+        begin_ms = None if since is None else ms_of("since", since)
+        end_ms = None if until is None else ms_of("until", until)
+        wanted_key = None if key is None else text_of("a key", key)
+        consumer = stored_reader(self)
+        queues = await self._readable_queues(group)
+        if after is not None:
+            queues = [
+                each for each in queues if (each.broker_name, each.queue_id) >= (after.broker_name, after.queue_id)
+            ]
+
+        async def after_moves(queue: MessageQueue, offset: int) -> int:
+            """Return the present place of an offset. Brokers redirect a pull from before a move."""
+            is_hidden = offset < await consumer.min_offset(queue)
+            return (await consumer.pull(queue, offset, max_messages=1)).next_offset if is_hidden else offset
+
+        async def range_of(queue: MessageQueue) -> tuple[MessageQueue, int, int]:
+            first = await (consumer.min_offset(queue) if begin_ms is None else consumer.search(queue, begin_ms))
+            end = await (consumer.max_offset(queue) if end_ms is None else consumer.search(queue, end_ms))
+            if after is not None and (queue.broker_name, queue.queue_id) == (after.broker_name, after.queue_id):
+                first = max(first, await after_moves(queue, after.queue_offset + 1))
+            return queue, first, end
+
+        async def ranges_in(name: str) -> list[tuple[MessageQueue, int, int]]:
+            return [await range_of(queue) for queue in queues if queue.broker_name == name]
+
+        ranges = await self._ask_each_group(
+            ranges_in, self.unavailable, sorted({queue.broker_name for queue in queues})
+        )
+        for queue, first, end in chain(*ranges.values()):
+            offset = first
+            while offset < end:
+                result = await consumer.pull(queue, offset, max_messages=min(PAGE_MESSAGES, end - offset))
+                if offset < result.min_offset:
+                    end = await after_moves(queue, end)
+                page = [
+                    raw
+                    for raw in result.messages
+                    if raw.queue_offset < end
+                    and (topic is None or origin_of(raw) == topic)
+                    and (wanted_key is None or wanted_key in raw.keys.split(" "))
+                ]
+                if page:
+                    yield page
+                if result.next_offset <= offset:
+                    break
+                offset = result.next_offset
+
+    async def _readable_queues(self, group: str) -> list[MessageQueue]:
+        """Return the queues of the group's dead-letter topic, or [] if it does not exist yet. Raises NoGroup."""
+        dlq = DLQ_TOPIC_PREFIX + group
+        try:
+            route = await self.route(dlq)
+        except NoTopic:
+            with suppress(AccessDenied):  # only a user with Get on the cluster learns of a mistyped group
+                await config_of(self, group, self.unavailable)
+            return []
+        if set(route.writable) - set(route.readable):
+            # Brokers reject pulls from a write-only topic (NO_PERMISSION), so make it readable.
+            await TopicAdmin(self._client).create_topic(dlq, queues=1 + max(queue.queue_id for queue in route.writable))
+            self._client.log.info("made the dead-letter topic readable", topic=dlq)
+            route = await self.route(dlq)
+        return sorted(route.readable)
+
+    async def letters_with_id(self, group: str, message_id: str) -> list[MessageExt]:
+        """Return all dead letters with `message_id`, oldest first. Raises QuorateError if there are none."""
+        names = sorted({queue.broker_name for queue in await self._readable_queues(group)})
+        pages = self._with_id(MessageQuery(DLQ_TOPIC_PREFIX + group, message_id), names)
+        if found := [raw async for page in pages for raw in page]:
+            return sorted(found, key=lambda raw: (raw.store_timestamp, raw.physical_offset))
+        raise QuorateError(f'group {group} has no dead letter with the message id "{message_id}"')
+
+    async def _with_id(self, query: MessageQuery, names: list[str]) -> AsyncGenerator[list[MessageExt], None]:
+        """Yield pages of the messages whose id is the query's key in the named Raft groups, newest first."""
+        cursors: Cursors = dict.fromkeys(names)
+        while cursors:
+            page = await MessageSearch(self, None).page(query, COPIES_LOOKED_AT, cursors)
+            yield [raw for raw in page.messages if raw.topic == query.topic and _has_id(raw, query.key)]
+            cursors = page.cursors
+
+    async def letters_for(self, group: str, letter: DeadLetter | str) -> list[MessageExt]:
+        """Fetch the stored messages for `letter`, which is a `DeadLetter` or a message id."""
+        if isinstance(letter, str):
+            return await self.letters_with_id(group, letter)
+        if not isinstance(letter, DeadLetter) or letter.group != group:
+            raise InvalidArgument(f"not a dead letter of group {group}: {letter!r}")
+        queue = MessageQueue(DLQ_TOPIC_PREFIX + group, letter.broker_name, letter.queue_id)
+        result = await stored_reader(self).pull(queue, letter.queue_offset, max_messages=1)
+        if not result.messages:  # it may have been moved
+            result = await stored_reader(self).pull(queue, result.next_offset, max_messages=1)
+        found = [raw for raw in result.messages if raw.message_id == letter.message_id]
+        if not found:
+            raise QuorateError(f"the dead letter {letter.message_id} is no longer stored")
+        return found
+
+    async def are_resent(self, group: str, letters: Sequence[MessageExt]) -> list[bool]:
+        """Return whether each of the dead letters has been resent."""
+        by_id: dict[tuple[str, str], list[MessageExt]] = {}
+        for raw in letters:
+            by_id.setdefault((raw.broker_name, raw.message_id), []).append(raw)
+        unsent = await map_concurrently(partial(self._unsent, group), list(by_id.values()))
+        ids = {raw.offset_message_id for raw in chain(*unsent)}
+        return [raw.offset_message_id not in ids for raw in letters]
+
+    async def _unsent(self, group: str, letters: list[MessageExt]) -> list[MessageExt]:
+        """Return those of some dead letters with one message id and Raft group that no later message names.
+
+        A copy that has died again is evidence too, and outlasts the one in the retry topic.
+        """
+        first = min(letters, key=_first_position)
+        for topic in (RETRY_TOPIC_PREFIX + group, DLQ_TOPIC_PREFIX + group):
+            query = MessageQuery(topic, first.message_id, first.store_timestamp - CLOCKS_DIFFER_MS)
+            async with aclosing(self._with_id(query, [first.broker_name])) as pages:
+                async for page in pages:
+                    named = set(chain(*map(_letters_named, page)))
+                    letters = [raw for raw in letters if named.isdisjoint((raw.offset_message_id, _first_id(raw)))]
+                    if not letters:
+                        return []
+        return letters
+
+
 async def stored_letters(
     admin: DeadLetterAdmin,
     group: str,
@@ -412,13 +415,13 @@ async def stored_letters(
     group, count = text_of("a group", group), 0
     if isinstance(after, str):
         after, _ = await stored_letter(admin, group, after)
-    may_ask = True
-    async with aclosing(admin._read(group, after, topic, key, since, until, unavailable)) as pages:
+    reader, may_ask = _LetterReader(admin, unavailable), True
+    async with aclosing(reader.read(group, after, topic, key, since, until)) as pages:
         async for page in pages:
             marks: Sequence[bool | None] = [None] * len(page)
             try:
                 if may_ask:  # the first is asked alone, so that the audit log gets at most one rejection
-                    marks = await admin._are_resent(group, page[:1]) + await admin._are_resent(group, page[1:])
+                    marks = await reader.are_resent(group, page[:1]) + await reader.are_resent(group, page[1:])
             except AccessDenied:
                 if unsent:
                     raise
@@ -433,10 +436,11 @@ async def stored_letters(
 
 async def stored_letter(admin: DeadLetterAdmin, group: str, message_id: str) -> StoredLetter:
     """Return what `Admin.dead_letter` finds."""
-    raw = (await admin._letters_with_id(text_of("a group", group), message_id))[-1]
+    reader = _LetterReader(admin, None)
+    raw = (await reader.letters_with_id(text_of("a group", group), message_id))[-1]
     is_resent = None
     with suppress(AccessDenied):
-        (is_resent,) = await admin._are_resent(group, [raw])
+        (is_resent,) = await reader.are_resent(group, [raw])
     return _letter_of(group, raw, is_resent=is_resent), raw
 
 

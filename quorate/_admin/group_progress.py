@@ -259,6 +259,10 @@ class GroupReader(ClusterReader):
         """Return the totals of one consumer group, as far as RocketMQ's requests report them."""
         return _totals_of(list((await self._reports(group, self._standard_details)).values()))
 
+    async def require(self, group: str) -> None:
+        """Raise NoGroup unless a responding Raft group knows the consumer group. This needs no right on the cluster."""
+        await self._reports(group, self._details)
+
     async def _reports(self, group: str, details: _Details) -> dict[str, GroupReport]:
         """Return each Raft group's report on a consumer group, from `details`. Raises NoGroup."""
         responses = await self.ask_each(partial(details, group, ()))

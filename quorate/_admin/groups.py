@@ -285,7 +285,7 @@ class GroupAdmin(AdminRequests):
     async def _enable_group(self, group: str, *, is_enabled: bool) -> None:
         if not is_enabled:
             refuse_system_group(group)
-        await require_group(self, group)
+        await GroupReader(self, {}).require(group)
         await self.create_group(group, consume_enable=is_enabled, attributes={})
 
     async def group_config(self, group: str) -> SubscriptionGroupConfig:
@@ -538,12 +538,6 @@ async def config_of(
     if unavailable:
         hint += f" (Raft groups that were not asked because they are down: {', '.join(sorted(unavailable))})"
     raise NoGroup(f'there is no consumer group "{group}"{hint}')
-
-
-async def require_group(admin: AdminRequests, group: str) -> None:
-    """Raise NoGroup unless a responding Raft group knows the consumer group. This needs no right on the cluster."""
-    reader = GroupReader(admin, {})
-    await reader._reports(group, reader._details)
 
 
 def is_rocketmq_group(name: str) -> bool:

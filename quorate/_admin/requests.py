@@ -227,6 +227,7 @@ class ClusterReader(AdminRequests):
 
     def __init__(self, admin: AdminRequests, unavailable: dict[str, str] | None, timeout: float | None = None) -> None:
         super().__init__(admin._client)
+        self.clock = self._client.clock
         self.unavailable = unavailable
         self._timeout = timeout
         self.outdated: set[str] = set()

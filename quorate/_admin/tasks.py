@@ -116,7 +116,7 @@ class TaskReader(ConsumptionReader):
 
 async def count_scheduled(search: MessageSearch, topic: str) -> tuple[int | None, bool]:
     """Return how many tasks the brokers defer for a queue, or None if that is unknown, and whether that is all."""
-    clock, count, after = search._client.clock, 0, None
+    clock, count, after = search.clock, 0, None
     deadline = clock.monotonic() + COUNT_WITHIN_S
     with suppress(AccessDenied):
         for _ in range(COUNTED_PAGES):
@@ -163,7 +163,7 @@ async def tasks_by_id(search: MessageSearch, query: MessageQuery, topics: Sequen
                     await trio.lowlevel.checkpoint()  # a body may take milliseconds to decompress
                 cursors = page.cursors
 
-    with search._client.clock.move_on_after(FILTER_WITHIN_S) as scope:
+    with search.clock.move_on_after(FILTER_WITHIN_S) as scope:
         await map_concurrently(read, [TIMER_TOPIC, *places] if queues else [])
     return None if scope.cancelled_caught and not found else newest_of_each(found)
 

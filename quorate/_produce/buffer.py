@@ -95,15 +95,15 @@ class _Lane:
         waiting = self.waiting
         first = waiting.popleft()
         batch = [first]
-        nbytes, timeout = first._nbytes, first._timeout
-        priority = first._message.properties.get(PROPERTY_PRIORITY)
+        nbytes, timeout = first.nbytes, first.timeout
+        priority = first.message.properties.get(PROPERTY_PRIORITY)
         while waiting and len(batch) < self.batch_messages:
             following = waiting[0]
-            if nbytes + following._nbytes > BATCH_BYTES or following._timeout != timeout:
+            if nbytes + following.nbytes > BATCH_BYTES or following.timeout != timeout:
                 break
-            if following._message.properties.get(PROPERTY_PRIORITY) != priority:
+            if following.message.properties.get(PROPERTY_PRIORITY) != priority:
                 break  # a broker stores a whole batch in one queue
-            nbytes += following._nbytes
+            nbytes += following.nbytes
             batch.append(waiting.popleft())
         self.nbytes -= nbytes
         self.taken += len(batch)
@@ -166,10 +166,10 @@ class SendBuffer:
         if not current.open:
             self._flush_groups[current] = None
         current.open += 1
-        pending._flush_group = current
-        message = pending._message
-        topic, queue = message.topic, pending._queue
-        if pending._choice is not None:
+        pending.flush_group = current
+        message = pending.message
+        topic, queue = message.topic, pending.queue
+        if pending.choice is not None:
             self._choose(topic, [pending])
         elif message.properties and not WAITING_PROPERTIES.isdisjoint(message.properties):
             self._join((topic, queue), topic, queue, pending)
@@ -187,7 +187,7 @@ class SendBuffer:
                 lane = _Lane(key, topic, queue, REQUESTS_PER_TOPIC if queue is None else 1, BATCH_MESSAGES)
             self._lanes[key] = lane
         lane.waiting.append(pending)
-        lane.nbytes += pending._nbytes
+        lane.nbytes += pending.nbytes
         if not lane.is_starting and lane.workers < lane.max_in_flight:
             self._start_worker(lane)
 
@@ -217,13 +217,13 @@ class SendBuffer:
             assert self._nursery is not None
             self._nursery.start_soon(self._wait_for_route, topic, waiting)
         now = self._clock.monotonic()
-        waiting.extend((now + pending._timeout, pending) for pending in entries)
+        waiting.extend((now + pending.timeout, pending) for pending in entries)
 
     def _call_selector(self, route: TopicRoute, pending: BufferedMessage) -> None:
-        message = pending._message
-        assert pending._choice is not None
+        message = pending.message
+        assert pending.choice is not None
         try:
-            queue = pending._choice(route, message)
+            queue = pending.choice(route, message)
         except Exception as error:  # raised by the user's selector, so only this message fails
             self._settle([pending], error)
             return
@@ -280,7 +280,7 @@ class SendBuffer:
         try:
             while parts:
                 part = parts[0]
-                deadline = self._clock.monotonic() + part[0]._timeout
+                deadline = self._clock.monotonic() + part[0].timeout
                 entered, progress = lane.taken + len(lane.waiting), lane.progress
                 error = await self._send_part(lane, part)
                 is_late = self._clock.monotonic() >= deadline
@@ -296,15 +296,15 @@ class SendBuffer:
                     parts.popleft()
                     self._settle(part, error)
                     if is_late and lane.progress == progress:
-                        self._expire_waiting(lane, entered - lane.taken, part[0]._timeout)
+                        self._expire_waiting(lane, entered - lane.taken, part[0].timeout)
         finally:
             for part in parts:
                 self._fail(part, ["the client was closed"], maybe_stored=True)
 
     async def _send_part(self, lane: _Lane, part: list[BufferedMessage]) -> Exception | None:
         try:
-            messages = [pending._message for pending in part]
-            receipt = await self.producer.send_validated(lane.topic, messages, lane.queue, part[0]._timeout)
+            messages = [pending.message for pending in part]
+            receipt = await self.producer.send_validated(lane.topic, messages, lane.queue, part[0].timeout)
         except Exception as error:  # every error must reach the callers that wait for these messages
             return error
         lane.progress += 1
@@ -317,7 +317,7 @@ class SendBuffer:
         Fails `count` messages, rounded up to whole batches. Stops early at a message that was given a longer timeout.
         """
         late: list[BufferedMessage] = []
-        while len(late) < count and lane.waiting and lane.waiting[0]._timeout <= timeout:
+        while len(late) < count and lane.waiting and lane.waiting[0].timeout <= timeout:
             late += lane.take()
         self._fail(late, [f"no request to this topic got a response within {timeout:g} s"], maybe_stored=False)
 
@@ -343,20 +343,20 @@ class SendBuffer:
         """
         entries = [pending for part in parts for pending in part]
         parts.clear()
-        self._settle([pending for pending in entries if pending._choice is None], error)
+        self._settle([pending for pending in entries if pending.choice is None], error)
         while lane.waiting:
             entries += lane.take()
         for pending in entries:
-            if pending._choice is None and pending._outcome is None:
+            if pending.choice is None and pending.outcome is None:
                 lane.waiting.append(pending)
-                lane.nbytes += pending._nbytes
-        self._choose(lane.topic, [pending for pending in entries if pending._choice is not None])
+                lane.nbytes += pending.nbytes
+        self._choose(lane.topic, [pending for pending in entries if pending.choice is not None])
 
     # --------------------------------------------------------------------------------------------------------- outcomes
 
     def _fail(self, entries: Sequence[BufferedMessage], problems: list[str], *, maybe_stored: bool) -> None:
         if entries:
-            topic = entries[0]._message.topic
+            topic = entries[0].message.topic
             self._settle(entries, SendFailed(topic, problems, maybe_stored=maybe_stored, unique_key=""))
 
     def _settle(self, entries: Sequence[BufferedMessage], outcome: Stored | Exception) -> None:
@@ -366,9 +366,9 @@ class SendBuffer:
         """
         nbytes = 0
         for index, pending in enumerate(entries):
-            nbytes += pending._nbytes
-            pending._settle(index, outcome)
-            current = pending._flush_group
+            nbytes += pending.nbytes
+            pending.settle(index, outcome)
+            current = pending.flush_group
             current.open -= 1
             if not current.open:
                 del self._flush_groups[current]
@@ -382,10 +382,10 @@ class SendBuffer:
     def _remember(self, failed: Sequence[BufferedMessage]) -> None:
         self._unseen += failed
         if len(self._unseen) > UNSEEN_MAX:
-            self._unseen = [pending for pending in self._unseen if not pending._watchers]
+            self._unseen = [pending for pending in self._unseen if not pending.watchers]
             dropped = len(self._unseen) - UNSEEN_MAX
             if dropped > 0:
-                first = self._unseen[0]._outcome
+                first = self._unseen[0].outcome
                 self.client.log.warning("buffered messages failed", count=dropped, first=str(first))
                 del self._unseen[:dropped]
 
@@ -416,9 +416,9 @@ class SendBuffer:
 
         Each failure is reported only once.
         """
-        failed = [pending for pending in self._unseen if not pending._watchers]
+        failed = [pending for pending in self._unseen if not pending.watchers]
         self._unseen.clear()
-        errors = [pending._outcome for pending in failed if isinstance(pending._outcome, Exception)]
+        errors = [pending.outcome for pending in failed if isinstance(pending.outcome, Exception)]
         return FlushFailed(errors) if errors else None
 
     @asynccontextmanager

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from quorate._bridge.detect import expect_loop
 from quorate._bridge.thread_events import ThreadEvent, ThreadLock
-from quorate._produce.receipt import BufferedMessage, Choice, PendingReceipt, SendReceipt
+from quorate._produce.receipt import BufferedMessage, BufferedReceipt, Choice, PendingReceipt, SendReceipt
 from quorate._produce.window import InFlight, Signal, Waiter
 from quorate._session.arguments import Body, Text, text_of
 from quorate.errors import InvalidArgument
@@ -21,7 +21,7 @@ from quorate.remoting.message import MessageQueue
 if TYPE_CHECKING:
     from quorate._produce.buffer import SendBuffer
 
-B = TypeVar("B", bound=BufferedMessage)
+B = TypeVar("B", bound=BufferedReceipt)
 Submit = Callable[[BufferedMessage], None]
 """Passes a message to the send buffer. Raises RuntimeError if the client is closed."""
 
@@ -39,7 +39,7 @@ class Intake(Generic[B]):
     def __init__(
         self,
         buffer: SendBuffer,
-        receipt_type: Callable[..., B],
+        receipt_type: type[B],
         event_type: Callable[[], Signal],
         submit: Submit,
     ) -> None:
@@ -68,8 +68,8 @@ class Intake(Generic[B]):
         at: datetime | None = None,
         priority: int | None = None,
         message_id: Text | None = None,
-    ) -> B:
-        """Build a buffered message from the arguments of `Client.send_soon`. Raises InvalidArgument.
+    ) -> tuple[B, BufferedMessage]:
+        """Build a receipt and its message from the arguments of `Client.send_soon`. Raises InvalidArgument.
 
         Messages are sent in batches, so an invalid one is rejected here, before it can make the others fail.
         """
@@ -88,22 +88,24 @@ class Intake(Generic[B]):
             choice = _choice_of(queue, selector, order_key)
         elif message_id is not None:
             choice = _choice_of(None, by_message_id, None)
-        return self._receipt_type(message, queue, choice, timeout)
+        receipt = object.__new__(self._receipt_type)  # a second constructor call would slow every send down
+        receipt._buffered = pending = BufferedMessage(message, queue, choice, timeout)
+        return receipt, pending
 
-    def _enter(self, pending: B) -> None:
+    def _enter(self, pending: BufferedMessage) -> None:
         """Start the user's `sending` hooks, and pass the message to the send buffer.
 
         The caller must already have reserved buffer capacity for the message.
         """
         if self._hooks is not None:
-            message = pending._message
-            pending._sending = self._hooks.sending(message.topic, [message]).begin()
+            message = pending.message
+            pending.sending = self._hooks.sending(message.topic, [message]).begin()
         try:
             self._submit(pending)
         except RuntimeError as error:
-            if pending._sending is not None:
-                pending._sending.end(error)
-            self.on_completed([], pending._nbytes, 1)
+            if pending.sending is not None:
+                pending.sending.end(error)
+            self.on_completed([], pending.nbytes, 1)
             raise
 
     def on_completed(self, completed: Sequence[BufferedMessage], nbytes: int, count: int) -> None:
@@ -112,8 +114,8 @@ class Intake(Generic[B]):
         Also frees buffer capacity for `count` messages with a total size of `nbytes`.
         """
         for pending in completed:
-            if pending._event is not None:
-                pending._event.set()
+            if pending.event is not None:
+                pending.event.set()
         self._capacity.leave(nbytes, count)
 
 
@@ -151,28 +153,27 @@ class TaskIntake(Intake[P]):
 
     async def put(self, *args: Any, **kwargs: Any) -> P:
         """Implement `Client.send_soon`: buffer a message, waiting for capacity if necessary."""
-        pending = self._make(*args, **kwargs)
+        receipt, pending = self._make(*args, **kwargs)
         self._until_pause -= 1
         if self._until_pause <= 0:
             self._until_pause = PAUSE_EVERY
             await self._let_others_run()
-        if not self._capacity.enter_now(pending._nbytes):
-            await self._capacity.enter(pending._nbytes)
+        if not self._capacity.enter_now(pending.nbytes):
+            await self._capacity.enter(pending.nbytes)
         self._enter(pending)
-        return pending
+        return receipt
 
     async def send(self, *args: Any, timeout: float = 3.0, **kwargs: Any) -> SendReceipt:
         """Implement `Client.send` with an `order_key` or `message_id`: buffer the message and wait for its receipt."""
-        pending = await self.put(*args, timeout=timeout, **kwargs)
-        pending._watchers = 1  # `flush` must not report a failure, even if this call is cancelled
-        return await pending
+        receipt = await self.put(*args, timeout=timeout, **kwargs)
+        receipt._buffered.watchers = 1  # `flush` must not report a failure, even if this call is cancelled
+        return await receipt
 
 
-class BlockingReceipt(BufferedMessage):
+class BlockingReceipt(BufferedReceipt):
     """The future result of `send_soon` in the blocking client. Threads can wait for it."""
 
-    __slots__ = ("_intake",)
-    _intake: ThreadIntake[Any]
+    __slots__ = ()
 
 
 R = TypeVar("R", bound=BlockingReceipt)
@@ -195,16 +196,19 @@ class ThreadIntake(Intake[R]):
 
     def put(self, *args: Any, **kwargs: Any) -> R:
         """Implement `Client.send_soon`: buffer a message, blocking for capacity if necessary."""
-        pending = self._make(*args, **kwargs)
-        pending._intake = self
-        nbytes = pending._nbytes
+        receipt, pending = self._make(*args, **kwargs)
+        self._admit(pending)
+        return receipt
+
+    def _admit(self, pending: BufferedMessage) -> None:
+        pending.intake = self
+        nbytes = pending.nbytes
         self._check_fork()
         with self._lock:
             waiter = None if self._capacity.enter_now(nbytes) else self._capacity.add_waiter(nbytes)
         if waiter is not None:
             self._wait_for_capacity(waiter)
         self._enter(pending)
-        return pending
 
     def _wait_for_capacity(self, waiter: Waiter) -> None:
         is_admitted = False
@@ -218,32 +222,33 @@ class ThreadIntake(Intake[R]):
 
     def send(self, *args: Any, timeout: float = 3.0, **kwargs: Any) -> SendReceipt:
         """Implement `Client.send` with an `order_key` or `message_id`: buffer the message and wait for its receipt."""
-        pending = self.put(*args, timeout=timeout, **kwargs)
-        pending._watchers = 1  # `flush` must not report a failure, even after Ctrl-C
+        _, pending = self._make(*args, **kwargs | {"timeout": timeout})
+        self._admit(pending)
+        pending.watchers = 1  # `flush` must not report a failure, even after Ctrl-C
         return self.result_of(pending, None)
 
-    def result_of(self, pending: BlockingReceipt, timeout: float | None) -> SendReceipt:
+    def result_of(self, pending: BufferedMessage, timeout: float | None) -> SendReceipt:
         """Block until the send succeeds or fails, and return its receipt or raise its error.
 
         Raises TimeoutError after `timeout` seconds.
         """
-        if pending._outcome is not None:
-            pending._watchers += 1
-            return pending._get()
+        if pending.outcome is not None:
+            pending.watchers += 1
+            return pending.get()
         expect_loop(None)
         self._check_fork()
         with self._lock:
-            pending._watchers += 1
-            if pending._outcome is None and pending._event is None:
-                pending._event = ThreadEvent()
+            pending.watchers += 1
+            if pending.outcome is None and pending.event is None:
+                pending.event = ThreadEvent()
         try:
-            if pending._outcome is None and not pending._event.wait(timeout):
+            if pending.outcome is None and not pending.event.wait(timeout):
                 raise TimeoutError(f"the message was not acknowledged within {timeout:g} s, and is still in flight")
         finally:
-            if pending._outcome is None:
+            if pending.outcome is None:
                 with self._lock:
-                    pending._watchers -= 1
-        return pending._get()
+                    pending.watchers -= 1
+        return pending.get()
 
     def on_completed(self, completed: Sequence[BufferedMessage], nbytes: int, count: int) -> None:
         """Wake the callers that wait for the sends in `completed`, and free buffer capacity.

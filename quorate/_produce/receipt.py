@@ -78,71 +78,60 @@ class BufferedMessage:
     """A message in the send buffer, together with its result once that is known."""
 
     __slots__ = (
-        "_choice",
-        "_event",
-        "_flush_group",
-        "_index",
-        "_message",
-        "_nbytes",
-        "_outcome",
-        "_queue",
-        "_sending",
-        "_timeout",
-        "_watchers",
+        "choice",
+        "event",
+        "flush_group",
+        "index",
+        "intake",
+        "message",
+        "nbytes",
+        "outcome",
+        "queue",
+        "sending",
+        "timeout",
+        "watchers",
     )
-    _flush_group: Any
+    flush_group: Any
     """The `_FlushGroup` of this message: all messages that were buffered between the same two `flush` calls."""
-    _index: int
+    intake: Any
+    """The `ThreadIntake` through which threads wait for the result. Only the blocking client sets it."""
+    index: int
     """The message's position in its batch."""
-    _event: Any
+    event: Any
     """Event that is set on completion. Created only if a caller waits for the result."""
 
     def __init__(self, message: Message, queue: MessageQueue | None, choice: Choice | None, timeout: float) -> None:
-        self._message = message
-        self._queue = queue
+        self.message = message
+        self.queue = queue
         """The queue that the caller specified, if any."""
-        self._choice = choice
+        self.choice = choice
         """Function that selects the queue once the topic's route is known."""
-        self._timeout = timeout
-        self._nbytes = len(message.body) + OVERHEAD_BYTES
+        self.timeout = timeout
+        self.nbytes = len(message.body) + OVERHEAD_BYTES
         if message.properties:
-            self._nbytes += sum(map(len, message.properties.values()))
-        self._outcome: Stored | Exception | None = None
-        self._event = None
-        self._watchers = 0
+            self.nbytes += sum(map(len, message.properties.values()))
+        self.outcome: Stored | Exception | None = None
+        self.event = None
+        self.watchers = 0
         """Number of callers that wait for the result or have seen it. `flush` reports a failure only if this is 0."""
-        self._sending: Interceptor[Any] | None = None
+        self.sending: Interceptor[Any] | None = None
 
-    def __repr__(self) -> str:
-        state = "in flight" if self._outcome is None else "stored" if self.is_stored else "failed"
-        return f"<{type(self).__name__} {self._message.topic}: {state}>"
-
-    @property
-    def is_done(self) -> bool:
-        """Whether the send has succeeded or failed, so that the result is available without waiting."""
-        return self._outcome is not None
-
-    @property
-    def is_stored(self) -> bool:
-        """Whether a broker has acknowledged the message."""
-        return isinstance(self._outcome, Stored)
-
-    def _settle(self, index: int, outcome: Stored | Exception) -> None:
+    def settle(self, index: int, outcome: Stored | Exception) -> None:
         """Record the `outcome` of the send, report it to the user's hooks, and free the message body.
 
         `index` is the message's position in its batch.
         """
-        self._message.body = b""
-        self._index = index
+        self.message.body = b""
+        self.index = index
         if not isinstance(outcome, Stored):
             outcome = self._own(outcome)
-        self._outcome = outcome
-        if self._sending is not None:
+        self.outcome = outcome
+        if self.sending is not None:
             if isinstance(outcome, Stored):
-                self._sending.about.receipt = self._get()
-                self._sending.end()
+                self.sending.about.receipt = self.get()
+                self.sending.end()
             else:
-                self._sending.end(outcome)
+                self.sending.end(outcome)
 
     def _own(self, error: Exception) -> Exception:
         """Copy a SendRefused or SendFailed, so that the messages of a failed batch do not share one exception object.
@@ -152,20 +141,43 @@ class BufferedMessage:
         if isinstance(error, SendRefused):
             return type(error)(error.code, error.remark, error.address)
         if type(error) is SendFailed:
-            unique_key = self._message.properties.get(PROPERTY_UNIQ_KEY, "")
+            unique_key = self.message.properties.get(PROPERTY_UNIQ_KEY, "")
             return SendFailed(error.topic, error.attempts, maybe_stored=error.maybe_stored, unique_key=unique_key)
         return error
 
-    def _get(self) -> SendReceipt:
+    def get(self) -> SendReceipt:
         """Return the receipt of a completed send, or raise its error."""
-        outcome = self._outcome
+        outcome = self.outcome
         if isinstance(outcome, Stored):
-            return outcome.receipt_of(self._index, self._message)
+            return outcome.receipt_of(self.index, self.message)
         assert outcome is not None
         raise outcome.with_traceback(None)
 
 
-class PendingReceipt(BufferedMessage):
+class BufferedReceipt:
+    """What a program sees of a `BufferedMessage`."""
+
+    __slots__ = ("_buffered",)
+
+    def __init__(self, message: Message, queue: MessageQueue | None, choice: Choice | None, timeout: float) -> None:
+        self._buffered = BufferedMessage(message, queue, choice, timeout)
+
+    def __repr__(self) -> str:
+        state = "in flight" if self._buffered.outcome is None else "stored" if self.is_stored else "failed"
+        return f"<{type(self).__name__} {self._buffered.message.topic}: {state}>"
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the send has succeeded or failed, so that the result is available without waiting."""
+        return self._buffered.outcome is not None
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether a broker has acknowledged the message."""
+        return isinstance(self._buffered.outcome, Stored)
+
+
+class PendingReceipt(BufferedReceipt):
     """The future result of `Client.send_soon`.
 
     Await it to get the `SendReceipt`, or the error that `Client.send` would raise. Any task may await it, any number of
@@ -176,13 +188,14 @@ class PendingReceipt(BufferedMessage):
     _event_type: Callable[[], Any] = trio.Event
 
     def __await__(self) -> Generator[Any, Any, SendReceipt]:
-        self._watchers += 1
-        if self._outcome is None:
-            if self._event is None:
-                self._event = self._event_type()
+        buffered = self._buffered
+        buffered.watchers += 1
+        if buffered.outcome is None:
+            if buffered.event is None:
+                buffered.event = self._event_type()
             try:
-                yield from self._event.wait().__await__()
+                yield from buffered.event.wait().__await__()
             finally:
-                if self._outcome is None:
-                    self._watchers -= 1
-        return self._get()
+                if buffered.outcome is None:
+                    buffered.watchers -= 1
+        return buffered.get()

@@ -7,7 +7,9 @@ from functools import partial
 from typing import Final
 
 from quorate._admin.group_progress import GroupReader
-from quorate._admin.groups import NotUpgraded
+from quorate._admin.groups import GroupAdmin, NotUpgraded
+from quorate._admin.topics import TopicAdmin
+from quorate._session.instance import ClientInstance
 from quorate.celery._reachable import ask_reachable
 from quorate.client import Client
 from quorate.errors import AccessDenied, NoRoute, NoTopic, QuorateError, RequestRefused, Unavailable
@@ -28,11 +30,14 @@ CREATION_GRACE_S: Final = 2.0
 RECHECK_S: Final = 5.0
 
 
-class Topics:
+class Topics(TopicAdmin, GroupAdmin):
     """Adds only what is missing, so that an operator's settings stay."""
 
+    _client: ClientInstance
+
     def __init__(self, client: Client) -> None:
-        self._client = client
+        super().__init__(client._instance)
+        self._mq = client
         self._is_queue: dict[str, bool] = {}
         self._prepared: set[str] = set()
         self.name_attributes: dict[str, dict[str, str]] = {}
@@ -48,7 +53,7 @@ class Topics:
 
     async def exists(self, topic: str) -> bool:
         try:
-            await self._client.admin.route(topic)
+            await self.route(topic)
         except NoTopic:
             return False
         return True
@@ -71,7 +76,7 @@ class Topics:
             raise AccessDenied(error.code, error.remark + advice, error.address) from None
         route = self._client.routes.known(topic)
         for name in route.members.keys() - ready if route else ():
-            self._client.producer.health.avoid(topic, name)
+            self._mq.producer.health.avoid(topic, name)
         self._prepared.add(topic)
         if is_queue:
             self._watch(topic, ready)
@@ -91,15 +96,15 @@ class Topics:
 
     async def _declare(self, topic: str) -> set[str]:
         """Return the Raft groups in which the topic is ready. An existing queue gains no Raft group."""
-        client = self._client
+        client = self._mq
         # An exchange has no messages to wait for, so it is also added to other Raft groups if its own are down.
         with suppress(NoTopic) if self._is_queue[topic] else suppress(NoRoute, Unavailable):
-            hosts = (await client.admin.route(topic)).members
+            hosts = (await self.route(topic)).members
             return set(await ask_reachable(client, hosts, partial(self._check, topic)))
-        names = await client.admin._leaders()
+        names = await self._leaders()
         created = await ask_reachable(client, names, partial(self._create, topic), CREATION_GRACE_S)
         client.routes.forget(topic)
-        await client.admin.route(topic)
+        await self.route(topic)
         return set(created)
 
     def _watch(self, topic: str, checked: set[str]) -> None:
@@ -115,7 +120,7 @@ class Topics:
         return {name: sum(each.broker_name == name for each in route.readable) for name in route.members}
 
     def _check_changed_hosts(self, topic: str) -> None:
-        client = self._client._instance
+        client = self._client
         if topic in self._checked and client.is_running:
             for name, _ in sorted(self._queue_counts(topic).items() - self._checked[topic].items()):
                 if (topic, name) not in self._checking:
@@ -137,8 +142,7 @@ class Topics:
 
     async def _check(self, topic: str, name: str) -> None:
         """Give a queue in the Raft group `name` its consumer group, and make it keep its tasks. Raises NoTopic."""
-        admin = self._client.admin
-        config = await admin._config_in(name, topic, None)
+        config = await self._config_in(name, topic, None)
         if config is None:
             raise NoTopic(f"Raft group {name} has no topic {topic}")
         if not self._is_queue[topic]:
@@ -149,15 +153,15 @@ class Topics:
         # In a topic that is not held, a subscription would start after the waiting tasks.
         is_held = "true" in (HOLD_UNREAD.of(config.attributes), WORK_QUEUE.of(config.attributes))
         with suppress(AccessDenied):  # a sender may have only Pub
-            if not (is_held and await self._subscribe(topic, name)):
-                await admin._declare_group(name, topic)
+            if not (is_held and await self._try_subscribe(topic, name)):
+                await self._declare_group(name, topic)
                 if is_held:
-                    await self._subscribe(topic, name)
+                    await self._try_subscribe(topic, name)
 
-    async def _subscribe(self, topic: str, name: str) -> bool:
+    async def _try_subscribe(self, topic: str, name: str) -> bool:
         """Subscribe a queue's consumer group. Return False if it does not exist, or the Raft group is too old."""
         try:
-            await self._client.admin._subscribe(name, topic, topic)
+            await self._subscribe(name, topic, topic)
         except NotUpgraded:
             return False
         except RequestRefused as error:
@@ -175,31 +179,31 @@ class Topics:
 
     async def _add(self, name: str, config: TopicConfig) -> None:
         """Add what the Raft group `name` lacks of the group, the topic, its attributes and the subscription."""
-        admin, topic = self._client.admin, config.topic_name
+        topic = config.topic_name
         if self._is_queue[topic]:
             needed = {TYPE_ATTRIBUTE: PRIORITY, HOLD_UNREAD.name: "true", **self.name_attributes.get(topic, {})}
             optional = {WORK_QUEUE.name: "true"}
         else:
             hours = EVENT_HOURS if topic.endswith("-exchange-celeryev") else BROADCAST_HOURS
             needed, optional = {}, {RESERVE_TIME.name: str(hours)}
-        await admin._declare_group(name, topic)
+        await self._declare_group(name, topic)
         try:
-            await admin._declare_topic(name, config, needed | optional)
+            await self._declare_topic(name, config, needed | optional)
         except RequestRefused as error:
             if not any(each in error.remark for each in optional):
                 raise
             # The Raft group is being upgraded, or runs 0.5.0 with a shorter retention of its own.
-            await admin._declare_topic(name, config, needed)
+            await self._declare_topic(name, config, needed)
         if self._is_queue[topic]:
             with suppress(AccessDenied):  # the first worker then subscribes the group
-                await self._subscribe(topic, name)
+                await self._try_subscribe(topic, name)
 
     async def size(self, topic: str) -> int:
         """Return the number of due messages in a queue that no consumer has received."""
-        reader, waiting = GroupReader(self._client.admin, None), 0
+        reader, waiting = GroupReader(self, None), 0
         for name in (topic, pop_retry_topic(topic, topic)):
             with suppress(NoTopic):
-                for raft_group in (await self._client.admin.route(name)).members:
+                for raft_group in (await self.route(name)).members:
                     offsets = (await reader.offsets_in(topic, name, raft_group)).values()
                     waiting += sum(each.broker_offset - (each.resume_offset or 0) for each in offsets)
         return waiting
@@ -209,5 +213,5 @@ class Topics:
         if not await self.exists(topic):
             return 0
         waiting = await self.size(topic)
-        await self._client.admin.purge_topic(topic)
+        await self.purge_topic(topic)
         return waiting

@@ -24,8 +24,9 @@ def split_url(connection: Any) -> None:
     url = connection.hostname or ""
     if url.lower().startswith(SCHEME):
         parts = {name: value for name, value in parse_url(url).items() if value is not None or name == "hostname"}
-        connection._initial_params |= parts | {"transport": connection.transport_cls}
-        connection._init_params(**connection._initial_params)
+        params = connection._initial_params
+        params |= parts | {"transport": connection.transport_cls}
+        connection._init_params(**params)
 
 
 def url_of(connection: Any, *, is_masked: bool, mask: str) -> str:

@@ -126,7 +126,7 @@ async def test_two_calls_at_the_same_moment_send_a_letter_once(tmp_path: Path, m
             await mq.send("t", f"{number}")
         await receive(mq, "g", 10, reject=True)
         with monkeypatch.context() as patched:
-            patched.setattr(quorate.Admin, "_unsent", not_yet)
+            patched.setattr(dead_letters._LetterReader, "_unsent", not_yet)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(mq.admin.resend_dead_letters, "g")
                 nursery.start_soon(quorate.Admin(other).resend_dead_letters, "g")
