@@ -418,7 +418,9 @@ class Channel(virtual.Channel):
         _, message = self._held.get(delivery_tag, (None, None))
         if not isinstance(message, tuple | None):
             text = "" if reason is None else safe_str(reason)[:ERROR_TEXT_CHARS].encode(errors="replace").decode()
-            message._error = "celery.exceptions.Reject", text
+            from quorate._consume.message import ticket_of
+
+            ticket_of(message).error = "celery.exceptions.Reject", text
 
     def _restore(self, message: Any) -> None:
         self._reject(message.delivery_tag, requeue=True)
