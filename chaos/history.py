@@ -292,6 +292,13 @@ class MemberChanged(Event, tag="member", frozen=True):
     what: MemberChange
 
 
+class Holding(Event, tag="holding", frozen=True):
+    """Event: a consumer has `queues` of its topic's `total`. It is recorded only in runs without outages."""
+
+    queues: int
+    total: int
+
+
 class Warned(Event, tag="warned", frozen=True):
     """Event: a consumer's client logs a warning."""
 

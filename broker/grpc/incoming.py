@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from broker.grpc.outgoing import SYSTEM_PROPERTIES, TIMESTAMP_MAX_MS
+from broker.grpc.outgoing import TIMESTAMP_MAX_MS
 from broker.produce.request import SendRequest
 from broker.storage.records import SYS_TRANSACTION_PREPARED
 from quorate._limits import (
@@ -23,7 +23,7 @@ from quorate._limits import (
 )
 from quorate.grpc import messages as pb
 from quorate.grpc.namespaces import NameOf, qualified_name
-from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY
+from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY, SYSTEM_PROPERTIES
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.message_types import DELAY, FIFO, LITE, NORMAL, PRIORITY, TRANSACTION
 

@@ -9,13 +9,28 @@ from typing import ClassVar, Final, NamedTuple
 from attrs import Factory, define
 
 from chaos.checkers.verdict import Checker, Verdict
-from chaos.history import Called, Consuming, DeadLettered, Event, MemberChanged, Returned, Sending, Sent, Warned
+from chaos.history import (
+    Called,
+    Consuming,
+    DeadLettered,
+    Event,
+    Holding,
+    MemberChanged,
+    Returned,
+    Sending,
+    Sent,
+    Warned,
+)
 
 RECOVERY_S: Final = 3.0
 """An outage counts as this much longer, because a client must reconnect and find the leader."""
 MARGIN_S: Final = 1.0
 LOCK_LEFT_S: Final = 4.8
 """A lock lasts for 6 s from its last renewal, which is up to a second and a round trip before an outage."""
+HAND_OVER_S: Final = 6.0
+"""How long after a join or a stop the queues may be unevenly divided. This includes the running calls."""
+AFTER_KILL_S: Final = 8.0
+"""A killed member's queues take this much longer, however often leadership is transferred."""
 
 
 class Guarantees(NamedTuple):
@@ -117,6 +132,8 @@ class Handled(Checker):
         self._progress: defaultdict[tuple[str, int], _Progress] = defaultdict(_Progress)
         self._running: list[Called] = []
         self._calls = 0
+        self._queues: dict[str, int] = {}
+        self._is_balanced, self._balanced_by = True, 0.0
 
     def feed(self, event: Event) -> None:
         match event:
@@ -136,6 +153,8 @@ class Handled(Checker):
                 self._members[event.by].gave_up_at = event.at
             case MemberChanged():
                 self._changed(event)
+            case Holding():
+                self._holding(event)
             case Called():
                 self._called(event)
             case Returned():
@@ -148,6 +167,9 @@ class Handled(Checker):
     def _changed(self, event: MemberChanged) -> None:
         member, mode = self._members[event.by], self._mode
         member.away_since = min(member.away_since, event.at) if event.what in ("cut off", "disconnected") else math.inf
+        if event.what in ("joined", "left", "killed"):
+            due_at = event.at + HAND_OVER_S + AFTER_KILL_S * (event.what == "killed")
+            self._balanced_by = max(self._balanced_by, due_at)
         match event.what:
             case "joined":
                 self._present[event.by] = None
@@ -164,6 +186,18 @@ class Handled(Checker):
                 member.begin_outage(event.at, self._group.invisible_s / 2 or mode.silent_s)
             case "back":
                 member.end_outage(event.at)
+
+    def _holding(self, event: Holding) -> None:
+        self._queues[event.by] = event.queues
+        shares = [self._queues.get(name, 0) for name in self._present]
+        was_balanced, self._is_balanced = (
+            self._is_balanced,
+            sum(shares) == event.total and max(shares) <= min(shares) + 1,
+        )
+        if was_balanced:  # a new leader may rebalance the group too
+            self._balanced_by = max(self._balanced_by, event.at + HAND_OVER_S)
+        if not self._is_balanced and event.at > self._balanced_by:
+            self.fail(f"a hand-over is late: the members have {shares} of {event.total} queues", event)
 
     def _reader(self, member: str) -> str:
         """Return the name under which a member's progress is kept. Only in a broadcast does each have its own."""
@@ -262,7 +296,7 @@ class Handled(Checker):
             stored = (message for messages in self._stored.values() for message in messages)
             if left := [message for message in stored if not self._progress[reader, message].is_finished]:
                 return f"{reader or 'the group'} has not finished {len(left)} messages, first {min(left)}"
-        return None
+        return None if self._is_balanced else "a hand-over has not ended"
 
     def finish(self) -> Verdict:
         if (missing := self.awaited()) is not None:

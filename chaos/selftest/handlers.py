@@ -6,8 +6,10 @@ from typing import Any
 
 import trio
 
+from broker.state.locks import QueueLocks
 from chaos.selftest.injection import InjectedBug, Patch, reword
 from chaos.sim.full.plan import HANDLERS
+from quorate._consume.iteration import InboxIterator
 from quorate._consume.pop_member import PopMember
 from quorate._consume.process_queue import Progress
 from quorate._consume.rebalancing import PullMember
@@ -49,6 +51,16 @@ def buffer_not_limited(patch: Any) -> None:
     patch.setattr(PullMember, "_free_bytes", lambda *_: 1 << 30)
 
 
+def failed_loop_acknowledged(patch: Any) -> None:
+    """Injected bug: The message that ends a wrapped loop with an exception is acknowledged."""
+    patch.setattr(InboxIterator, "_has_succeeded", lambda *_: True)
+
+
+def death_not_logged(patch: Any) -> None:
+    """Injected bug: Each new leader waits for a killed member again."""
+    patch.setattr(QueueLocks, "set_gone", lambda *_: None)
+
+
 def _bug(inject: Patch, first: int, expected: str, *features: str, outage_s: float = 2.0) -> InjectedBug:
     load = {"workloads": (HANDLERS,), "features": features, "outage_s": outage_s, "rate": 0.2, "record_bytes_max": 400}
     faults = {"kinds": ("transfer",), "fault_interval": 8.0, "fault_seconds": 9.0 + outage_s}
@@ -62,4 +74,6 @@ INJECTED = (
     _bug(group_limit_ignored, 0, "the limit is 2 retries", "orderly", "failures"),
     _bug(window_not_restored, 0, "had time to store", "by key", "stops", "failures"),
     _bug(buffer_not_limited, 0, "buffers", "pull", "small buffer"),
+    _bug(failed_loop_acknowledged, 0, "skips", "by key", "loop", "wrapped", "failures"),
+    _bug(death_not_logged, 0, "hand-over is late", "by key", "kills", "timed", "transfers after kills"),
 )

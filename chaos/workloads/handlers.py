@@ -6,6 +6,7 @@ It runs only in the simulator, where each member has a machine of its own.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from random import Random
@@ -14,7 +15,7 @@ from typing import Any, ClassVar, Final
 import trio
 
 from chaos.checkers.handlers import MODES
-from chaos.history import Called, Consuming, DeadLettered, Returned, Sending
+from chaos.history import Called, Consuming, DeadLettered, Holding, Returned, Sending
 from chaos.workloads.mixed import until_done
 from chaos.workloads.workload import NUMBER_DIGITS, OUTAGES, REBALANCE_S, Host, Workload, WorkloadContext, number_in
 from quorate.client import Client
@@ -50,6 +51,10 @@ FEATURES: Final = {
     "own limit": 0.3,  # `max_reconsume_times` instead of the group's limit
     "small buffer": 0.25,
     "short lease": 0.4,
+    "wrapped": 0.5,  # a loop goes through `aiter`, and a failure ends it
+    "far": 0.4,  # each member has its own link delay
+    "transfers after kills": 0.5,
+    "timed": 0.3,  # with order by key: no outages or long calls, so that hand-overs have deadlines
 }
 """What may happen in a run, each with its probability. A run also has one of `MODES` and one of `OUTAGES`."""
 CHOICES: Final = (*MODES, *OUTAGES, *FEATURES)
@@ -81,6 +86,7 @@ class Handlers(Workload):
         self._busiest = ""
         """The member that has begun the latest call."""
         self._outage_until = 0.0
+        self._queues = 0
 
     async def run(self) -> None:
         context, history, rng = self.context, self.context.history, self.context.rng("handlers")
@@ -89,7 +95,8 @@ class Handlers(Workload):
         history.add(Consuming(history.now(), GROUP, self._mode, RETRIES, invisible_time(self._features), buffer_bytes))
         async with context.connect("handlers-shop") as client, trio.open_nursery() as nursery:
             limit = None if "own limit" in self._features and not self._is_popped else RETRIES
-            await until_done(context, partial(client.admin.create_topic, TOPIC, queues=rng.choice(QUEUES)))
+            self._queues = rng.choice(QUEUES)
+            await until_done(context, partial(client.admin.create_topic, TOPIC, queues=self._queues))
             await until_done(context, partial(client.admin.create_group, GROUP, max_reconsume_times=limit))
             for place in range(1 if "alone" in self._features else MEMBERS):
                 nursery.start_soon(self._run_members, nursery, place)
@@ -169,6 +176,10 @@ class Handlers(Workload):
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(self._receive, name, host, client, inbox)
+            while "timed" in features and not stop.is_set():
+                count = sum(queue.topic == TOPIC for queue in inbox.queues)
+                self.context.history.add(Holding(self.context.history.now(), name, count, self._queues))
+                await client.clock.sleep(0.5)
             await stop.wait()
             inbox.stop()
 
@@ -205,7 +216,12 @@ class Handlers(Workload):
             finally:
                 history.add(Returned(history.now(), name, numbers, has_failed))
 
-        if is_loop:
+        if is_loop and "wrapped" in features:
+            while not inbox.is_stopped:
+                with suppress(HandlerFailed):
+                    async for message in aiter(inbox):
+                        await handle(message)
+        elif is_loop:
             async for message in inbox:
                 try:
                     await handle(message)

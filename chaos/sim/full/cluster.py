@@ -139,7 +139,7 @@ class ClusterSystem(ServerSystem):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
                 groups = RaftGroups(self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed)
-                nursery.start_soon(self._workloads.run, groups, self._serving)
+                nursery.start_soon(self._workloads.run, groups, self._serving, lambda: self.transfer(""))
                 if RETENTION in self._plan.workloads:
                     nursery.start_soon(self.reads.run, process)
         elif process.machine.name == SECOND_NODE:

@@ -15,21 +15,35 @@ from chaos.sim.machines.process import Process
 from quorate.client import Client, background_nursery
 
 POLL_SECONDS: Final = 0.2
+LINK_DELAYS_S: Final = (0.001, 0.005, 0.02)
+TRANSFERS_AFTER_S: Final = ((0.1,), (5.6,), (2.0, 5.6, 9.0, 12.0))
+"""When leadership moves after a kill. The locks of the killed member last for 6 s."""
 
 
 class MemberHost:
     """A simulated `chaos.workloads.workload.Host`."""
 
     def __init__(
-        self, world: World, history: History, namesrv: str, serving: Callable[[], str | None], name: str
+        self,
+        world: World,
+        history: History,
+        namesrv: str,
+        serving: Callable[[], str | None],
+        transfer: Callable[[], None],
+        name: str,
     ) -> None:
         """Add the machine `name`. `serving()` returns the name of the leader, or None if no node can commit."""
         self._world = world
         self._history = history
         self._namesrv = namesrv
         self._serving = serving
+        self._transfer = transfer
         self._machine = world.add_machine(name)
         self._process = Process(self._machine, world.network)
+        if "far" in world.plan.features:
+            delay = world.rng.choice(LINK_DELAYS_S)
+            for pair in world.links_of(name):
+                world.network.link(*pair).latency = delay
         self._last = ""
         self._leader = serving()
         world.warning_listeners[name] = lambda text: history.add(Warned(history.now(), name, text))
@@ -46,6 +60,9 @@ class MemberHost:
     def kill(self) -> None:
         self._record("killed")
         self._process.die(power=False, rng=self._world.rng)
+        if "transfers after kills" in self._world.plan.features:
+            for seconds in self._world.rng.choice(TRANSFERS_AFTER_S):
+                self._world.event_queue.call_after(seconds, self._transfer)
 
     def cut_off(self, how: str, seconds: float, keepalive_s: float) -> None:
         world, machine = self._world, self._machine

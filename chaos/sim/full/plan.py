@@ -540,6 +540,8 @@ def with_handlers(plan: FullPlan) -> FullPlan:
     timeout_s = rng.choices((short_s, *timeouts), (1, 1, 2) if mode == "orderly pop" else (3, 1, 1))[0]
     outage_s = round(max(0.3, timeout_s + rng.uniform(-3.0, 5.0)), 1)
     kinds = rng.sample([kind for kind in KINDS if kind not in TOPIC_FAULTS], rng.randint(1, 3))
+    is_timed = "timed" in features and mode in ("by key", "pull by key")
+    features = tuple(each for each in features if each not in ((outage, "slow", "hangs") if is_timed else ("timed",)))
     return evolve(
         plan,
         kind="cluster",
@@ -549,7 +551,7 @@ def with_handlers(plan: FullPlan) -> FullPlan:
         record_bytes_max=400,
         fault_interval=rng.choice((3.0, 8.0, 30.0)),
         fault_seconds=handlers.START_S + outage_s + 4.0,
-        kinds=tuple(dict.fromkeys((rng.choice(("kill", "partition")), *kinds))),
+        kinds=("transfer",) if is_timed else tuple(dict.fromkeys((rng.choice(("kill", "partition")), *kinds))),
         workloads=(HANDLERS,),
         features=features,
         outage_s=outage_s,

@@ -86,7 +86,9 @@ class Workloads:
         self._ahead = -1.0
         self.ahead(0.0)
 
-    async def run(self, raft_groups: RaftGroups, serving: Callable[[], str | None]) -> None:
+    async def run(
+        self, raft_groups: RaftGroups, serving: Callable[[], str | None], transfer: Callable[[], None]
+    ) -> None:
         """Run all workloads until cancelled. `serving()` returns the leader's name, or None if no node can commit."""
         plan = self._world.plan
         names = plan.workloads
@@ -118,7 +120,7 @@ class Workloads:
                         plan.disk_bytes,
                     ),
                     raft_groups=raft_groups,
-                    start_host=partial(MemberHost, self._world, self._history, self._namesrv, serving),
+                    start_host=partial(MemberHost, self._world, self._history, self._namesrv, serving, transfer),
                     access_point=AccessPoint(process.env, [self._namesrv], Credentials()),
                 )
                 workload = SIMULATED[name][0](context)
