@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -171,3 +173,85 @@ async def test_no_handler_at_all_is_a_mistake_without_trio(loop: str) -> None:
     async with fake_cluster(make_env()) as cluster:
         with pytest.raises(quorate.InvalidArgument, match="concurrency must be a whole number of at least 1, not 0"):
             await (run_in_thread(consume_in_thread) if loop == "none" else run_in_asyncio(consume_with_asyncio))
+
+
+def fail_first(message: blocking.ReceivedMessage) -> None:
+    if message.body == b"0":
+        raise ValueError
+
+
+def wraps_its_iterator_again(inbox: blocking.Inbox) -> None:
+    messages = iter(inbox)
+    for _ in range(2):
+        with suppress(ValueError):
+            for message in islice(messages, 2):
+                fail_first(message)
+
+
+def resumes_its_wrapper(inbox: blocking.Inbox) -> None:
+    numbered = enumerate(islice(inbox, 3))
+    for _ in range(2):
+        with suppress(ValueError):
+            for _number, message in numbered:
+                fail_first(message)
+
+
+def numbers_its_results(inbox: blocking.Inbox) -> None:
+    with suppress(ValueError):
+        for _ in enumerate(list(map(fail_first, islice(inbox, 3)))):
+            pass
+
+
+def zips_in_a_comprehension(inbox: blocking.Inbox) -> object:
+    return [message.body for _, message in zip(range(3), inbox, strict=False)]
+
+
+def maps_a_slice(inbox: blocking.Inbox) -> None:
+    for _ in map(repr, islice(inbox, 3)):
+        pass
+
+
+def extends_a_list(inbox: blocking.Inbox) -> None:
+    [].extend(islice(inbox, 3))
+
+
+async def sent_back_by(consume: Any) -> list[str]:
+    """Return the physical offsets of the messages that a blocking program sends back, out of three."""
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+
+        def program() -> None:
+            with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+                consume(inbox)
+
+        await run_in_thread(program)
+        assert offsets(cluster)[0] > 0
+        return [each["offset"] for each in cluster.groups["broker-a"].sent_back]
+
+
+@pytest.mark.parametrize("consume", [wraps_its_iterator_again, resumes_its_wrapper, numbers_its_results])
+async def test_a_wrapped_loop_sends_its_failed_message_back(consume: Any) -> None:
+    assert "0" in await sent_back_by(consume)
+
+
+@pytest.mark.parametrize("consume", [zips_in_a_comprehension, maps_a_slice, extends_a_list])
+async def test_a_wrapped_loop_that_succeeds_sends_nothing_back(consume: Any) -> None:
+    assert await sent_back_by(consume) == []
+
+
+@pytest.mark.parametrize("step", ["claim", "succeed"])
+async def test_a_queue_goes_on_after_ctrl_c_between_two_messages(step: str) -> None:
+    def interrupt(*_arguments: object, **_options: object) -> None:
+        raise KeyboardInterrupt
+
+    def program() -> None:
+        options = {"group": "g", "start": "first", "orderly": True}
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", **options) as inbox:
+            with pytest.MonkeyPatch.context() as patch, suppress(KeyboardInterrupt):
+                for _ in inbox:
+                    patch.setattr(inbox._adapter, step, interrupt)
+            assert inbox.receive(timeout=10) is not None
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_thread(program)

@@ -1,11 +1,14 @@
 """An exhaustive search of the consumer's delivery core, and the faults that it must find."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from chaos.selftest.injection import reword
-from quorate._consume.assigned_queue import AssignedQueue
+from quorate._consume.assigned_queue import AssignedQueue, OpenWindow
 from quorate._consume.core import Dispatcher, MessageSource, Ticket
 from quorate._consume.pop import PopBatch
+from quorate.remoting.windows import Window
 from tests.support.client.core_search import MODES, search
 
 
@@ -52,3 +55,19 @@ def test_the_search_finds_a_fault(monkeypatch, fault):
     reword(monkeypatch, owner, name, change)
     with pytest.raises(AssertionError, match=expected):
         search(MODES[mode], "aa", 1)
+
+
+def test_a_running_message_is_kept_if_an_earlier_one_expires_during_a_pause_of_the_group():
+    dispatcher = Dispatcher(int, lambda *_: None, is_ordered=True)
+    queue = AssignedQueue(dispatcher, None, 0, None, by_key=True)
+    queue.next_request(0.0, is_commit_due=False)
+    queue.opened(OpenWindow(Window(0), "writer"), 0.0)
+    fields = {"body": b"", "properties": {}, "reconsume_times": 0}
+    queue.fetched([SimpleNamespace(queue_offset=at, keys=key, **fields) for at, key in enumerate("ab")], 2)
+    first, second = dispatcher.reserve(0.0), dispatcher.reserve(0.0)
+    assert first.claim(0.0) and second.claim(0.0)
+    queue.retry(first, 300.0)
+    queue.rewind()
+    queue.jump(1)  # the next pull finds that offset 0 has expired
+    queue.retry(second, 1.0)
+    assert queue.next_request(0.0, is_commit_due=True).offset == 1

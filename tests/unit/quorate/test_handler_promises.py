@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 
@@ -279,3 +280,82 @@ async def test_a_message_tells_its_order_key_and_when_it_was_sent_and_stored(tmp
         assert (first.order_key, second.order_key) == ("a", None)
         assert before <= first.sent_at <= first.stored_at <= now(mq)
         assert round((second.stored_at - second.sent_at).total_seconds()) == 5
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+async def test_order_by_with_pop_keeps_the_order_within_one_process(tmp_path, concurrency):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "abcde", 30)
+        async with worker(namesrv, seen.handle, PULL | {"pop": True}, order_by="key", concurrency=concurrency):
+            await wait_until(lambda: seen.count == 150)
+    seen.check(30)
+
+
+async def test_an_orderly_pop_worker_that_gets_its_queue_again_waits_for_its_own_running_call(tmp_path):
+    seen = Seen()
+
+    async def handle(message):
+        await seen.handle(message, 0.01 if seen.calls else 20)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 3)
+        async with worker(namesrv, handle, PULL | ORDERLY["pop"]) as (client, _):
+            await wait_until(lambda: seen.calls)
+            (link := Link(client)).kill()
+            await trio.sleep(3)
+            link.resume()
+            await wait_until(lambda: seen.count == 3, limit=60, every=0.1)
+    seen.check(3, may_repeat=True)
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+async def test_a_handler_that_acknowledges_early_keeps_its_key_until_it_returns(tmp_path, mode):
+    seen = Seen()
+
+    async def handle(message):
+        message.ack()
+        await seen.handle(message, 1)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 3)
+        async with worker(namesrv, handle, PULL | mode):
+            await wait_until(lambda: seen.count == 3)
+    seen.check(3)
+
+
+async def test_an_unhashable_exception_of_order_by_fails_only_its_message(tmp_path):
+    @dataclass
+    class BadEvent(Exception):
+        body: bytes
+
+    def key_of(message):
+        if message.body == b"a0":
+            raise BadEvent(message.body)
+        return "a"
+
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 3)
+        async with worker(namesrv, seen.handle, PULL, order_by=key_of):
+            await wait_until(lambda: seen.count == 2)
+
+
+async def test_no_message_of_a_batch_overtakes_a_rejected_one_that_the_broker_has_not_taken():
+    calls = []
+
+    async def handle(messages):
+        if calls:
+            group.refuse = lambda _request: None
+        else:
+            messages[0].reject()
+        calls.extend(message.body for message in messages)
+
+    async with fake_client() as (cluster, mq):
+        fill_keys(cluster, "aa")
+        group, sends = cluster.groups["broker-a"], (RequestCode.CONSUMER_SEND_MSG_BACK, RequestCode.SEND_MESSAGE_V2)
+        group.refuse = lambda request: (ResponseCode.SYSTEM_ERROR, "full") if request.code in sends else None
+        async with mq.subscribe("t", **PULL, orderly=True) as inbox:
+            with trio.move_on_after(30):
+                await inbox.run_batches(handle)
+    assert calls[-1] == b"a1", calls

@@ -249,3 +249,11 @@ async def test_a_cancelled_message_is_delivered_again_while_the_inbox_stays_open
                     await trio.sleep_forever()
             assert await take(inbox, 3) == [b"0", b"1", b"2"]
         assert offsets(cluster) == {0: 3}
+
+
+async def test_the_message_of_a_break_does_not_hold_up_its_queue_for_other_receivers() -> None:
+    async with fake_client() as (cluster, mq):
+        fill(cluster, 2, queues=1)
+        async with mq.subscribe("t", group="g", start="first", orderly=True) as inbox:
+            assert await take(inbox, 1) == [b"0"]
+            assert await inbox.receive(timeout=60) is not None
