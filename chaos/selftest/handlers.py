@@ -53,7 +53,7 @@ def buffer_not_limited(patch: Any) -> None:
 
 def failed_loop_acknowledged(patch: Any) -> None:
     """Injected bug: The message that ends a wrapped loop with an exception is acknowledged."""
-    patch.setattr(InboxIterator, "_has_succeeded", lambda *_: True)
+    patch.setattr(InboxIterator, "_judge", lambda *_: "done")
 
 
 def death_not_logged(patch: Any) -> None:

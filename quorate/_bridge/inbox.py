@@ -125,11 +125,12 @@ class BridgedAdapter(Adapter[M]):
 
     def succeed(self, ticket: Ticket, *, continues: bool) -> bool:
         if ticket.level is None and not ticket.is_decided:
-            ticket.is_decided, self._reads_ahead = True, continues
+            self._reads_ahead = continues
             if continues and ticket.following is not None:
                 self.prefetch.add(ticket.following)
                 ticket.following = None
             self.portal.post(self.subscription.acknowledge, ticket)
+            ticket.is_decided = True  # last, so that Ctrl-C cannot leave it decided and unreported
         return ticket.is_decided
 
 

@@ -96,8 +96,8 @@ class AssignedQueue(MessageSource):
                     dispatcher.pause(lane, unpulled[message.queue_offset][1])
                 dispatcher.offer(lane)
 
-    def _finished(self, offset: int) -> None:
-        self.progress.finish(offset)
+    def _finished(self, message: MessageExt) -> None:
+        self.progress.finish(message.queue_offset)
         self._is_changed = True
         self.on_finished()
 

@@ -1,6 +1,6 @@
 """Decides when a fetched message may start, for every way of consuming. Has no I/O or clock.
 
-A message waits in a *lane*: its key with order by key, and otherwise its queue or POP response. `Dispatcher.reserve`
+A message waits in a *lane*: its key with order by key, and otherwise its queue. `Dispatcher.reserve`
 takes it out with a `Ticket`, which may then wait in a buffer or a batch. User code gets it only after `Ticket.claim`.
 
 **The first message of a lane may start if its source allows it, the consumer has not stopped, and the lane is neither
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from quorate.hooks import Handling, Interceptor
     from quorate.remoting.message import MessageExt, MessageQueue
 
-Left = Literal["done", "failed", "cancelled"]
+Left = Literal["done", "failed", "cancelled", "unknown"]
 
 
 def insert_in_order(waiting: deque[MessageExt], message: MessageExt) -> None:
@@ -63,6 +63,10 @@ class Ticket:
     started_at: float | None = None
     following: Ticket | None = None
     """The lane's next ticket, if it was reserved ahead. Whoever finishes this one successfully may take it."""
+    is_in_call = False
+    """Whether a handler is running. It keeps the lane in use, even if it finishes its message early."""
+    is_retried = False
+    _keeps_lane = False
 
     # The adapters keep their notes here. They have no effect on when a message starts.
     is_decided = False
@@ -79,7 +83,8 @@ class Ticket:
     """How the loop or the handler ended that has left the message unfinished."""
     handling: Interceptor[Handling] | None = None
     key: object = None
-    """The result of the `order_by` function of `run_handler`, or its exception."""
+    """The result of the `order_by` function of `run_handler`."""
+    key_error: Exception | None = None
 
     def __init__(self, raw: MessageExt, lane: Lane, source: MessageSource) -> None:
         self.raw = raw
@@ -106,7 +111,17 @@ class Ticket:
         self.is_decided = True
         if self.handling is not None:
             self.handling.end()
-        return self.returned is None and self in self.source.dispatcher.tickets
+        is_open = self.returned is None and self in self.source.dispatcher.tickets
+        if is_open and self.is_in_call:
+            self._keeps_lane = True
+            self.lane.in_flight += 1
+            self.source.in_flight += 1
+        return is_open
+
+    def end_call(self) -> None:
+        """Call this after clearing `is_in_call`, if the message was decided during the call."""
+        if self._keeps_lane:
+            self.source.leave(self.lane)
 
     def refuse(self) -> None:
         """Keep later tickets from starting until this one has been given back. Any thread may call this."""
@@ -134,7 +149,7 @@ class MessageSource(ABC):
         """Return whether this member may handle a message at the monotonic time `now`. Any thread may call this."""
 
     @abstractmethod
-    def _finished(self, offset: int) -> None: ...
+    def _finished(self, message: MessageExt) -> None: ...
 
     def is_passed(self, offset: int) -> bool:
         """Return whether an unfinished message keeps the stored progress from covering a later, finished one."""
@@ -165,7 +180,7 @@ class MessageSource(ABC):
             self.void()
         if ticket.epoch == self.epoch:
             ticket.lane.error = ""
-            self._finished(ticket.raw.queue_offset)
+            self._finished(ticket.raw)
         self._end(ticket)
 
     def retry(self, ticket: Ticket, due_at: float) -> None:
@@ -173,6 +188,7 @@ class MessageSource(ABC):
         if ticket.following in self.reserved:
             self.void()
         if ticket.epoch == self.epoch:
+            ticket.is_retried = True
             ticket.raw.reconsume_times += 1
             ticket.lane.error = ": ".join(ticket.error or ())
             self.dispatcher.pause(ticket.lane, due_at)
@@ -204,8 +220,10 @@ class MessageSource(ABC):
         self._end(ticket)
 
     def _end(self, ticket: Ticket) -> None:
-        lane = ticket.lane
         del self.dispatcher.tickets[ticket]
+        self.leave(ticket.lane)
+
+    def leave(self, lane: Lane) -> None:
         lane.in_flight -= 1
         self.in_flight -= 1
         if lane.waiting:

@@ -152,7 +152,7 @@ class Handlers(Generic[M]):
         adapter, context, has_failed = self._adapter, copy_context(), None
         message = adapter.message_type(ticket.raw, ticket, adapter)
         try:
-            has_failed = await _in_context(context, self.call_handler(message))
+            has_failed = await _in_context(context, self.call_handler((ticket,), message))
         finally:
             if has_failed is None:
                 self._interrupt([ticket])
@@ -164,37 +164,44 @@ class Handlers(Generic[M]):
         messages = [adapter.message_type(each.raw, each, adapter) for each in tickets]
         failed: set[Lane] = set()
         try:
-            has_failed = await _in_context(context, self.call_handler(messages))
+            has_failed = await _in_context(context, self.call_handler(tickets, messages))
             while unfinished:
                 ticket = unfinished.popleft()
-                if ticket.level not in (None, DEAD_LETTER) and self._subscription.is_ordered:
-                    failed.add(ticket.lane)
                 if ticket.is_decided:
-                    continue
-                if has_failed or ticket.level is not None:
+                    pass
+                elif has_failed or ticket.level is not None:
                     ticket.error, ticket.failed_in_batch = tickets[0].error, has_failed and len(tickets) > 1
                     await _in_context(context, adapter.send_back(ticket, ticket.level or 0))
                 elif ticket.lane in failed:
                     adapter.give_back([ticket])  # it follows the earlier one again
                 else:
                     adapter.succeed(ticket, continues=False)
+                if self._subscription.is_ordered and (ticket.is_retried or ticket.level not in (None, DEAD_LETTER)):
+                    failed.add(ticket.lane)
         finally:
             self._interrupt(unfinished)
 
-    async def call_handler(self, argument: M | list[M]) -> bool:
+    async def call_handler(self, tickets: Sequence[Ticket], argument: M | list[M]) -> bool:
         """Call the handler with a message or a batch, and return True if it has raised an exception."""
+        for ticket in tickets:
+            ticket.is_in_call = True
         try:
             await self._call(argument)
         except Exception:
             return True
+        finally:
+            for ticket in tickets:
+                ticket.is_in_call = False
+                if ticket.is_decided:
+                    self._adapter.post(ticket.end_call)
         return False
 
     async def _call_and_log(self, argument: M | list[M]) -> None:
         """This runs inside the hooks, so that the log line of a failure has the message's trace."""
         ticket = ticket_of(argument[0] if isinstance(argument, list) else argument)
         try:
-            if isinstance(ticket.key, Exception):
-                raise ticket.key
+            if ticket.key_error is not None:
+                raise ticket.key_error
             await self._handler(argument)
         except Exception as error:
             ticket.error = _describe(error)
@@ -235,7 +242,7 @@ class Lanes(Generic[M]):
             )
             lane = self._lanes.get(key)
         except Exception as error:
-            ticket.key = error  # raised later, as if by the handler
+            ticket.key, ticket.key_error = None, error  # raised later, as if by the handler
             return True
         if lane is not None:
             lane.pop(place := (ticket.source, raw.queue_offset), None)  # a void ticket of the same message

@@ -1,7 +1,7 @@
 """Loops over an inbox, and decides from how a loop has ended whether its last message is acknowledged.
 
 Python does not notify an iterator when a loop ends early, but it does drop the iterator. Its `__del__` therefore looks
-at the bytecode instruction that the user's code is executing. Anything but a known kind of success is a failure.
+at the bytecode instruction that the user's code is executing. Only a known kind of success acknowledges.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ T = TypeVar("T")
 _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
 _LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
-_PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple"})
+_PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
 """Functions that return every message that they take, and run no user code."""
 
 
@@ -66,12 +66,18 @@ def how_left() -> Left:
 @lru_cache(maxsize=256)
 def _is_only_taken(code: CodeType, created_at: int, asked_at: int, line: int) -> bool:
     """Return whether an expression that begins in `line` only takes messages, as `next(iter(inbox))` does."""
-    steps = [(each, each.positions.lineno or 0) for each in dis.get_instructions(code) if each.positions]
-    between = [(each, number) for each, number in steps if created_at <= each.offset <= asked_at]
-    if not between or between[-1][1] != line:
+    steps = list(dis.get_instructions(code))
+    between = [each for each in steps if created_at <= each.offset <= asked_at]
+    if not between or (call := _span(between[-1]))[0][0] != line:
         return False
-    names = {each.argval for each, at in steps if line <= at <= between[0][1] and each.opcode in dis.hasname}
-    return sum(each.opname.startswith("CALL") for each, _ in between[:-1]) < len(names & _PASS_ON)
+    names = {each.argval for each in steps if each.opcode in dis.hasname and call[0] <= _span(each)[1] <= call[1]}
+    return sum(each.opname.startswith("CALL") for each in between[:-1]) < len(names & _PASS_ON)
+
+
+def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the line and column at which the source of an instruction begins, and those at which it ends."""
+    line, end_line, column, end_column = (each or 0 for each in step.positions or dis.Positions())
+    return (line, column), (end_line, end_column)
 
 
 class _Loop(Generic[M]):
@@ -86,7 +92,7 @@ class _Loop(Generic[M]):
 
     async def step(self) -> M:
         """Finish the previous message, and wait for the next one. Cancel-safe."""
-        adapter, done, self._ticket = self._adapter, self._ticket, None
+        adapter, done = self._adapter, self._ticket
         for each in adapter.begin_loop(self._owner) if done is None else (done,):
             if not adapter.succeed(each, continues=True):
                 await adapter.send_back(each, each.level or 0)
@@ -108,39 +114,40 @@ class InboxIterator(Generic[M]):
     """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
 
     def __init__(self, adapter: Adapter[M]) -> None:
-        self._loop = _Loop(adapter)
+        self._adapter, self._loop = adapter, _Loop(adapter)
         caller = _getframe(2)
         self._created = self._asked = caller.f_code, caller.f_lasti
 
-    def _resumed(self) -> Self:
+    def _resumed(self, how: Left) -> Self:
         """Treat a second loop over this iterator as a sign that the first one may have failed."""
         if _instruction(*self._asked) in _LOOP_STEPS:
-            self._loop.end("failed")
+            self._loop.end(how)
         return self
 
     def __del__(self) -> None:
         self._loop.is_dropped = True
         if self._loop.message is not None:
             how, caller = how_left(), _getframe().f_back
-            if how != "cancelled":
-                how = "done" if caller and self._has_succeeded(caller, how) else "failed"
-            self._loop.end(how)
+            self._loop.end(how if how == "cancelled" or caller is None else self._judge(caller, how))
 
-    def _has_succeeded(self, caller: FrameType, how: Left) -> bool:
+    def _judge(self, caller: FrameType, how: Left) -> Left:
+        """Correct the verdict `how` for a loop that may not be a plain one."""
         (code, asked_at), at = self._asked, caller.f_lasti
         if caller.f_code is not code:
-            return False
-        if _instruction(code, asked_at) not in _LOOP_STEPS:
-            return self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
-        if at == asked_at or _instruction(code, at - 2) == "END_FOR":
+            is_done = False
+        elif _instruction(code, asked_at) not in _LOOP_STEPS:
+            is_done = self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
+        elif at == asked_at or _instruction(code, at - 2) == "END_FOR":
             # A wrapper has ended the loop. Unlike `islice`, `map` and `zip` may not have passed the message on.
-            return any(each is self._loop.message for each in caller.f_locals.values())
-        return how == "done"
+            is_done = any(each is self._loop.message for each in caller.f_locals.values())
+        else:
+            return how
+        return "done" if is_done else "unknown"
 
 
 class AsyncIterator(InboxIterator[M]):
     def __aiter__(self) -> Self:
-        return self._resumed() if is_loop() else self
+        return self._resumed("failed" if is_loop() else "unknown")
 
     def __anext__(self) -> Coroutine[Any, Any, M]:
         caller = _getframe(1)
@@ -150,7 +157,7 @@ class AsyncIterator(InboxIterator[M]):
 
 class BlockingIterator(InboxIterator[M]):
     def __iter__(self) -> Self:
-        return self._resumed() if is_loop() else self
+        return self._resumed("failed" if is_loop() else "unknown")
 
     def __next__(self) -> M:
         caller = _getframe(1)
@@ -159,3 +166,6 @@ class BlockingIterator(InboxIterator[M]):
             return run_blocking(self._loop.step())
         except StopAsyncIteration:
             raise StopIteration from None
+        except KeyboardInterrupt:  # this thread may have taken a ticket from the buffer
+            self._adapter.post(self._adapter.subscription.void)
+            raise

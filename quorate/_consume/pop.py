@@ -18,9 +18,8 @@ from quorate.remoting.bodies import BatchAck, BatchAckMessageRequestBody, Subscr
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError, HeaderError
 from quorate.remoting.headers import require
-from quorate.remoting.message import PROPERTY_POP_CK, PROPERTY_PRIORITY, MessageExt, MessageQueue
+from quorate.remoting.message import PROPERTY_POP_CK, MessageExt, MessageQueue
 from quorate.remoting.message_codec import decode_stored_many
-from quorate.remoting.message_types import parse_priority
 from quorate.remoting.pop_info import PopInfo, kind_of, normal_topic, stored_topic
 
 if TYPE_CHECKING:
@@ -255,22 +254,31 @@ class LeaseOwner(Protocol):
 
 
 class PopBatch(MessageSource):
-    """The messages that one POP request took from one queue. They are delivered in offset order."""
+    """The popped messages of one queue and priority. They share a lane, whichever response has brought them."""
 
-    def __init__(self, member: LeaseOwner, dispatcher: Dispatcher, topic: str, leases: Sequence[Lease]) -> None:
-        """Create a batch of the popped messages in `leases`, which `member` will acknowledge.
-
-        `topic` is the topic named in the POP request, even if the messages come from the corresponding retry topic.
-        """
-        super().__init__(dispatcher, leases[0].popped.queue)
+    def __init__(
+        self, member: LeaseOwner, dispatcher: Dispatcher, topic: str, queue: MessageQueue, priority: int
+    ) -> None:
+        """`topic` is the topic named in the POP request, even if `queue` belongs to the corresponding retry topic."""
+        super().__init__(dispatcher, queue)
         self.topic = topic
-        self.broker_name = self.queue.broker_name
-        self._lane = self.lanes[None] = Lane(self, None)
-        waiting = self._lane.waiting = deque(lease.popped.message for lease in leases)
-        self.priority = max(parse_priority(each.properties.get(PROPERTY_PRIORITY)) or 0 for each in waiting)
-        self._leases = {lease.popped.message.queue_offset: lease for lease in leases}
+        self.priority = priority
+        self.broker_name = queue.broker_name
+        self._lane = Lane(self, None)
+        self._leases: dict[int, Lease] = {}
         self._member = member
         self._is_withheld = False
+
+    def add(self, leases: Sequence[Lease]) -> None:
+        """Add the messages of a response. Then call `offer` or `withhold`."""
+        new = {lease.popped.message.queue_offset: lease for lease in leases}
+        # A broker hands out a message, or an ordered queue, only if nobody has it. So what is still here was lost.
+        for offset in list(self._leases) if self.dispatcher.is_ordered else new.keys() & self._leases.keys():
+            self.forget(self._leases[offset])
+        self._leases |= new
+        self._lane.waiting.extend(lease.popped.message for lease in leases)
+        self._member.demand.ready += len(leases)
+        self.lanes[None], self._is_withheld = self._lane, False
 
     @property
     def leases(self) -> Collection[Lease]:
@@ -278,7 +286,7 @@ class PopBatch(MessageSource):
         return self._leases.values()
 
     def may_start(self, message: MessageExt, now: float) -> bool:
-        lease = self._leases.get(message.queue_offset)
+        lease = self.lease_of(message)
         return lease is not None and (not self.dispatcher.is_ordered or now < self._member.held_until(lease))
 
     def reserve(self, lane: Lane) -> Ticket:
@@ -309,20 +317,22 @@ class PopBatch(MessageSource):
         self._lane.waiting.clear()
         return unseen
 
-    def _finished(self, offset: int) -> None:
-        self._member.finished(self, self._leases.pop(offset, None))
+    def _finished(self, message: MessageExt) -> None:
+        self._member.finished(self, self.lease_of(message) and self._leases.pop(message.queue_offset))
 
     def lease_of(self, message: MessageExt) -> Lease | None:
-        return self._leases.get(message.queue_offset)
+        lease = self._leases.get(message.queue_offset)
+        return lease if lease is not None and lease.popped.message is message else None
 
     def holds(self, message: MessageExt) -> bool:
         """Return whether `message` is still reserved for this consumer, that is, hidden from other consumers."""
-        return message.queue_offset in self._leases
+        return self.lease_of(message) is not None
 
     def forget(self, lease: Lease) -> None:
         """Remove a message from this batch, for example because it has become visible to other consumers again."""
         message, lease.is_settled = lease.popped.message, True
-        self._leases.pop(message.queue_offset, None)
+        if self.holds(message):
+            del self._leases[message.queue_offset]
         others = deque(each for each in self._lane.waiting if each is not message)
         self._member.demand.ready -= len(self._lane.waiting) - len(others)
         self._lane.waiting = others

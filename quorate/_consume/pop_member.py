@@ -25,7 +25,8 @@ from quorate.errors import AccessDenied, InvalidArgument, NoRoute, PullFailed, R
 from quorate.pull import matches, query_offset, update_offset
 from quorate.remoting.bodies import GetConsumerStatusBody, SubscriptionData, encode_body
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
-from quorate.remoting.message import MessageExt, MessageQueue, java_hash
+from quorate.remoting.message import PROPERTY_PRIORITY, MessageExt, MessageQueue, java_hash
+from quorate.remoting.message_types import parse_priority
 
 if TYPE_CHECKING:
     from quorate._consume.core import Dispatcher
@@ -219,7 +220,8 @@ class PopMember(Member):
         """Number of running `PopPoller` tasks. A stopped poller counts until its last POP request has ended."""
         self._begun: set[MessageQueue] = set()
         """Queues that are ready for popping, because the offset at which the consumer group starts has been decided."""
-        self._batches: dict[PopBatch, None] = {}
+        self._batches: dict[tuple[str, MessageQueue, int], PopBatch] = {}
+        """By the topic of the request, queue and priority."""
         self._unconfirmed_acks: dict[tuple[str, str], list[Lease]] = {}
         """Acknowledgements that the broker has not confirmed yet, by (topic, Raft group)."""
         self._changing: set[Lease] = set()
@@ -241,7 +243,9 @@ class PopMember(Member):
 
     @property
     def buffered_bytes(self) -> int:
-        return sum(len(lease.popped.message.body) for batch in list(self._batches) for lease in list(batch.leases))
+        return sum(
+            len(lease.popped.message.body) for batch in list(self._batches.values()) for lease in list(batch.leases)
+        )
 
     def on_receive_waiting(self) -> None:
         """Record that a task is about to wait for a message."""
@@ -386,14 +390,12 @@ class PopMember(Member):
         by_queue: dict[MessageQueue, list[Lease]] = {}
         for popped in found:
             by_queue.setdefault(popped.queue, []).append(Lease(popped, ends_at))
-        # A broker hands out an ordered queue only if nobody has its messages, so any that are still here were lost.
-        for batch in self._batches if self.orderly else ():
-            for lease in list(batch.leases) if batch.queue in by_queue else ():
-                batch.forget(lease)
-        for leases in by_queue.values():
-            batch = PopBatch(self, self._dispatcher, poller.topic, leases)
-            self.demand.ready += len(leases)
-            self._batches[batch] = None
+        for queue, leases in by_queue.items():
+            priorities = (parse_priority(each.popped.message.properties.get(PROPERTY_PRIORITY)) or 0 for each in leases)
+            key = poller.topic, queue, 0 if self.orderly else max(priorities)
+            if (batch := self._batches.get(key)) is None:
+                batch = self._batches[key] = PopBatch(self, self._dispatcher, *key)
+            batch.add(leases)
             for lease in leases:
                 # A retry has matched the group's filter before, which may have changed since.
                 if batch.queue.topic == poller.topic and not self._wants(lease.popped.message, poller.subscription):
@@ -499,8 +501,8 @@ class PopMember(Member):
             await self._clock.sleep(min(RENEW_CHECK_S, self._invisible_s / 4))
             self.detect_pause()
             soon = self._deadline(self._invisible_s / 2)
-            self._batches = {batch: None for batch in self._batches if batch.leases}
-            for batch in self._batches:
+            self._batches = {key: each for key, each in self._batches.items() if each.leases or each.in_flight}
+            for batch in self._batches.values():
                 for lease in batch.leases:
                     if not lease.popped.is_owned and lease.changed is None and _is_expired(lease, soon):
                         self._client.start_soon(self._renew, batch, lease)
@@ -512,7 +514,12 @@ class PopMember(Member):
 
     async def _confirm(self, broker_name: str) -> None:
         """Tell a Raft group which of its messages this member has, and forget those that it no longer owns."""
-        held = [(batch, lease) for batch in self._batches if batch.broker_name == broker_name for lease in batch.leases]
+        held = [
+            (batch, lease)
+            for batch in self._batches.values()
+            if batch.broker_name == broker_name
+            for lease in batch.leases
+        ]
         finished = [
             lease for (_, name), done in self._unconfirmed_acks.items() if name == broker_name for lease in done
         ]
@@ -523,7 +530,7 @@ class PopMember(Member):
         if lost is None:
             return
         for batch, lease in held:
-            if lease.popped in lost and lease in batch.leases and lease.changed is None:
+            if lease.popped in lost and batch.holds(lease.popped.message) and lease.changed is None:
                 self._lose(batch, lease, "the broker no longer keeps it for this consumer")
             elif lease.popped.is_owned:
                 lease.ends_at = ends_at
@@ -547,7 +554,7 @@ class PopMember(Member):
         if max(now[0] - self._checked_at[0], now[1] - self._checked_at[1]) < self._invisible_s / 4:
             return
         self._checked_at = now
-        for batch in self._batches:
+        for batch in self._batches.values():
             over = [lease for lease in batch.unseen if _is_expired(lease, now)]
             if over:
                 self._give_up(batch, over)
@@ -569,7 +576,7 @@ class PopMember(Member):
         """
         while lease.changed is not None:
             await lease.changed.wait()
-        if lease not in batch.leases:
+        if not batch.holds(lease.popped.message):
             return  # acknowledged or released in the meantime
         changed = lease.changed = trio.Event()
         self._changing.add(lease)
@@ -615,7 +622,7 @@ class PopMember(Member):
         for poller in self._pollers.values():
             poller.stop()
         self._pollers.clear()
-        for batch in self._batches:
+        for batch in self._batches.values():
             self.release(batch, batch.withhold())
 
     async def leave(self) -> None:
@@ -631,7 +638,7 @@ class PopMember(Member):
             commit_s = self._client.shutdown.commit_s(ELECTION_S)
             with self._clock.move_on_after(commit_s):
                 async with trio.open_nursery() as releases:
-                    for batch in self._batches:
+                    for batch in self._batches.values():
                         for lease in batch.leases:
                             releases.start_soon(self._release, batch, lease)
                     await self.persist_now(timeout=commit_s)

@@ -92,6 +92,8 @@ class Progress:
         """Discard all pulled messages and continue at `offset`, because the old offset is out of range or was reset."""
         if offset <= self.next_pull:
             self.end, self.unpulled = offset, {}
+        else:
+            self.unpulled |= {at: (each.reconsume_times, 0.0) for at, each in self.messages.items()}
         self.messages.clear()
         self._pulled.clear()
         self.bytes_cached, self.persisted = 0, None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -61,6 +62,8 @@ class Subscription:
         self.is_stopped = self.is_leaving = False
         self.abandoned: list[Ticket] = []
         """The messages whose loop or handler has failed or was cancelled. Any thread may append to this."""
+        self._doubted: deque[object] = deque(maxlen=16)
+        """The latest messages whose loops may have failed. That costs an attempt only the second time."""
         self.runs: set[object] = set()
         self.is_unattended = False
         """Whether the last of the `runs` of a handler has ended, and nothing has asked for a message since."""
@@ -192,11 +195,18 @@ class Subscription:
         for ticket in filter(Ticket.close, reversed(tickets)):
             ticket.source.give_back(ticket)
 
+    def void(self) -> None:
+        for source in dict.fromkeys(ticket.source for ticket in self.dispatcher.tickets):
+            source.void()
+
     def settle_abandoned(self) -> None:
         """Send back each abandoned message that has failed or is marked for a retry, and requeue the others."""
         while self.abandoned:
             ticket = self.abandoned.pop()
-            if ticket.how_left == "failed" or ticket.level is not None:
+            if ticket.how_left == "unknown" and not any(each is ticket.raw for each in self._doubted):
+                self._doubted.append(ticket.raw)
+                ticket.how_left = "cancelled"
+            if ticket.how_left != "cancelled" or ticket.level is not None:
                 self.return_soon(ticket)
             else:
                 self.give_back([ticket])

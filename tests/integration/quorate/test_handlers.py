@@ -188,12 +188,17 @@ def wraps_its_iterator_again(inbox: blocking.Inbox) -> None:
                 fail_first(message)
 
 
-def resumes_its_wrapper(inbox: blocking.Inbox) -> None:
-    numbered = enumerate(islice(inbox, 3))
+def enumerates(inbox: blocking.Inbox) -> None:
+    with suppress(ValueError):
+        for _number, message in enumerate(inbox):
+            fail_first(message)
+
+
+def maps_twice(inbox: blocking.Inbox) -> None:
     for _ in range(2):
         with suppress(ValueError):
-            for _number, message in numbered:
-                fail_first(message)
+            list(map(fail_first, islice(inbox, 3)))
+    inbox.receive(timeout=10)
 
 
 def numbers_its_results(inbox: blocking.Inbox) -> None:
@@ -215,8 +220,8 @@ def extends_a_list(inbox: blocking.Inbox) -> None:
     [].extend(islice(inbox, 3))
 
 
-async def sent_back_by(consume: Any) -> list[str]:
-    """Return the physical offsets of the messages that a blocking program sends back, out of three."""
+async def sent_back_by(consume: Any) -> tuple[list[str], int]:
+    """Return the positions of the messages that a blocking program sends back, out of three, and its last offset."""
     async with fake_cluster(make_env()) as cluster:
         fill(cluster, 3, queues=1)
 
@@ -225,18 +230,23 @@ async def sent_back_by(consume: Any) -> list[str]:
                 consume(inbox)
 
         await run_in_thread(program)
-        assert offsets(cluster)[0] > 0
-        return [each["offset"] for each in cluster.groups["broker-a"].sent_back]
+        return [each["offset"] for each in cluster.groups["broker-a"].sent_back], offsets(cluster)[0]
 
 
-@pytest.mark.parametrize("consume", [wraps_its_iterator_again, resumes_its_wrapper, numbers_its_results])
-async def test_a_wrapped_loop_sends_its_failed_message_back(consume: Any) -> None:
-    assert "0" in await sent_back_by(consume)
+@pytest.mark.parametrize("consume", [wraps_its_iterator_again, numbers_its_results])
+async def test_a_wrapped_loop_that_may_have_failed_leaves_its_message_unacknowledged(consume: Any) -> None:
+    assert await sent_back_by(consume) == ([], 0)
 
 
-@pytest.mark.parametrize("consume", [zips_in_a_comprehension, maps_a_slice, extends_a_list])
-async def test_a_wrapped_loop_that_succeeds_sends_nothing_back(consume: Any) -> None:
-    assert await sent_back_by(consume) == []
+@pytest.mark.parametrize("consume", [enumerates, maps_twice])
+async def test_a_certain_or_repeated_failure_of_a_wrapped_loop_costs_an_attempt(consume: Any) -> None:
+    assert await sent_back_by(consume) == (["0"], 1)
+
+
+@pytest.mark.parametrize(("consume", "offset"), [(zips_in_a_comprehension, 2), (maps_a_slice, 2), (extends_a_list, 3)])
+async def test_a_wrapped_loop_that_succeeds_sends_nothing_back(consume: Any, offset: int) -> None:
+    sent_back, committed = await sent_back_by(consume)
+    assert not sent_back and committed >= offset
 
 
 @pytest.mark.parametrize("step", ["claim", "succeed"])

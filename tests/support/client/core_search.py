@@ -309,15 +309,23 @@ class PullWorld(World):
 
 
 class PopWorld(World):
-    """Stands in for `PopMember`, with one response."""
+    """Stands in for `PopMember`."""
 
     def __init__(self, mode, keys, disturbances):
         super().__init__(mode, keys, disturbances)
-        self.orderly, self.demand, self.gone = bool(mode.order), SimpleNamespace(ready=len(keys)), set()
-        queue = SimpleNamespace(broker_name="")
-        leases = [Lease(SimpleNamespace(queue=queue, message=Message(*each)), None) for each in enumerate(keys)]
-        self.source = PopBatch(self, self.dispatcher, "", leases)
+        self.orderly, self.demand, self.gone = bool(mode.order), SimpleNamespace(ready=0), set()
+        self.source = PopBatch(self, self.dispatcher, "", SimpleNamespace(broker_name=""), 0)
+        self.pop()
+
+    def pop(self):
+        """Get the unhandled messages, also those that the member still has: the broker has taken them back."""
+        messages = [Message(at, key) for at, key in enumerate(self.keys) if at not in self.handled]
+        self.gone.clear()
+        self.source.add([Lease(SimpleNamespace(message=each), None) for each in messages])
         self.source.offer()
+
+    def ticket_state(self, ticket):
+        return super().ticket_state(ticket), ticket and self.source.holds(ticket.raw)
 
     def held_until(self, _lease):
         return 0 if self.is_expired else math.inf
@@ -337,7 +345,7 @@ class PopWorld(World):
 
     def disturbing_steps(self):
         yield from super().disturbing_steps()
-        yield "set_expired", True
+        yield from (("set_expired", True), ("pop",))
         yield from (("lose", at) for at in range(len(self.source.leases)))
 
     def set_expired(self, is_expired):

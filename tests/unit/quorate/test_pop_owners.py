@@ -327,7 +327,7 @@ async def test_an_ordered_batch_starts_no_retry_that_was_lost_during_an_earlier_
                 if len(calls) == 2:  # the first pop takes only one message
                     raise LookupError
                 if len(calls) == 3:
-                    for popped in list(inbox._membership._batches):
+                    for popped in list(inbox._membership._batches.values()):
                         inbox._membership._give_up(popped, list(popped.leases))
                 if len(calls) == 4:
                     inbox.stop()

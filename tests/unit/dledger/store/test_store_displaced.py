@@ -182,6 +182,9 @@ async def test_scenario_10_what_lies_in_a_truncated_file_is_damaged_and_the_proc
     os.truncate(tmp_path / "log" / segment_name(SEGMENT), 4096)
     with pytest.raises(EntryDamaged):
         store.read(entry.position, 64)
+    if is_verified:
+        with pytest.raises(EntryDamaged):
+            store.read_cached(entry.position, 64)
     parts = [(entry.position + offset, 4) for offset in range(0, 64, 8)]
     with pytest.raises(EntryDamaged):
         store.read_parts(parts, 32)
@@ -191,8 +194,5 @@ async def test_scenario_10_what_lies_in_a_truncated_file_is_damaged_and_the_proc
         await store.read_parts_in_thread(parts)
     with pytest.raises(EntryDamaged):
         store.entries(entry.index, 1)
-    if is_verified:
-        with pytest.raises(EntryDamaged):
-            store.read_cached(entry.position, 64)
     assert read_suspects(RealFiles(), str(tmp_path)) == {SEGMENT}
     store.abandon()
