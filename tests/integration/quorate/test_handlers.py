@@ -265,3 +265,93 @@ async def test_a_queue_goes_on_after_ctrl_c_between_two_messages(step: str) -> N
     async with fake_cluster(make_env()) as cluster:
         fill(cluster, 3, queues=1)
         await run_in_thread(program)
+
+
+def cleans_up_in_a_loop(inbox: blocking.Inbox) -> None:
+    with suppress(ValueError):
+        for message in inbox:
+            try:
+                fail_first(message)
+            finally:
+                for buffer in (bytearray(), bytearray()):
+                    buffer.clear()
+
+
+def maps_with_a_slice_of_ids(inbox: blocking.Inbox) -> None:
+    with suppress(ValueError):
+        list(map(lambda _id, message: fail_first(message), islice(range(9), 3), inbox))
+
+
+def remembers_the_message_that_fails(inbox: blocking.Inbox) -> object:
+    current = None
+
+    def parse(message: blocking.ReceivedMessage) -> None:
+        nonlocal current
+        fail_first(current := message)
+
+    with suppress(ValueError):
+        for _ in map(parse, inbox):
+            pass
+    return current
+
+
+@pytest.mark.parametrize("consume", [cleans_up_in_a_loop, maps_with_a_slice_of_ids, remembers_the_message_that_fails])
+async def test_a_failure_that_resembles_the_end_of_a_wrapper_is_redelivered(consume: Any) -> None:
+    sent_back, committed = await sent_back_by(consume)
+    assert sent_back or committed == 0
+
+
+async def test_a_cancelled_run_ends_although_the_cleanup_of_its_handler_fails() -> None:
+    calls = []
+
+    async def program() -> None:
+        async def handle(message: aio.ReceivedMessage) -> None:
+            calls.append(message.body)
+            if len(calls) > 1:
+                inbox.stop()
+                return
+            run.cancel()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise ConnectionError("the rollback failed")
+
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+            run = asyncio.create_task(inbox.run_handler(handle, concurrency=1))
+            await asyncio.wait([run])
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_asyncio(program)
+    assert calls == [b"0"]
+
+
+async def test_a_handler_that_exits_ends_the_run_or_frees_its_key() -> None:
+    calls, has_ended = [], threading.Event()
+
+    def handle(message: blocking.ReceivedMessage) -> None:
+        calls.append(message.body)
+        if message.body == b"a2":
+            has_ended.set()
+        elif calls == [b"a0", b"a1"]:
+            raise SystemExit
+
+    def run(inbox: blocking.Inbox) -> None:
+        with suppress(BaseException):
+            inbox.run_handler(handle, order_by="key", concurrency=2)
+        has_ended.set()
+
+    def program() -> None:
+        with (
+            suppress(Exception),
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", group="g", start="first") as inbox,
+        ):
+            threading.Thread(target=run, args=[inbox]).start()
+            outcomes.append(has_ended.wait(10))
+
+    outcomes: list[bool] = []
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, "aaa")
+        await run_in_thread(program)
+    assert outcomes == [True], calls

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,11 @@ from tests.support.env import wait_until
 PULL = {"group": "g", "start": "first"}
 ORDERLY = {"pull": {"orderly": True}, "pop": {"orderly": True, "pop": True}}
 both_orderly_modes = pytest.mark.parametrize("mode", ORDERLY.values(), ids=list(ORDERLY))
+modes_with_locks = pytest.mark.parametrize(
+    ("mode", "how"),
+    [({"order_by": "key"}, {}), ({"orderly": True}, {}), ({}, {"order_by": "key"})],
+    ids=["by key", "orderly", "order of the handler"],
+)
 
 
 async def test_no_key_skips_or_overlaps_when_a_second_worker_joins(tmp_path):
@@ -359,3 +365,150 @@ async def test_no_message_of_a_batch_overtakes_a_rejected_one_that_the_broker_ha
             with trio.move_on_after(30):
                 await inbox.run_batches(handle)
     assert calls[-1] == b"a1", calls
+
+
+async def test_an_orderly_pop_queue_goes_on_after_a_call_has_failed_in_a_long_outage(tmp_path):
+    seen, has_begun = Seen(), trio.Event()
+
+    async def handle(message):
+        if message.body == b"a20" and not has_begun.is_set():
+            has_begun.set()
+            await trio.sleep(45)
+            raise TimeoutError
+        await seen.handle(message, 0.001)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 40)
+        async with worker(namesrv, handle, PULL | ORDERLY["pop"]):
+            await has_begun.wait()
+            await trio.sleep(2)
+            await cluster.kill("n0")
+            await trio.sleep(60)
+            await cluster.start("n0")
+            await wait_until(lambda: seen.count == 40, limit=200, every=1)
+    seen.check(40, may_repeat=True)
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+async def test_a_handler_that_acknowledges_early_keeps_its_key_from_other_workers(tmp_path, mode):
+    seen = Seen()
+
+    async def handle(message):
+        message.ack()
+        await seen.handle(message, 1)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 6)
+        run = partial(worker, namesrv, handle, PULL | mode, concurrency=1)
+        async with run(), run():
+            await wait_until(lambda: seen.count == 6, limit=30, every=0.1)
+    seen.check(6)
+
+
+@pytest.mark.parametrize("mode", [{}, {"order_by": "key"}, {"orderly": True}], ids=["plain", "by key", "orderly"])
+async def test_a_worker_with_a_full_buffer_stops_within_15_s_of_a_pause(tmp_path, mode):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1500)
+        async with worker(namesrv, partial(seen.handle, seconds=1), PULL | mode, concurrency=1):
+            await wait_until(lambda: seen.count == 2)
+            await mq.admin.pause_group("g")
+            await trio.sleep(17)
+            started = len(seen.calls)
+            await trio.sleep(30)
+    assert len(seen.calls) == started
+
+
+async def test_an_empty_order_key_is_rejected_or_keeps_its_order(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        with suppress(quorate.InvalidArgument):
+            for number in range(3):
+                await mq.send("events", f"a{number}", order_key="")
+            async with worker(namesrv, seen.handle):
+                await wait_until(lambda: seen.count == 3)
+    seen.check(3)
+
+
+async def test_a_block_that_exits_after_a_stop_keeps_its_queue_until_the_running_call_returns(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 3)
+        async with mq.subscribe("events", **PULL, order_by="key") as inbox:
+            nursery.start_soon(inbox.run_handler, partial(seen.handle, seconds=3))
+            await wait_until(lambda: seen.calls)
+            inbox.stop()
+        async with worker(namesrv, seen.handle):
+            await wait_until(lambda: seen.count == 3)
+    seen.check(3)
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+async def test_a_reset_gives_no_other_worker_a_queue_whose_call_is_running(tmp_path, mode):
+    seen = Seen()
+
+    async def handle(message):
+        await seen.handle(message, 20 if len(seen.calls) == 2 else 0.2)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 4)
+        run = partial(worker, namesrv, handle, PULL | mode, concurrency=1)
+        async with run(), run():
+            await wait_until(lambda: "a2" in seen.calls)
+            await mq.admin.reset_offsets("g", "events", "earliest")
+            await wait_until(lambda: seen.count == 4, limit=60, every=0.1)
+    assert seen.overlaps == 0
+
+
+@modes_with_locks
+async def test_a_worker_that_returns_continues_where_its_replacement_has_stopped(tmp_path, mode, how):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 8)
+        run = partial(worker, namesrv, partial(seen.handle, seconds=0.3), PULL | mode, **how)
+        async with run() as (client, _):
+            await wait_until(lambda: seen.calls)
+            (link := Link(client)).kill()
+            async with run():
+                await wait_until(lambda: seen.calls.count("a1") == 2, limit=90, every=0.1)
+            link.resume()
+            await send_events(mq, "a", 1, first=8)
+            await wait_until(lambda: seen.count == 9, limit=60, every=0.1)
+    assert all(later <= earlier + 1 for earlier, later in pairwise(seen.done["a"])), " ".join(seen.calls)
+
+
+@modes_with_locks
+async def test_a_reset_soon_after_a_hand_over_reaches_the_new_worker(tmp_path, mode, how):
+    seen = Seen()
+
+    def while_alone(_client_id, queues, members):
+        return list(queues) if len(members) == 1 else []
+
+    def run(strategy):
+        return worker(namesrv, seen.handle, PULL | mode | {"strategy": strategy}, **how)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 3)
+        async with run(while_alone):
+            await wait_until(lambda: seen.count == 3)
+            async with run(lambda _client_id, queues, _members: list(queues)) as (_, second):
+                await second.assigned.wait()
+                await trio.sleep(2)
+                await mq.admin.reset_offsets("g", "events", "earliest")
+                await send_events(mq, "a", 1, first=3)
+                await trio.sleep(60)
+    assert seen.done["a"][-4:] == [0, 1, 2, 3] and seen.calls.count("a0") == 2, seen.calls
+
+
+@modes_with_locks
+async def test_a_stopping_worker_does_not_undo_a_reset(tmp_path, mode, how):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 4)
+        async with worker(namesrv, partial(seen.handle, seconds=3), PULL | mode, **how) as (_, inbox):
+            await wait_until(lambda: "a1" in seen.calls)
+            inbox.stop()
+            await mq.admin.reset_offsets("g", "events", "earliest")
+        async with worker(namesrv, seen.handle, PULL | mode, **how):
+            await wait_until(lambda: seen.count == 4)
+    assert seen.calls.count("a0") == 2, seen.calls
