@@ -204,14 +204,23 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         concurrency: int,
         calls: _Calls[Any],
     ) -> None:
+        errors: list[BaseException] = []
+
+        def worker() -> None:
+            try:
+                run_blocking(work())
+            except BaseException as error:  # such as SystemExit. The other threads cannot be cancelled.
+                errors.append(error)
+                self.stop()
+
         expect_loop(None)
         try:
             with suppress(Closed):  # closing the client also exits the `subscribe` block
-                self._portal.call_until(
-                    self.stop, self._host.work, lambda: run_blocking(work()), concurrency, calls.watch
-                )
+                self._portal.call_until(self.stop, self._host.work, worker, concurrency, calls.watch)
         finally:
             handlers.close()
+        if errors and not isinstance(errors[0], Closed):
+            raise errors[0]
 
 
 class _Adapter(BridgedAdapter[ReceivedMessage]):

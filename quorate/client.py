@@ -469,6 +469,7 @@ class Client:
                     failure = error
                     raise
                 else:
+                    await inbox._subscription.end_workers(cancels=not inbox.is_stopped)
                     with self._instance.shutdown.step():
                         await inbox.finish_open_messages()
                 finally:

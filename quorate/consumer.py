@@ -33,7 +33,7 @@ from quorate._consume.subscription import LOOK_S as LOOK_S
 from quorate._consume.subscription import REDELIVER_S as REDELIVER_S
 from quorate._consume.subscription import STUCK_S as STUCK_S
 from quorate._consume.subscription import Subscription
-from quorate._session.arguments import INVISIBLE_S, MAX_PAUSE_S, Start, concurrency_of, handler_timeout_of
+from quorate._session.arguments import INVISIBLE_S, MAX_PAUSE_S, Start, handler_timeout_of
 from quorate._session.shutdown import LEAVE_S as LEAVE_S
 from quorate.producer import Producer
 from quorate.rebalance import Strategy, average
@@ -198,7 +198,8 @@ class Inbox:
 
         A message is acknowledged when the handler returns. If the handler raises an Exception, that is logged and the
         message is redelivered. A call that takes longer than `timeout` seconds is cancelled, and fails with
-        TimeoutError. Each call has its own copy of the context variables.
+        TimeoutError. Each call has its own copy of the context variables. If another task exits the `subscribe` block,
+        running calls are cancelled, unless `stop` was called first.
 
         `order_by` is a function of a message. Messages for which it returns the same value are handled one at a time,
         in queue order, unless that value is None. With `order_by="key"`, the value is the `order_key` that the message
@@ -256,11 +257,8 @@ class Inbox:
     async def _run(
         self, handlers: Handlers[ReceivedMessage], work: Callable[[], Awaitable[object]], concurrency: int
     ) -> None:
-        count = concurrency_of(concurrency)
         try:
-            async with trio.open_nursery() as nursery:
-                for _ in range(count):
-                    nursery.start_soon(work)
+            await self._subscription.work(work, concurrency)
         finally:
             handlers.close()
 

@@ -123,7 +123,7 @@ def by_key(key: Text, *, java: bool = False) -> Selector:
     code = abs(code) if java else code
 
     def select(queues: Sequence[MessageQueue], message: Message) -> MessageQueue:
-        message.properties[PROPERTY_SHARDING_KEY] = text
+        message.properties[PROPERTY_SHARDING_KEY] = text or " "  # an empty property is not sent
         return queues[code % len(queues)]
 
     return select

@@ -71,6 +71,8 @@ class PendingResets:
 
     def __init__(self) -> None:
         self._offsets: dict[tuple[str, str, int], int] = {}
+        self._told: dict[QueueKey, list[str]] = {}
+        """The addresses whose waiting pulls have been redirected."""
         self.count = 0
         """The number of resets so far. When the number changes, cached pulls must be validated again."""
         self.in_progress: Counter[tuple[str, str]] = Counter()
@@ -88,6 +90,7 @@ class PendingResets:
         if len(self._offsets) >= RESETS_MAX and key not in self._offsets:
             return False
         self._offsets[key] = offset
+        self._told.pop(key, None)
         self.count += 1
         return True
 
@@ -96,16 +99,26 @@ class PendingResets:
 
     def take(self, group: str, topic: str, queue_id: int) -> int | None:
         """Remove and return the pending reset offset of a queue, or return None."""
+        self._told.pop((group, topic, queue_id), None)
         return self._offsets.pop((group, topic, queue_id), None)
+
+    def redirect(self, key: QueueKey, peer: str, offset: int, *, has_waited: bool) -> int | None:
+        """Return where a pull must continue, if elsewhere. One that has waited may be abandoned, so the reset stays."""
+        if has_waited and key in self._offsets:
+            self._told.setdefault(key, []).append(peer)
+            return self._offsets[key]
+        is_told, reset = peer in self._told.get(key, ()), self.take(*key)
+        return None if is_told and offset == reset else reset
 
     def forget(self, *, group: str | None = None, topic: str | None = None) -> None:
         """Drop the pending offset resets of a deleted group or topic."""
         for key in [key for key in self._offsets if group == key[0] or topic == key[1]]:
-            del self._offsets[key]
+            self.take(*key)
 
     def clear(self) -> None:
         """Drop all pending offset resets. Call this when the node loses leadership."""
         self._offsets.clear()
+        self._told.clear()
 
 
 class OffsetService:

@@ -429,7 +429,7 @@ class PullService:
 
     # ------------------------------------------------------------------------------------- offsets and long polling
 
-    def _attempt(self, pull: _Pull, may_read: bool = True) -> None:
+    def _attempt(self, pull: _Pull, may_read: bool = True, *, waited: bool = False) -> None:
         """Serve a validated pull: read messages, wait for new ones, or tell the consumer to use another offset.
 
         Without `may_read`, a pull whose offset is valid gets no result.
@@ -438,7 +438,7 @@ class PullService:
         group, topic, queue_id, offset = request.group, request.topic, request.queue_id, request.offset
         low, high = pull.low, pull.high = self._queues.offsets_of(topic, queue_id)
         if offsets.resets and self._raft.is_ready_leader:
-            reset = offsets.resets.take(group, topic, queue_id)
+            reset = offsets.resets.redirect((group, topic, queue_id), pull.caller.peer_text, offset, has_waited=waited)
             if reset is not None:
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", reset))
                 return
@@ -517,7 +517,7 @@ class PullService:
                 pull.low, pull.high = self._queues.offsets_of(pull.request.topic, pull.request.queue_id)
                 pull.done(self._empty(pull, PullStatus.RETRY, "NO_MATCHED_MESSAGE", parked_at))
             else:
-                self._attempt(pull)
+                self._attempt(pull, waited=parked_at is not None)
 
     def _has_unlogged_filter(self, pull: _Pull) -> bool:
         """Return whether a pull would skip tasks uncounted, because it began before its topic became a work queue."""

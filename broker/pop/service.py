@@ -44,7 +44,7 @@ from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.holds import Hold
 from broker.state.machine import BrokerState
-from broker.state.pop_batches import BatchKey
+from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import Owner, Receiver
 from broker.state.retry_topics import holds_pull_retries, retry_topics_of
 from broker.state.task_readers import Filters
@@ -406,9 +406,18 @@ class PopService:
         )
         if not request.is_ordered:
             return self._selector.select(*where, *limits)
-        if self._is_overtaken(request):
+        if self._is_overtaken(request) or self._is_kept_for_another(request, where):
             return None
         return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
+
+    def _is_kept_for_another(self, request: PopRequest, queue: QueueKey) -> bool:
+        """Return whether another member may still run a call from before a reset. It must pop the queue first."""
+        client_id = self._state.tables.pop_order.interrupted.get(queue)
+        if client_id is None or (request.receiver and request.receiver.client_id == client_id):
+            return False
+        self._waits.wake_at(self._clock.monotonic() + 1.0, *queue)
+        group = self._groups.clients.consumer_group(request.group)
+        return group is not None and any(member.client_id == client_id for member in group.members.values())
 
     def _is_overtaken(self, request: PopRequest) -> bool:
         """Return whether a retry of this ordered pop has arrived first. Its receipts must not be replaced."""

@@ -13,6 +13,7 @@ from attrs import define
 
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
+from broker.state.pop_leases import PopLeases
 from broker.state.table import Operation
 
 _NEXT: Final = 3
@@ -62,11 +63,10 @@ class PopOrder:
     """Tracks the latest ordered pop of each (group, topic, queue id), until all of that pop's messages are
     acknowledged."""
 
-    def __init__(
-        self, offsets: OffsetTable, monotonic: Callable[[], float], on_finished: Callable[[BatchKey], None]
-    ) -> None:
-        """`on_finished` is called with the batch key of each pop that is removed or replaced."""
-        self._on_finished = on_finished
+    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: PopLeases) -> None:
+        self._leases = leases
+        self.interrupted: dict[QueueKey, str] = {}
+        """By queue, the client whose owned pop a reset has discarded, until the next pop. Checkpoints omit it."""
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: dict[QueueKey, Window] = {}
@@ -119,6 +119,7 @@ class PopOrder:
     ) -> None:
         self._offsets.move(group, topic, queue_id, next_offset)
         self._drop((group, topic, queue_id))
+        self.interrupted.pop((group, topic, queue_id), None)
         self._windows[group, topic, queue_id] = self._window(pop_ms, attempt_id, rows)
 
     def _window(self, pop_ms: int, attempt_id: str, rows: list[list[Any]]) -> Window:
@@ -171,17 +172,22 @@ class PopOrder:
 
     def _forget(self, keys: Iterable[list[Any]]) -> None:
         if self._windows:
-            for group, topic, queue_id in keys:
-                self._drop((group, topic, queue_id))
+            for key in filter(self._windows.__contains__, map(tuple, keys)):
+                window = self._windows[key]
+                lease = self._leases.of_batch(BatchKey._make((*key, window.messages[0].offset, window.pop_ms)))
+                if lease is not None and lease.owner is not None and window.visible_at > self._monotonic():
+                    self.interrupted[key] = lease.receiver.client_id
+                self._drop(key)
 
     def _remove(self, part: int, name: str) -> None:
+        self.interrupted = {key: client for key, client in self.interrupted.items() if key[part] != name}
         for key in [key for key in self._windows if key[part] == name]:
             self._drop(key)
 
     def _drop(self, key: QueueKey) -> None:
         window = self._windows.pop(key, None)
         if window is not None:
-            self._on_finished(BatchKey(*key, window.messages[0].offset, window.pop_ms))
+            self._leases.finish(BatchKey(*key, window.messages[0].offset, window.pop_ms))
 
     def snapshot(self) -> list[list[Any]]:
         return [

@@ -100,7 +100,7 @@ class ReplicatedTables:
         self.delay = self.add("delay", DelayProgress())
         leases = PopLeases()
         self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases.finish))
-        self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases.finish))
+        self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases))
         self.request_modes = self.add("request_modes", RequestModes())
         self.transactions = self.add("transactions", TransactionTable())
         self.timers = self.add("timers", TimerTable())

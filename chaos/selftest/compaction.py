@@ -30,7 +30,7 @@ def pins_not_copied(patch: Any) -> None:
 
 def commit_skips_tasks(patch: Any) -> None:
     """Injected bug: A work queue accepts an offset beyond its end."""
-    reword(patch, OffsetService, "_update_work_queue", ("return Failure(ErrorCode.INVALID_ARGUMENT, message)", "pass"))
+    reword(patch, OffsetService, "update", ("return Failure(ErrorCode.INVALID_ARGUMENT, message)", "pass"))
 
 
 _STRAY = {**COMPACTING, "features": (STRAY_COMMITS,), "fault_interval": 1e9}

@@ -10,6 +10,7 @@ from contextvars import copy_context
 from functools import partial
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar
+from weakref import WeakSet
 
 import trio
 
@@ -196,6 +197,10 @@ class _FlushBeforeIoWait(trio.abc.Instrument):
         self._portal.flush_callbacks()
 
 
+_cancelled: WeakSet[asyncio.Task[None]] = WeakSet()
+"""The tasks that `_UserCall.cancel` has cancelled."""
+
+
 class _UserCall:
     """A call from the trio thread to a user function, which runs as an asyncio task."""
 
@@ -219,6 +224,7 @@ class _UserCall:
     def cancel(self) -> None:
         """Cancel the task. Runs in the asyncio loop."""
         if self._task is not None:
+            _cancelled.add(self._task)
             self._task.cancel()
 
     def _end(self, task: asyncio.Task[None]) -> None:
@@ -365,6 +371,10 @@ def cancelled_alone(
             if is_cancelled():
                 raise
             raise RuntimeError("a task that the handler awaited was cancelled") from error
+        except Exception as error:
+            if this_task() in _cancelled:  # asyncio cancels only once, and the handler's cleanup has failed
+                raise asyncio.CancelledError from error
+            raise
 
     if timeout_s is None:
         return call

@@ -21,7 +21,6 @@ from quorate._consume.iteration import InboxIterator as InboxIterator
 from quorate._consume.message import MessageOwner, ReceivedMessage
 from quorate._consume.subscription import Subscription
 from quorate._produce.transactions import TransactionProducer, Transactions
-from quorate._session.arguments import concurrency_of
 from quorate.client import background_nursery
 from quorate.consumer import Inbox
 from quorate.remoting.message import MessageExt, MessageQueue
@@ -146,7 +145,6 @@ class InboxHost(Generic[M]):
         self.inbox: Inbox
         self.adapter: BridgedAdapter[M]
         self.is_stopped = self._is_open = False
-        self._workers: dict[trio.CancelScope, trio.Event] = {}
 
     @asynccontextmanager
     async def open(self, membership: AbstractAsyncContextManager[Inbox]) -> AsyncIterator[Inbox]:
@@ -162,16 +160,11 @@ class InboxHost(Generic[M]):
             try:
                 yield self.inbox
                 if self.is_stopped:  # after `stop`, let running handlers finish
-                    for ended in list(self._workers.values()):
-                        await ended.wait()
+                    await adapter.subscription.end_workers(cancels=False)
             finally:
                 adapter.has_exited |= not self.is_stopped
                 adapter.subscription.dispatcher.stop(-math.inf)
                 self._portal.post_back(adapter.prefetch.close)
-                with trio.CancelScope(shield=True):
-                    for scope, ended in list(self._workers.items()):
-                        scope.cancel()
-                        await ended.wait()
 
     async def work(
         self, worker: Callable[[], object], count: int, watch: Callable[[], Awaitable[object]] = trio.sleep_forever
@@ -180,18 +173,9 @@ class InboxHost(Generic[M]):
 
         The consumer does not close until these calls have ended. Until then, `watch` runs in the trio thread.
         """
-        count = concurrency_of(count)
-        scope, ended = trio.CancelScope(), trio.Event()
-        self._workers[scope] = ended
-        try:
-            with scope:
-                async with background_nursery() as background, trio.open_nursery() as nursery:
-                    background.start_soon(watch)
-                    for _ in range(count):
-                        nursery.start_soon(self._portal.call_out, worker)
-        finally:
-            del self._workers[scope]
-            ended.set()
+        async with background_nursery() as background:
+            background.start_soon(watch)
+            await self.adapter.subscription.work(partial(self._portal.call_out, worker), count)
 
     def stop(self) -> None:
         """Stop delivering messages. Never blocks, so that a signal handler may call it."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Hashable
 from typing import Final, Literal, NamedTuple
 
@@ -63,6 +64,8 @@ class AssignedQueue(MessageSource):
         """The name under which the window is open. The broker ignores its commits once that has changed."""
         self.busy_key: Hashable = None
         self._by_key = by_key
+        self._sent = deque([start], maxlen=16)
+        """The latest offsets that this member may have stored."""
         self._is_changed = False
         """Whether the window differs from that of the last commit, which may still be in flight."""
         self._request: Request | None = None
@@ -206,19 +209,28 @@ class AssignedQueue(MessageSource):
             return None
         self._is_current, self._is_last, self._is_changed, self._has_jumped = True, self.is_idle, False, False
         if self.writer is None:
-            self._request = Window(self.progress.committed) if self.is_sure else "open"
+            self._request = Window(self.offset_to_send()) if self.is_sure else "open"
         else:
             paused = (each for each in self.lanes.values() if each.paused_until and each.waiting)
             due_times = {each.waiting[0].queue_offset: each.paused_until for each in paused}
             self._request = self.progress.window(now, due_times, self._delayed_keys(now))
         return self._request
 
+    def offset_to_send(self) -> int:
+        self._sent.append(self.progress.committed)
+        return self._sent[-1]
+
+    def _is_moved(self, stored: int) -> bool:
+        """A replacement may have stopped before this member's offset. To keep an order, continue where it has."""
+        is_foreign = self.is_exclusive and stored not in (self.progress.persisted, *self._sent)
+        return is_foreign or self.progress.is_moved(stored)
+
     def opened(self, stored: OpenWindow | int | None, now: float) -> None:
         """Continue from a window, or from the group's offset if somebody else has moved it."""
         stored = None if self._has_jumped else stored
         if isinstance(stored, OpenWindow):
             self._restore(*stored, now)
-        elif stored is not None and self.progress.is_moved(stored):
+        elif stored is not None and self._is_moved(stored):
             self._restore(Window(stored), None, now)
         self._checked()
 

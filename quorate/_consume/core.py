@@ -66,7 +66,7 @@ class Ticket:
     is_in_call = False
     """Whether a handler is running. It keeps the lane in use, even if it finishes its message early."""
     is_retried = False
-    _keeps_lane = False
+    keeps_lane = False
 
     # The adapters keep their notes here. They have no effect on when a message starts.
     is_decided = False
@@ -111,17 +111,18 @@ class Ticket:
         self.is_decided = True
         if self.handling is not None:
             self.handling.end()
-        is_open = self.returned is None and self in self.source.dispatcher.tickets
+        is_open = self.returned is None and not self.keeps_lane and self in self.source.dispatcher.tickets
         if is_open and self.is_in_call:
-            self._keeps_lane = True
+            self.keeps_lane = True
             self.lane.in_flight += 1
             self.source.in_flight += 1
         return is_open
 
     def end_call(self) -> None:
         """Call this after clearing `is_in_call`, if the message was decided during the call."""
-        if self._keeps_lane:
-            self.source.leave(self.lane)
+        if self.keeps_lane:
+            self.keeps_lane = False
+            self.source.call_ended(self)
 
     def refuse(self) -> None:
         """Keep later tickets from starting until this one has been given back. Any thread may call this."""
@@ -201,6 +202,9 @@ class MessageSource(ABC):
         if ticket in self.dispatcher.tickets:
             self._put_back(ticket)
 
+    def call_ended(self, ticket: Ticket) -> None:
+        self._leave(ticket.lane)
+
     def void(self) -> None:
         """Return the messages of all unclaimed tickets to their lanes."""
         reserved, self.reserved = self.reserved, Reservation()
@@ -221,9 +225,9 @@ class MessageSource(ABC):
 
     def _end(self, ticket: Ticket) -> None:
         del self.dispatcher.tickets[ticket]
-        self.leave(ticket.lane)
+        self._leave(ticket.lane)
 
-    def leave(self, lane: Lane) -> None:
+    def _leave(self, lane: Lane) -> None:
         lane.in_flight -= 1
         self.in_flight -= 1
         if lane.waiting:

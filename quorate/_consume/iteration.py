@@ -11,6 +11,7 @@ import math
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache
+from itertools import takewhile
 from sys import _getframe
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
@@ -66,12 +67,20 @@ def how_left() -> Left:
 @lru_cache(maxsize=256)
 def _is_only_taken(code: CodeType, created_at: int, asked_at: int, line: int) -> bool:
     """Return whether an expression that begins in `line` only takes messages, as `next(iter(inbox))` does."""
-    steps = list(dis.get_instructions(code))
-    between = [each for each in steps if created_at <= each.offset <= asked_at]
-    if not between or (call := _span(between[-1]))[0][0] != line:
-        return False
-    names = {each.argval for each in steps if each.opcode in dis.hasname and call[0] <= _span(each)[1] <= call[1]}
-    return sum(each.opname.startswith("CALL") for each in between[:-1]) < len(names & _PASS_ON)
+    *steps, asking = (each for each in dis.get_instructions(code) if each.offset <= asked_at)
+    begin, end = _span(asking)
+    inside = [each for each in steps if begin <= _span(each)[1] <= end]
+    names = {each.argval for each in inside if each.opcode in dis.hasname}
+    calls = sum(each.opname.startswith("CALL") for each in inside)
+    return begin[0] == line and calls < len(names & _PASS_ON) and inside[0].offset <= created_at
+
+
+@lru_cache(maxsize=256)
+def _targets(code: CodeType, asked_at: int) -> list[str]:
+    """Return the names of the variables that a `for` statement assigns."""
+    body = (each for each in dis.get_instructions(code) if each.offset > asked_at)
+    stores = takewhile(lambda each: each.opname.startswith(("STORE", "UNPACK", "EXTENDED")), body)
+    return [name for each in stores for name in each.argrepr.split(", ")[: each.opname.count("STORE")]]
 
 
 def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
@@ -137,9 +146,11 @@ class InboxIterator(Generic[M]):
             is_done = False
         elif _instruction(code, asked_at) not in _LOOP_STEPS:
             is_done = self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
-        elif at == asked_at or _instruction(code, at - 2) == "END_FOR":
+        elif _instruction(*self._created) not in _LOOP_BEGINS and (
+            at == asked_at or (how == "done" and _instruction(code, at - 2) == "END_FOR")
+        ):
             # A wrapper has ended the loop. Unlike `islice`, `map` and `zip` may not have passed the message on.
-            is_done = any(each is self._loop.message for each in caller.f_locals.values())
+            is_done = any(caller.f_locals.get(name) is self._loop.message for name in _targets(code, asked_at))
         else:
             return how
         return "done" if is_done else "unknown"

@@ -267,6 +267,7 @@ class PopBatch(MessageSource):
         self._lane = Lane(self, None)
         self._leases: dict[int, Lease] = {}
         self._member = member
+        self._finished_early: set[Ticket] = set()
         self._is_withheld = False
 
     def add(self, leases: Sequence[Lease]) -> None:
@@ -316,6 +317,18 @@ class PopBatch(MessageSource):
         self._member.demand.ready -= len(unseen)
         self._lane.waiting.clear()
         return unseen
+
+    def finish(self, ticket: Ticket) -> None:
+        if ticket.keeps_lane and self.dispatcher.is_ordered:  # the broker would give the queue to another member
+            self._finished_early.add(ticket)
+        else:
+            super().finish(ticket)
+
+    def call_ended(self, ticket: Ticket) -> None:
+        if ticket in self._finished_early:
+            self._finished_early.remove(ticket)
+            self.finish(ticket)
+        super().call_ended(ticket)
 
     def _finished(self, message: MessageExt) -> None:
         self._member.finished(self, self.lease_of(message) and self._leases.pop(message.queue_offset))

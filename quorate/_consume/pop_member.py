@@ -382,7 +382,6 @@ class PopMember(Member):
         batch = cast(PopBatch, ticket.source)
         if (lease := batch.lease_of(message.raw)) is not None:
             await self._release(batch, lease)
-            batch.forget(lease)
         batch.give_back(ticket)
 
     def _take(self, poller: PopPoller, found: Sequence[PoppedMessage]) -> None:
@@ -599,10 +598,7 @@ class PopMember(Member):
         """Make the message visible to other members, without counting a delivery attempt."""
         try:
             await self._change(batch, lease, 0.0)
-        except Unavailable as error:
-            self._client.log.debug("lease not released yet", queue=str(batch.queue), reason=str(error))
-            return
-        except RequestRefused as error:  # the lease has expired
+        except (Unavailable, RequestRefused) as error:  # the lease ends anyway, once it is not renewed or confirmed
             self._client.log.debug("lease not released", queue=str(batch.queue), reason=str(error))
         batch.forget(lease)
 

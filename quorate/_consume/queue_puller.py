@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from quorate.remoting.message import MessageExt
 
 SUSPEND_S = 15.0
+PROBE_S = 12.0
 FLOW_CONTROL_S = 0.02
 REFUSED_PULL_S = 1.0
 GROWS_TO = 8
@@ -123,11 +124,14 @@ class QueuePuller:
                     await self._pull()
 
     async def _pull(self) -> None:
-        while not self._has_room:
-            self._capacity_freed = trio.Event()
-            self.is_full = True
-            await self._capacity_freed.wait()
-        self.is_full = False
+        if not self._has_room:
+            # Only a pull reveals a pause or a reset, so a full queue sends one now and then, and ignores its message.
+            with self._client.clock.move_on_after(PROBE_S):
+                while not self._has_room:
+                    self._capacity_freed = trio.Event()
+                    self.is_full = True
+                    await self._capacity_freed.wait()
+        self.is_full = not self._has_room
         client, topic = self._client, self.state.queue.topic
         address = self._address()
         pause = client.retry_pause() if address is None else await self._pull_from(address)
@@ -157,7 +161,7 @@ class QueuePuller:
         Returns None if the caller should pull again at once. Otherwise, returns a backoff in seconds, and the caller
         also refreshes the topic's route.
         """
-        client, state = self._client, self.state
+        client, state, is_probe = self._client, self.state, self.is_full
         queue, offset = state.queue, state.progress.next_pull
         try:
             result = await pull_from(
@@ -167,8 +171,8 @@ class QueuePuller:
                 queue,
                 offset,
                 self._subscription,
-                max_messages=min(self._wanted, CACHE_MESSAGES),
-                suspend_s=SUSPEND_S,
+                max_messages=1 if is_probe else min(self._wanted, CACHE_MESSAGES),
+                suspend_s=0.0 if is_probe else SUSPEND_S,
                 commit_offset=self._commit(state),
             )
         except LeaderChanged as error:
@@ -199,7 +203,7 @@ class QueuePuller:
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
             state.jump(result.next_offset)
-        else:
+        elif not is_probe:
             # Larger pulls are cheaper per message while there is a backlog. RocketMQ's brokers return at most 32.
             # A response may be short despite a backlog, because brokers also limit its size in bytes.
             has_backlog = len(result.messages) >= self._wanted or result.next_offset < result.max_offset

@@ -359,7 +359,7 @@ class PullMember(Member):
         Returns None if the offset is unchanged, or if the queue may have been reassigned to another member.
         """
         self.detect_pause()
-        return state.progress.committed if state.dirty and state.is_sure else None
+        return state.offset_to_send() if state.dirty and state.is_sure else None
 
     async def _synchronize(self, assignment: QueuePuller, timeout: float, *, is_commit_due: bool) -> bool:
         """Send the requests that a queue asks for. Return whether its progress up to this call is stored."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -13,7 +13,7 @@ from quorate._consume.core import Dispatcher, Lane, Ticket
 from quorate._consume.message import DEAD_LETTER, Settled
 from quorate._consume.pop_member import PopMember
 from quorate._consume.rebalancing import MEMBER_S, PullMember
-from quorate._session.arguments import INVISIBLE_S, level_of
+from quorate._session.arguments import INVISIBLE_S, concurrency_of, level_of
 
 if TYPE_CHECKING:
     from quorate._consume.redelivery import Redelivery
@@ -67,6 +67,7 @@ class Subscription:
         self.runs: set[object] = set()
         self.is_unattended = False
         """Whether the last of the `runs` of a handler has ended, and nothing has asked for a message since."""
+        self._workers: dict[trio.CancelScope, trio.Event] = {}
         self.failed = 0
 
     # --------------------------------------------------------------------------------------------------------- delivery
@@ -278,6 +279,25 @@ class Subscription:
             finally:
                 self._nursery = None
 
+    async def work(self, worker: Callable[[], Awaitable[object]], concurrency: int) -> None:
+        """Run concurrent calls of `worker`. The member does not leave its group until they have ended."""
+        count, scope = concurrency_of(concurrency), trio.CancelScope()
+        self._workers[scope] = trio.Event()
+        try:
+            with scope:
+                async with trio.open_nursery() as nursery:
+                    for _ in range(count):
+                        nursery.start_soon(worker)
+        finally:
+            self._workers.pop(scope).set()
+
+    async def end_workers(self, *, cancels: bool) -> None:
+        for scope in self._workers if cancels else ():
+            scope.cancel()
+        with trio.CancelScope(shield=cancels):
+            for ended in list(self._workers.values()):
+                await ended.wait()
+
     def stop(self) -> None:
         if not self.is_stopped:
             self.is_stopped = True
@@ -299,6 +319,7 @@ class Subscription:
         """See `Inbox.leave`."""
         self.stop()
         self.dispatcher.stop(-math.inf)
+        await self.end_workers(cancels=True)
         self.is_leaving = True
         shutdown = self.client.shutdown
         with trio.CancelScope(shield=True), shutdown.step():

@@ -337,13 +337,12 @@ async def test_a_handler_that_exits_ends_the_run_or_frees_its_key() -> None:
             raise SystemExit
 
     def run(inbox: blocking.Inbox) -> None:
-        with suppress(BaseException):
+        with suppress(SystemExit):
             inbox.run_handler(handle, order_by="key", concurrency=2)
         has_ended.set()
 
     def program() -> None:
         with (
-            suppress(Exception),
             blocking.connect(cluster.namesrv) as mq,
             mq.subscribe("t", group="g", start="first") as inbox,
         ):

@@ -303,6 +303,7 @@ class PullWorld(World):
         own = progress.next_pull, progress.persisted, progress.end, sorted(progress.messages), progress.unpulled
         flags = [self.is_assigned, self.is_open, self.is_clean and self.mode.order == "key", source.is_draining]
         flags += source.is_confirmed, source.is_sure, source.is_suspended, source._has_tried_last
+        flags += sorted(set(source._sent)) * (self.mode.order in ("queue", "lanes"))
         flags += [source._is_changed] * bool(source.writer)
         flags += [source._is_current, source._has_jumped, source._is_last, self.is_last_commit] * (request is not None)
         return super().state(), own, flags, self.stored, self.response, request, source.writer

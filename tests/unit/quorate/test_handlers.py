@@ -112,7 +112,8 @@ async def test_messages_waiting_for_their_key_move_with_their_queue_to_another_m
             async with other.subscribe("t", group="g", start="first") as second:
                 nursery.start_soon(lambda: second.run_handler(theirs.append, order_by="key"))
                 await trio.sleep(10)
-                assert not theirs, "a queue stays while one of its keys is being handled"
+                busy = {int(body[1:]) % 2 for body in started}
+                assert not busy & {each.queue.queue_id for each in theirs}, "a queue stays while a call is running"
                 go_on.set()
                 await wait_until(lambda: len(done) + len(theirs) == 8, what="all messages")
                 inbox.stop()
