@@ -206,7 +206,7 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
     ) -> None:
         errors: list[BaseException] = []
 
-        def worker() -> None:
+        def work_in_thread() -> None:
             try:
                 run_blocking(work())
             except BaseException as error:  # such as SystemExit. The other threads cannot be cancelled.
@@ -216,7 +216,7 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         expect_loop(None)
         try:
             with suppress(Closed):  # closing the client also exits the `subscribe` block
-                self._portal.call_until(self.stop, self._host.work, worker, concurrency, calls.watch)
+                self._portal.call_until(self.stop, self._host.work, work_in_thread, concurrency, calls.watch)
         finally:
             handlers.close()
         if errors and not isinstance(errors[0], Closed):

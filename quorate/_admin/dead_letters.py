@@ -29,7 +29,7 @@ from quorate._admin.search import Cursors, MessageQuery, MessageSearch, origin_o
 from quorate._admin.stored_bodies import head_of
 from quorate._admin.times import nearest_datetime
 from quorate._admin.topics import TopicAdmin
-from quorate._celery_format import Task, queue_name
+from quorate._celery_format import Task, label_of, queue_name
 from quorate._session.arguments import Text, Time, ms_of, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, SendRefused
@@ -344,8 +344,8 @@ class _LetterReader(ClusterReader):
     async def letters_with_id(self, group: str, message_id: str) -> list[MessageExt]:
         """Return all dead letters with `message_id`, oldest first. Raises QuorateError if there are none."""
         names = sorted({queue.broker_name for queue in await self._readable_queues(group)})
-        pages = self._with_id(MessageQuery(DLQ_TOPIC_PREFIX + group, message_id), names)
-        if found := [raw async for page in pages for raw in page]:
+        queries = [MessageQuery(DLQ_TOPIC_PREFIX + group, key) for key in sorted({message_id, label_of(message_id)})]
+        if found := [raw for query in queries async for page in self._with_id(query, names) for raw in page]:
             return sorted(found, key=lambda raw: (raw.store_timestamp, raw.physical_offset))
         raise QuorateError(f'group {group} has no dead letter with the message id "{message_id}"')
 

@@ -151,7 +151,7 @@ class ReceivedMessage:
 
     @property
     def stored_at(self) -> datetime:
-        """When the message was stored in its queue, by the broker's clock. A delay or a retry stores it again."""
+        """When the message was stored in its queue, by the broker's clock. For a delayed one, when it was due."""
         return _time_of(self.raw.store_timestamp)
 
     def ack(self) -> Settled:

@@ -25,7 +25,7 @@ async def check_topics(
         await client.routes.ask_name_server(SYSTEM_TOPIC_TEMPLATE)
     for topic, group in sorted({*((topic, "") for topic in named), *subscribed}):
         route = await client.routes.get(topic, for_publish=not group)
-        for name in route.members:
+        for name in sorted({*route.members, *(queue.broker_name for queue in route.selectable)}):
             # Only a leader that a quorum confirms responds to this, and any right on the topic allows it.
             fields = {"topic": topic, "queueId": 0}
             await client.call_group(name, topic, RequestCode.GET_MAX_OFFSET, fields, timeout=timeout)

@@ -312,6 +312,8 @@ class Channel(virtual.Channel):
     ) -> None:
         check_arguments(f"queue {queue}", options.get("arguments"), self.max_priority)
         self._awaits_results = self._is_for_results(queue)
+        if self._awaits_results:  # Celery subscribes while it sends a group, which must not fail halfway
+            return
         if queue not in self.connection.listeners:
             self._feed(queue).is_wanted = True
         (self._without_acks.add if no_ack else self._without_acks.discard)(queue)
@@ -384,7 +386,7 @@ class Channel(virtual.Channel):
 
     def deliver_next(self) -> bool:
         """Pass one message that has arrived to its consumer, taking the queues in turn. Return False if none has."""
-        if self._awaits_results:  # the backend keeps its consumer after `basic_consume` has failed
+        if self._awaits_results:
             raise InvalidArgument(f"Quorate does not support {RPC_BACKEND}")
         if self._consuming_session is None or self._consuming_session.has_ended:
             return False  # a child that gevent has forked keeps running the consumer's greenlet

@@ -31,6 +31,7 @@ WIDE_ON_PURPOSE = {
     "serve_call": "raises it in the thread of the caller",
     "run_trio": "re-raises it in the calling thread",
     "watch": "reports whatever a wrong program does to the simulator",
+    "work_in_thread": "raises it later, in the thread that runs the handlers",
 }
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)

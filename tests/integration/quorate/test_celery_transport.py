@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from celery import Celery
+from celery import Celery, group
 from kombu import Connection, Consumer, Exchange, Producer, Queue, pools
 from kombu.exceptions import OperationalError
 from kombu.transport.virtual.base import UndeliverableWarning
@@ -448,3 +448,13 @@ def test_reading_a_result_of_the_rpc_backend_names_the_cause_and_creates_no_topi
         assert not [topic for topic in mq.admin.topics() if app.thread_oid in topic]
         app.backend.result_consumer.stop()
     pools.reset()
+
+
+def test_a_group_whose_results_nobody_reads_is_sent_whole_with_the_rpc_backend(url, connection):
+    with Celery(broker=url, backend="rpc://", set_as_current=False) as app:
+        try:
+            group([app.signature("add") for _ in range(5)], app=app).delay()
+            assert size(connection, Queue("celery")) == 5
+        finally:
+            app.backend.result_consumer.stop()
+            pools.reset()

@@ -163,3 +163,13 @@ async def test_a_dead_task_is_shown_and_resent_by_its_task_id(tmp_path, run):
             for count in (1, 0):
                 assert (await run(namesrv, "dlq", "resend", topic, "t1", "--json"))["sent"] == count
             assert (await receive(inbox, within_s=40)).keys == ["t1"]
+
+
+@pytest.mark.parametrize("task_id", ["report 2027-01-02", "shop|7"])
+async def test_a_dead_task_is_found_by_a_task_id_that_its_key_escapes(tmp_path, task_id):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        topic = await declare_queue(mq)
+        async with mq.subscribe(topic, group=topic, pop=True, start="first") as inbox:
+            await send_task(mq, topic, task_id)
+            await inbox.send_back(await receive(inbox), -1)
+            assert await mq.admin.resend_dead_letters(topic, task_id) == 1

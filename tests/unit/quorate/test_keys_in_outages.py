@@ -87,3 +87,9 @@ async def test_keys_leave_a_group_that_was_given_up(tmp_path, how):
         await mq.routes.refresh("events")
         for client in (mq, operator):
             assert (await client.send("events", "x", order_key=IN_B)).broker_name == "broker-a"
+
+
+async def test_a_client_is_not_ready_while_a_whole_group_of_its_topic_is_down(tmp_path):
+    async with two_groups(tmp_path) as (mq, _, second):
+        await stop(second)
+        assert not await mq.is_ready("events")
