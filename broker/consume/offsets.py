@@ -17,7 +17,7 @@ from broker.consume.subscribers import Subscribers
 from broker.consume.task_reads import TaskReads
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
-from broker.service import LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure, is_backpressure
+from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure, is_backpressure
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
@@ -146,7 +146,7 @@ class OffsetService:
         self._flush_pops = flush_pops
         self._jobs = jobs
         self._subscribers = subscribers
-        self.tasks = TaskReads(state, clients, subscribers)
+        self.tasks = TaskReads(state, clients, subscribers, flush_pops)
         self.resets = PendingResets()
         state.holds.resetting = self.resets.in_progress
         self.pulled: dict[tuple[str, str, int], int] = {}
@@ -203,6 +203,8 @@ class OffsetService:
         if offset > end and holds.is_held_for(group, topic):
             message = f"queue {queue_id} of the held topic {topic} ends at {end}: commit at most that, not {offset}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        if self.tasks.is_beginning(topic):
+            return BUSY
         if holds.is_work_queue(topic):
             return self._update_work_queue(caller, group, topic, queue_id, offset) or True
         self._state.offsets.update(group, topic, queue_id, offset)

@@ -6,6 +6,7 @@ and otherwise its tasks are counted as skipped.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from attrs import define
@@ -41,7 +42,10 @@ class _Read:
 class TaskReads:
     """Remembers the latest pulls from work queues. Each table drops its least recently used row when it is full."""
 
-    def __init__(self, state: BrokerState, clients: ClientTable, subscribers: Subscribers) -> None:
+    def __init__(
+        self, state: BrokerState, clients: ClientTable, subscribers: Subscribers, flush_pops: Callable[[], None]
+    ) -> None:
+        self._flush_pops = flush_pops
         self._state = state
         self._clients = clients
         self._subscribers = subscribers
@@ -82,11 +86,37 @@ class TaskReads:
         if read is not None and read.filter_hash == hash(str(filters)):
             read.end = max(read.end, end)
 
+    def _converts(self, config: TopicConfig) -> bool:
+        state = self._state
+        is_new = WORK_QUEUE.of(config.attributes or {}) == "true" and not state.holds.is_work_queue(config.topic_name)
+        return is_new and not state.raft.older_members(TASK_READERS_SINCE)
+
+    def is_beginning(self, topic: str) -> bool:
+        """Return whether a topic is about to become a work queue. Progress would enter its accounts unexamined."""
+        topics = self._state.topics
+        config = topics.get_pending(topic) if topics.is_pending(topic) and topics.get(topic) else None
+        return config is not None and self._converts(config)
+
     def beginning(self, config: TopicConfig) -> list[tuple[Any, ...]]:
         """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
         state, topic = self._state, config.topic_name
-        is_new = WORK_QUEUE.of(config.attributes or {}) == "true" and not state.holds.is_work_queue(topic)
-        return [("tasks_begin", topic, True)] if is_new and not state.raft.older_members(TASK_READERS_SINCE) else []
+        if not self._converts(config):
+            return []
+        self._flush_pops()
+        state.proposer.log_offsets()  # these were reached with unknown filters
+        ops: list[tuple[Any, ...]] = [("tasks_begin", topic, True)]
+        for group in state.holds.subscribers(topic):  # members may commit what they have read without another pull
+            used = [each.filters for each in self._subscribers.reported(group, topic)]
+            connected = self._clients.consumer_group(group)
+            pulls_by_hand = connected is not None and len(connected.newest_reported(topic)) > len(used)
+            if pulls_by_hand or any(each != used[0] for each in used):
+                keys = ((group, topic, queue_id) for queue_id in state.queues.queues_of(topic))
+                ops += [
+                    ("tasks_read", *key, self._reached(key), state.holds.pending_end(*key[1:]), None) for key in keys
+                ]
+            elif used and used[0] != self._subscribers.filter_of(group, topic):
+                ops.append(("task_filter", group, topic, used[0], True))
+        return ops
 
     def skipping(self, key: QueueKey, offset: int, *, is_clone: bool = False) -> list[tuple[Any, ...]]:
         """Return the operations that record a move to `offset` over tasks which the group has not received.

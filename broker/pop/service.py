@@ -296,7 +296,8 @@ class PopService:
     def _attempt(self, pop: _Pop) -> bool:
         """Select messages and record the pop in the log. Return False if no message is available."""
         group = pop.request.group
-        if self._state.holds.is_work_queue(pop.request.topic) and not self._share_tasks(pop):
+        takes_tasks = self._state.holds.is_work_queue(pop.request.topic)
+        if self._tasks.is_beginning(pop.request.topic) or (takes_tasks and not self._share_tasks(pop)):
             pop.done(BUSY)
             return True
         if not (allowed := self._rates.allowance(group)):

@@ -110,8 +110,8 @@ class TaskReaders:
           on. Former filters, if any, may have been used up to the queues' `ends`.
         - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
-        - ["tasks_begin", topic, is converted] starts the accounts. How a group has got ahead of the slowest subscriber
-          is unknown.
+        - ["tasks_begin", topic, is converted] starts the accounts. How a group has got ahead of the slowest subscriber,
+          or of its own offset, is unknown.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
@@ -133,22 +133,28 @@ class TaskReaders:
             slowest = min((row.get(queue_id, 0) for row in subscribed), default=0)
             for group in sorted(each for each, row in rows.items() if row.get(queue_id, 0) > slowest):
                 self._credit((group, topic, queue_id), Credit(slowest, rows[group][queue_id], None, []))
+        for group in sorted(rows):
+            self._credit_windows(group, topic, None)
 
     def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, is_deployed: bool, *ends: int) -> None:
         rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
         starts = self._offsets.of_topic(group, topic)
         if rows[-1][0] != filters:
-            for queue_id, start in starts.items():  # a window records progress beyond the offset
-                if popped := self._pop_order.get(key := (group, topic, queue_id)):
-                    unfinished = [each.offset for each in popped.messages if not each.is_acknowledged]
-                    self._credit(key, Credit(start, popped.messages[-1].offset + 1, rows[-1][0], unfinished))
-                elif (window := self._windows.get(key)) and window.unfinished:
-                    self._credit(key, Credit(start, window.end, rows[-1][0], window.unfinished))
+            self._credit_windows(group, topic, rows[-1][0])
             if len(rows) > 2 and rows[-2][1] == rows[-1][1]:  # nothing was passed with these
                 del rows[-2]
             rows.append([filters, starts])
         rows[-1][2:] = is_deployed, *ends
         del rows[:-FILTERS_KEPT]
+
+    def _credit_windows(self, group: str, topic: str, filters: Filters | None) -> None:
+        """Credit the progress beyond a group's offsets, which ordered pops and consumers by key record."""
+        for queue_id, start in self._offsets.of_topic(group, topic).items():
+            if popped := self._pop_order.get(key := (group, topic, queue_id)):
+                unfinished = [each.offset for each in popped.messages if not each.is_acknowledged]
+                self._credit(key, Credit(start, popped.messages[-1].offset + 1, filters, unfinished))
+            elif (window := self._windows.get(key)) and window.unfinished:
+                self._credit(key, Credit(start, window.end, filters, window.unfinished))
 
     def _credit(self, key: QueueKey, new: Credit) -> None:
         group, topic, queue_id = key
@@ -165,7 +171,8 @@ class TaskReaders:
     def _acknowledged(self, _term: int, group: str, topic: str, queue_id: int, _pop_ms: int, offset: int) -> None:
         """Credit a task of an ordered pop to the former filter that matched it, now that it is finished."""
         for row in self._credits.get(topic, {}).get(group, {}).get(queue_id, ()):
-            row[3] = [each for each in row[3] if each != offset]
+            if row[2] is not None:
+                row[3] = [each for each in row[3] if each != offset]
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)

@@ -756,3 +756,63 @@ async def test_the_filter_of_a_running_member_is_logged_once_that_is_due(tmp_pat
             await send_tagged(mq, "video", "mail")
             await (await receive(inbox)).ack()
         assert await expired(mq) == {"g": 1}
+
+
+@pytest.mark.parametrize("how", ["pull", "by key", "stopped"])
+async def test_a_conversion_credits_no_task_that_a_member_has_skipped_beyond_its_offset(tmp_path, how):
+    kind = {"order_by": "key"} if how in ("by key", "stopped") else {}
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, HELD, "mail", "old")
+        for key, tag in enumerate(("mail", "video", "mail")):
+            await mq.send("jobs", tag, tag=tag, order_key=str(key))
+        async with mq.subscribe("jobs", group="mail", filter="mail", **kind) as inbox:
+            first = await receive(inbox)
+            await (await receive(inbox)).ack()
+            if how != "stopped":
+                await mq.admin.create_topic("jobs", attributes=WORK)
+                await first.ack()
+        if how == "stopped":
+            await mq.admin.create_topic("jobs", attributes=WORK)
+            assert await finish_all(mq, "mail", filter="mail", **kind) == [b"mail"]
+        await mq.admin.delete_group("old")
+        await trio.sleep(2 * INTERVAL_S)
+        assert b"video" in await finish_all(mq, "new")
+
+
+@pytest.mark.parametrize("how", ["buffered commit", "commit", "earlier pop", "pop"])
+async def test_a_conversion_credits_no_task_that_a_concurrent_request_passes(tmp_path, how):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 1, HELD, "mail", "old")
+        config = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "+work.queue=true"}
+        conversion = RequestCode.UPDATE_AND_CREATE_TOPIC, config
+        fields = {"consumerGroup": "mail", "topic": "jobs", "queueId": 0}
+        commit = RequestCode.UPDATE_CONSUMER_OFFSET, fields | {"commitOffset": 1}
+        pop = RequestCode.POP_MESSAGE, fields | {"invisibleTime": 1_000, "exp": "mail", "maxMsgNums": 1}
+        state = cluster.nodes[await cluster.leader()].state
+        if how == "buffered commit":
+            state.offsets.update("mail", "jobs", 0, 1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(request_at_once, mq, cluster, *[pop] * (how == "earlier pop"), conversion)
+            if how in ("commit", "pop"):
+                await wait_until(lambda: state.topics.is_pending("jobs"), every=1e-6)
+                await request_at_once(mq, cluster, commit if how == "commit" else pop)
+        assert state.holds.is_work_queue("jobs")
+        await mq.admin.delete_group("old")
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+@pytest.mark.parametrize("how", ["two filters", "by hand"])
+async def test_a_conversion_credits_no_task_to_members_whose_filter_is_unknown(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv, env=cluster.env) as other:
+        await declare(mq, 1, HELD, "g", "old")
+        member = StockMember(mq, cluster.address("n0"), "first")
+        if how == "by hand":
+            await member.beat(consumeType="CONSUME_ACTIVELY")
+            await mq.pull_consumer("g").pull(QUEUE, 0, filter="mail")
+        else:
+            await (await member.subscribe("mail")).pull(0)
+            await StockMember(other, member.address, "second").subscribe("*")
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        assert await member.commit(1)
+        await mq.admin.delete_group("old")
+        assert await finish_all(mq, "new") == [b"0"]
