@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import pickle
+from collections import deque
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -190,6 +191,7 @@ class PullWorld(World):
         lock = self.now + 1 if mode.order else None
         self.source = AssignedQueue(self.dispatcher, None, 0, lock, by_key=mode.order == "key")
         self.source.on_finished = self.source.on_idle = int
+        self.source._sent = deque([0], maxlen=1)  # a longer memory would multiply the states
         self.stored, self.response = Window(0), None
         self.is_open = self.is_last_commit = False
         self.is_assigned = self.is_clean = True
@@ -303,10 +305,9 @@ class PullWorld(World):
         own = progress.next_pull, progress.persisted, progress.end, sorted(progress.messages), progress.unpulled
         flags = [self.is_assigned, self.is_open, self.is_clean and self.mode.order == "key", source.is_draining]
         flags += source.is_confirmed, source.is_sure, source.is_suspended, source._has_tried_last
-        flags += sorted(set(source._sent)) * (self.mode.order in ("queue", "lanes"))
         flags += [source._is_changed] * bool(source.writer)
         flags += [source._is_current, source._has_jumped, source._is_last, self.is_last_commit] * (request is not None)
-        return super().state(), own, flags, self.stored, self.response, request, source.writer
+        return super().state(), own, flags, self.stored, self.response, request, source.writer, source.is_exclusive and source._sent
 
 
 class PopWorld(World):
