@@ -6,6 +6,7 @@ import logging
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from itertools import pairwise
 
@@ -13,8 +14,10 @@ import pytest
 import trio
 
 import quorate
+from quorate._consume import queue_puller
 from quorate.errors import Unavailable
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.errors import ConnectionLost
 from tests.support.client.events import Link, Seen, send_events, worker
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.keyed_work import fill_keys
@@ -512,3 +515,165 @@ async def test_a_stopping_worker_does_not_undo_a_reset(tmp_path, mode, how):
         async with worker(namesrv, seen.handle, PULL | mode, **how):
             await wait_until(lambda: seen.count == 4)
     assert seen.calls.count("a0") == 2, seen.calls
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+async def test_a_reset_past_a_failing_message_ends_its_back_off(tmp_path, mode):
+    seen, has_failed = Seen(), trio.Event()
+
+    async def handle(message):
+        if message.body == b"a0":
+            has_failed.set()
+            raise ValueError
+        await seen.handle(message)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        async with worker(namesrv, handle, PULL | mode | {"backoff": [3600]}):
+            await has_failed.wait()
+            await trio.sleep(1)
+            await mq.admin.reset_offsets("g", "events", "latest")
+            await send_events(mq, "a", 1, first=1)
+            await wait_until(lambda: seen.count == 1, limit=90, every=1)
+
+
+@pytest.mark.parametrize("event", ["reset", "nak"])
+@both_orderly_modes
+async def test_a_stopping_worker_keeps_its_queue_until_its_call_returns(tmp_path, mode, event):
+    seen = Seen()
+
+    async def handle(message):
+        if event == "nak":
+            message.nak()
+        await seen.handle(message, 20)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 3)
+        async with worker(namesrv, handle, PULL | mode) as (_, first):
+            await wait_until(lambda: seen.calls)
+            if event == "reset":
+                await mq.admin.reset_offsets("g", "events", "earliest")
+            await trio.sleep(3)
+            first.stop()
+            async with worker(namesrv, seen.handle, PULL | mode):
+                await trio.sleep(10)
+    assert seen.overlaps == 0, seen.calls
+
+
+async def test_a_slow_call_keeps_no_other_key_running_during_a_pause(tmp_path):
+    seen = Seen()
+
+    async def handle(message):
+        await seen.handle(message, 60 if message.order_key == "b" else 1)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 60)
+        await send_events(mq, "b", 1)
+        async with worker(namesrv, handle, PULL, order_by="key"):
+            await wait_until(lambda: "b0" in seen.calls)
+            await mq.admin.pause_group("g")
+            await trio.sleep(17)
+            started = len(seen.calls)
+            await trio.sleep(20)
+            assert seen.calls[started:] == []
+
+
+@pytest.mark.parametrize("mode", [{}, {"order_by": "key"}], ids=["plain", "by key"])
+async def test_a_value_of_order_by_that_spans_order_keys_keeps_the_order_of_its_queue(tmp_path, mode):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        for key in "ab":
+            await send_events(mq, key, 2)
+        async with worker(namesrv, seen.handle, PULL | mode, order_by=lambda _message: "one customer"):
+            await wait_until(lambda: seen.count == 4)
+    assert seen.calls == ["a0", "a1", "b0", "b1"]
+
+
+@pytest.mark.parametrize("event", ["stop", "disconnection"])
+@modes_with_locks
+async def test_a_reset_survives_a_pull_whose_response_is_not_read(tmp_path, monkeypatch, mode, how, event):
+    seen, pull_from, has_missed = Seen(), queue_puller.pull_from, trio.Event()
+
+    async def miss_the_reset(client, address, *arguments, **options):
+        result = await pull_from(client, address, *arguments, **options)
+        if result.status == "OFFSET_ILLEGAL" and not has_missed.is_set():
+            has_missed.set()
+            if event == "disconnection":
+                client.remoting.close(address)
+                raise ConnectionLost(address)
+            inbox.stop()
+            await trio.sleep(0.005)  # the response is on its way
+        return result
+
+    monkeypatch.setattr(queue_puller, "pull_from", miss_the_reset)
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 20)
+        backlog = {"max_buffered_bytes": 8}  # so that no pull waits
+        async with worker(namesrv, partial(seen.handle, seconds=0.1), PULL | mode | backlog, **how) as (_, inbox):
+            await wait_until(lambda: seen.count == 3)
+            await inbox.persist_now()
+            await mq.admin.reset_offsets("g", "events", "earliest")
+            await trio.sleep(10)
+        async with worker(namesrv, seen.handle, PULL | mode, **how):
+            await wait_until(lambda: seen.count == 20)
+    assert seen.calls.count("a0") >= 2, seen.calls
+
+
+async def test_order_by_with_pop_keeps_the_order_of_a_lone_worker_through_an_outage(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 20)
+        async with worker(namesrv, partial(seen.handle, seconds=3), PULL | {"pop": True}, order_by="key"):
+            await wait_until(lambda: seen.count == 1, every=0.1)
+            await cluster.kill("n0")
+            await trio.sleep(45)
+            await cluster.start("n0")
+            await cluster.leader()
+            await send_events(mq, "a", 1, first=20)
+            await wait_until(lambda: seen.count == 21, limit=200, every=1)
+    assert list(dict.fromkeys(seen.done["a"])) == list(range(21)), " ".join(seen.calls)
+
+
+@pytest.mark.parametrize("key", [{"order_key": "a"}, {"selector": quorate.by_key("a", java=True)}], ids=["own", "Java"])
+async def test_a_send_does_not_overtake_a_buffered_one_with_its_order_key(tmp_path, key):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("events", queues=1)
+        for number in range(12):
+            await (mq.send if number % 3 == 2 else mq.send_soon)("events", f"a{number}", **key)
+        async with worker(namesrv, seen.handle):
+            await wait_until(lambda: seen.count == 12)
+    assert seen.done["a"] == list(range(12)), seen.done
+
+
+async def test_a_message_from_an_iterator_in_a_variable_can_be_acknowledged_after_slow_work(tmp_path):
+    async def take(inbox):
+        messages = aiter(inbox)
+        return await anext(messages)
+
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 2)
+        async with mq.subscribe("events", **PULL, order_by="key") as inbox:
+            message = await take(inbox)
+            await trio.sleep(6)
+            message.ack()
+            assert (await take(inbox)).body == b"a1"
+
+
+@pytest.mark.parametrize("has_outage", [False, True], ids=["healthy", "outage"])
+async def test_delayed_messages_with_one_order_key_and_due_time_keep_their_order(tmp_path, has_outage):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 1)
+        due = now(mq) + timedelta(seconds=20)
+        if has_outage:
+            await cluster.kill("n0")
+        for number in range(1, 12):
+            await mq.send_soon("events", f"a{number}", order_key="a", at=due)
+        if has_outage:
+            await trio.sleep(1)
+            await cluster.start("n0")
+        await mq.flush()
+        async with worker(namesrv, seen.handle):
+            await wait_until(lambda: seen.count == 12, limit=60, every=1)
+    assert seen.done["a"] == list(range(12)), seen.done
