@@ -45,8 +45,8 @@ TITLES = {
     "orderly-pop": "orderly POP",
     SLOW: '`subscribe(order_by="key")`: one queue, 64 keys, a handler of 50 ms',
 }
-BASELINE_MODES = ("pull", "pull-handler", "orderly", "pop", "orderly-pop")
-"""The modes that the client of every release has."""
+BASELINE_MODES = ("key", "key-handler", "pull", "pull-handler", "orderly", "pop", "orderly-pop")
+"""The modes that a baseline runs. Order by key needs one of 0.6.0 or later."""
 BASELINE = "baseline "
 KEYS = 1000
 SLOW_KEYS = 64

@@ -69,7 +69,7 @@ from quorate._consume.message import ReceivedMessage as _ReceivedMessage
 from quorate._consume.message import Settled as _Settled
 from quorate._consume.message import ticket_of
 from quorate._consume.subscription import Subscription
-from quorate._produce.intake import TaskIntake
+from quorate._produce.intake import TaskIntake, keeps_order
 from quorate._produce.receipt import PendingReceipt as _PendingReceipt
 from quorate._produce.transactions import TransactionProducer as _TransactionProducer
 from quorate._session.arguments import handler_timeout_of
@@ -316,7 +316,7 @@ class Client(ClientMethods, Async):
 
     @_like(_Client.send)
     async def send(self, *args: Any, **kwargs: Any) -> SendReceipt:
-        if kwargs.get("order_key") is None and kwargs.get("message_id") is None:
+        if not keeps_order(*map(kwargs.get, ("order_key", "message_id", "selector", "queue"))):
             return await self._portal.call(self._inner.send, *args, **kwargs)
         self._portal.check_loop()
         return await self._intake.send(*args, **kwargs)

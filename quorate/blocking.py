@@ -62,7 +62,7 @@ from quorate._consume.iteration import BlockingIterator as _Iterator
 from quorate._consume.iteration import run_blocking
 from quorate._consume.message import ticket_of
 from quorate._consume.subscription import Subscription
-from quorate._produce.intake import BlockingReceipt, ThreadIntake
+from quorate._produce.intake import BlockingReceipt, ThreadIntake, keeps_order
 from quorate._produce.transactions import TransactionProducer as _TransactionProducer
 from quorate._session.arguments import Body, Text, handler_timeout_of
 from quorate._session.lifetime import joining_blocking
@@ -430,7 +430,7 @@ class Client(ClientMethods, Blocking):
     ) -> SendReceipt:
         expect_loop(None)
         portal = self._portal
-        if order_key is not None or content.get("message_id") is not None:
+        if keeps_order(order_key, content.get("message_id"), selector, queue):
             content |= {"queue": queue, "selector": selector, "order_key": order_key}
             try:
                 return self._intake.send(topic, body, timeout=timeout, **content)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import trio
 
 from quorate._produce.buffer import SendBuffer
-from quorate._produce.intake import TaskIntake
+from quorate._produce.intake import TaskIntake, keeps_order
 from quorate._produce.recall import recall
 from quorate._produce.receipt import PendingReceipt, SendReceipt
 from quorate._produce.request_reply import Requests
@@ -217,7 +217,7 @@ class Client:
         Raises SendRefused if the broker rejects the message permanently, InvalidArgument if no broker would accept it,
         and SendFailed on timeout; check its `maybe_stored`. A cancelled send may or may not be stored.
         """
-        if order_key is not None or message_id is not None:
+        if keeps_order(order_key, message_id, selector, queue):
             content = (topic, body, tag, key, keys, properties, delay_level, flag, queue, selector, order_key)
             return await self._intake.send(
                 *content, timeout=timeout, delay=delay, at=at, priority=priority, message_id=message_id

@@ -204,7 +204,8 @@ class Inbox:
         `order_by` is a function of a message. Messages for which it returns the same value are handled one at a time,
         in queue order, unless that value is None. With `order_by="key"`, the value is the `order_key` that the message
         was sent with, or else the first of its `keys`. Later messages overtake one that failed, and with `pop=True` the
-        order holds only within this process. `subscribe(..., order_by="key")` has neither limit.
+        order holds only within this process. `subscribe(..., order_by="key")` has neither limit, but it keeps
+        no order between different order keys, whatever this function returns.
         """
         with self._adapter.running_handlers():
             handlers = Handlers(self._adapter, self._limited(handler, timeout), order_by)

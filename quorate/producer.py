@@ -134,6 +134,13 @@ def by_message_id(queues: Sequence[MessageQueue], message: Message) -> MessageQu
     return queues[java_hash(message.unique_key) % len(queues)]
 
 
+def call_selector(selector: Selector, route: TopicRoute, message: Message) -> MessageQueue:
+    queue = selector(route.selectable, message)
+    if not isinstance(queue, MessageQueue):
+        raise InvalidArgument(f"a selector must return one of the queues that it is given, not {queue!r}")
+    return queue
+
+
 @lru_cache(maxsize=4096)
 def in_order_of(key: Text) -> Choice:
     """Return a function that selects the queue for messages whose `order_key` is `key`.
@@ -622,9 +629,7 @@ class _Send:
         """
         self.body = _complete(self.client, self.message, self.batch)
         if self.selector is not None:
-            queue = self.selector(route.selectable, self.message)
-            if not isinstance(queue, MessageQueue):
-                raise InvalidArgument(f"a selector must return one of the queues that it is given, not {queue!r}")
+            queue = call_selector(self.selector, route, self.message)
             self._choose(queue)
         # Brokers recognise a repeat by its stored bytes, and it may arrive in a batch, which is never compressed.
         if self.batch is None and PROPERTY_CHOSEN_ID not in self.message.properties:

@@ -108,7 +108,13 @@ class LeaderChecks:
             self._checked.add(position[:3])
             if leader in (None, self._raft.node_id, *self._raft.older_members(LEADER_CHECKS_SINCE)):
                 return False
-        self._forwarder.submit(_Check(caller, position, done))
+
+        def checked(move: Move | Failure | None) -> None:
+            if isinstance(move, Move):  # the leader keeps a reset until it has seen the next pull
+                self._checked.discard(position[:3])
+            done(move)
+
+        self._forwarder.submit(_Check(caller, position, checked))
         return True
 
     def _serve(self, caller: ForwardedConnection, payload: Payload) -> None:

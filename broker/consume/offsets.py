@@ -71,8 +71,8 @@ class PendingResets:
 
     def __init__(self) -> None:
         self._offsets: dict[tuple[str, str, int], int] = {}
-        self._told: dict[QueueKey, list[str]] = {}
-        """The addresses whose waiting pulls have been redirected."""
+        self._told: dict[QueueKey, list[tuple[str, bool]]] = {}
+        """The latest addresses whose pulls have been redirected, and whether those had waited."""
         self.count = 0
         """The number of resets so far. When the number changes, cached pulls must be validated again."""
         self.in_progress: Counter[tuple[str, str]] = Counter()
@@ -103,12 +103,18 @@ class PendingResets:
         return self._offsets.pop((group, topic, queue_id), None)
 
     def redirect(self, key: QueueKey, peer: str, offset: int, *, has_waited: bool) -> int | None:
-        """Return where a pull must continue, if elsewhere. One that has waited may be abandoned, so the reset stays."""
-        if has_waited and key in self._offsets:
-            self._told.setdefault(key, []).append(peer)
-            return self._offsets[key]
-        is_told, reset = peer in self._told.get(key, ()), self.take(*key)
-        return None if is_told and offset == reset else reset
+        """Return where a pull must continue, if elsewhere.
+
+        The response may go unread, so the reset stays until that connection pulls again. As in RocketMQ, it may then
+        ignore the reset, unless it was told only by a pull that had waited, and that it may have abandoned.
+        """
+        reset, told = self._offsets.get(key), self._told.get(key, [])
+        if not has_waited and ((peer, False) in told or ((peer, True) in told and offset == reset)):
+            self.take(*key)
+            return None
+        if reset is not None:
+            self._told[key] = [*told[-3:], (peer, has_waited)]
+        return reset
 
     def forget(self, *, group: str | None = None, topic: str | None = None) -> None:
         """Drop the pending offset resets of a deleted group or topic."""

@@ -24,7 +24,7 @@ def keys_not_locked(patch: Any) -> None:
 
 def pop_order_not_warned(patch: Any) -> None:
     """Injected bug: A POP consumer accepts `order_by` without a warning."""
-    patch.setattr(Subscription, "keep_keys_apart", lambda _self: None)
+    patch.setattr(Subscription, "keep_keys_apart", lambda *_: None)
 
 
 def ordered_pop_not_resumed(patch: Any) -> None:

@@ -119,7 +119,7 @@ class Adapter(Generic[M]):
     # ------------------------------------------------------------------------------------------------------- finishing
 
     def _decide(self, ticket: Ticket) -> None:
-        if ticket.is_decided:
+        if ticket.is_decided and ticket.how_left != "unknown":  # otherwise it was taken back without the user
             raise ValueError(f"{self.message_type(ticket.raw, ticket, self)!r} was already acknowledged or sent back")
         ticket.is_decided = True
 

@@ -113,9 +113,11 @@ class AssignedQueue(MessageSource):
             self.on_idle()
 
     def rewind(self) -> None:
-        """Drop the messages that wait behind all calls of their lanes, so that they are pulled again."""
+        """Have the waiting messages pulled again, except those that a call of their ordered lane could overtake."""
         self.void()
-        running = sorted(self._running(), key=lambda ticket: ticket.raw.queue_offset)
+        running = sorted(
+            self._running() if self.dispatcher.is_ordered else (), key=lambda ticket: ticket.raw.queue_offset
+        )
         last, due_times = {ticket.lane: ticket.raw.queue_offset for ticket in running}, {}
         for lane in self.lanes.values():
             while lane.waiting and lane.waiting[-1].queue_offset > last.get(lane, -1):

@@ -93,7 +93,7 @@ class Handlers(Generic[M]):
         self._call = in_hooks(adapter.client.hooks, self._subscription.group, self._call_and_log)
         self._lanes = None if order_by is None else Lanes(adapter, order_by)
         if order_by is not None:
-            adapter.post(self._subscription.keep_keys_apart)
+            adapter.post(self._subscription.keep_keys_apart, callable(order_by))
             self._subscription.member.expects_order_keys |= order_by == "key" and not self._subscription.is_ordered
 
     async def work(self) -> None:

@@ -214,7 +214,7 @@ async def acknowledge(client: Connected, group: str, topic: str, done: Iterable[
 class Lease:
     """A popped message, with the time until which it is hidden from other consumers."""
 
-    __slots__ = ("changed", "ends_at", "is_acknowledged", "is_settled", "popped")
+    __slots__ = ("changed", "ends_at", "is_acknowledged", "is_doubtful", "is_settled", "popped")
 
     def __init__(self, popped: PoppedMessage, ends_at: tuple[float, float]) -> None:
         self.popped = popped
@@ -230,6 +230,8 @@ class Lease:
         """
         self.is_acknowledged = False
         """Whether the program acknowledged the message while its invisible time was being changed."""
+        self.is_doubtful = False
+        """Whether the time of an owned message has passed, and no broker has confirmed it since."""
         self.is_settled = False
         """Whether the acknowledgement has been stored, or the message has been given up."""
 
@@ -267,6 +269,7 @@ class PopBatch(MessageSource):
         self._lane = Lane(self, None)
         self._leases: dict[int, Lease] = {}
         self._member = member
+        self._unreleased: list[Lease] = []
         self._finished_early: set[Ticket] = set()
         self._is_withheld = False
 
@@ -288,16 +291,32 @@ class PopBatch(MessageSource):
 
     def may_start(self, message: MessageExt, now: float) -> bool:
         lease = self.lease_of(message)
-        return lease is not None and (not self.dispatcher.is_ordered or now < self._member.held_until(lease))
+        if lease is None or lease.is_doubtful:
+            return False
+        return not self.dispatcher.is_ordered or now < self._member.held_until(lease)
 
     def reserve(self, lane: Lane) -> Ticket:
         self._member.demand.ready -= 1
         return super().reserve(lane)
 
+    def retry(self, ticket: Ticket, due_at: float) -> None:
+        super().retry(ticket, due_at if self.holds(ticket.raw) else 0.0)
+
+    def release(self, leases: list[Lease]) -> None:
+        """Give messages to other members. Ordered ones wait for the running calls, because they free the queue."""
+        self._unreleased += leases
+        if not (self.dispatcher.is_ordered and self.in_flight):
+            self._became_idle()
+
+    def _became_idle(self) -> None:
+        if self._unreleased:
+            self._member.release(self, self._unreleased)
+            self._unreleased = []
+
     def _put_back(self, ticket: Ticket) -> None:
         lease = self.lease_of(ticket.raw)
         if lease is None or self._is_withheld:
-            self._member.release(self, [lease] if lease else [])
+            self.release([lease] if lease else [])
             self._end(ticket)
         else:
             self._member.demand.ready += 1
@@ -349,3 +368,5 @@ class PopBatch(MessageSource):
         others = deque(each for each in self._lane.waiting if each is not message)
         self._member.demand.ready -= len(self._lane.waiting) - len(others)
         self._lane.waiting = others
+        if not others:
+            self._lane.paused_until = 0.0

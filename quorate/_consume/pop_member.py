@@ -401,7 +401,7 @@ class PopMember(Member):
                     batch.forget(lease)
                     self._ack_soon(batch, lease)
             if self.is_stopped:
-                self.release(batch, batch.withhold())
+                batch.release(batch.withhold())
             else:
                 batch.offer()
 
@@ -532,7 +532,7 @@ class PopMember(Member):
             if lease.popped in lost and batch.holds(lease.popped.message) and lease.changed is None:
                 self._lose(batch, lease, "the broker no longer keeps it for this consumer")
             elif lease.popped.is_owned:
-                lease.ends_at = ends_at
+                lease.ends_at, lease.is_doubtful = ends_at, False
         for batch in dict.fromkeys(batch for batch, _lease in held):
             batch.offer()  # an ordered batch delivers nothing while its time seems to be over
 
@@ -545,7 +545,7 @@ class PopMember(Member):
         for lease in leases:
             batch.forget(lease)
         if self.orderly:
-            self.release(batch, batch.withhold())
+            batch.release(batch.withhold())
 
     def detect_pause(self) -> None:
         """Drop undelivered messages whose invisible time has expired, for example while this process was suspended."""
@@ -555,7 +555,11 @@ class PopMember(Member):
         self._checked_at = now
         for batch in self._batches.values():
             over = [lease for lease in batch.unseen if _is_expired(lease, now)]
-            if over:
+            if over and not self.orderly and all(lease.popped.is_owned for lease in over):
+                for lease in over:  # the broker may have kept them, and they would return out of order
+                    lease.is_doubtful = True
+                self.owner.confirm_soon()
+            elif over:
                 self._give_up(batch, over)
                 self._client.log.info("leases of popped messages expired", queue=str(batch.queue), count=len(over))
 
@@ -619,7 +623,7 @@ class PopMember(Member):
             poller.stop()
         self._pollers.clear()
         for batch in self._batches.values():
-            self.release(batch, batch.withhold())
+            batch.release(batch.withhold())
 
     async def leave(self) -> None:
         """Leave the group: unregister, send the pending acknowledgements, and make the unfinished messages visible to

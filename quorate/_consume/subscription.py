@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from quorate._consume.core import Dispatcher, Lane, Ticket
+from quorate._consume.keyed_member import KeyedMember
 from quorate._consume.message import DEAD_LETTER, Settled
 from quorate._consume.pop_member import PopMember
 from quorate._consume.rebalancing import MEMBER_S, PullMember
@@ -143,8 +144,11 @@ class Subscription:
         if self._nursery is not None and not self.is_leaving:
             self._nursery.start_soon(wake)
 
-    def keep_keys_apart(self) -> None:
+    def keep_keys_apart(self, is_function: bool) -> None:
         """Keep other members from handling a key at the same time as this one, for `run_handler(order_by=...)`."""
+        if isinstance(self.member, KeyedMember) and is_function:
+            text = 'subscribe(order_by="key") keeps no order between order keys: use orderly=True for that'
+            self.client.log.warning(text, group=self.group)
         if self.is_ordered or self.broadcast:
             return
         if isinstance(self.member, PopMember):
@@ -163,7 +167,7 @@ class Subscription:
         named: set[Ticket] = set()
         while True:
             await self._clock.sleep(STUCK_S / 6)
-            if not self.is_stopped:
+            if not self.is_stopped and all(each.how_left != "unknown" for each in self.abandoned):  # it may be in use
                 self.settle_abandoned()
             now, oldest = self._now(), {ticket.lane: ticket for ticket in reversed(self._running())}
             named.intersection_update(oldest.values())
@@ -204,10 +208,9 @@ class Subscription:
         """Send back each abandoned message that has failed or is marked for a retry, and requeue the others."""
         while self.abandoned:
             ticket = self.abandoned.pop()
-            if ticket.how_left == "unknown" and not any(each is ticket.raw for each in self._doubted):
-                self._doubted.append(ticket.raw)
-                ticket.how_left = "cancelled"
-            if ticket.how_left != "cancelled" or ticket.level is not None:
+            is_repeat = ticket.how_left == "unknown" and any(each is ticket.raw for each in self._doubted)
+            self._doubted.extend([ticket.raw] * (ticket.how_left == "unknown"))
+            if ticket.how_left == "failed" or is_repeat or ticket.level is not None:
                 self.return_soon(ticket)
             else:
                 self.give_back([ticket])

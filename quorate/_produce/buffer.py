@@ -19,7 +19,7 @@ from quorate._produce.receipt import BufferedMessage, Stored
 from quorate._session.shutdown import LEAVE_S as LEAVE_S
 from quorate.errors import AccessDenied, CertificateError, FlushFailed, SendFailed
 from quorate.producer import Producer, is_without_queue
-from quorate.remoting.message import PROPERTY_PRIORITY, WAITING_PROPERTIES, MessageQueue
+from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY, WAITING_PROPERTIES, MessageQueue
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
@@ -179,10 +179,13 @@ class SendBuffer:
             self._join(topic if queue is None else queue, topic, queue, pending)
 
     def _join(self, key: Hashable, topic: str, queue: MessageQueue | None, pending: BufferedMessage) -> None:
+        order_key = pending.message.properties.get(PROPERTY_SHARDING_KEY) if isinstance(key, tuple) else None
+        if order_key is not None:  # delayed messages cannot be batched, so each key sends its own in turn
+            key = key, order_key
         lane = self._lanes.get(key)
         if lane is None:
             if isinstance(key, tuple):
-                lane = _Lane(key, topic, queue, DELAYED_PER_TOPIC, 1)
+                lane = _Lane(key, topic, queue, DELAYED_PER_TOPIC if order_key is None else 1, 1)
             else:
                 lane = _Lane(key, topic, queue, REQUESTS_PER_TOPIC if queue is None else 1, BATCH_MESSAGES)
             self._lanes[key] = lane

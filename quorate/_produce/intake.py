@@ -15,7 +15,7 @@ from quorate._produce.receipt import BufferedMessage, BufferedReceipt, Choice, P
 from quorate._produce.window import InFlight, Signal, Waiter
 from quorate._session.arguments import Body, Text, text_of
 from quorate.errors import InvalidArgument
-from quorate.producer import Selector, by_message_id, in_order_of
+from quorate.producer import Selector, by_message_id, call_selector, in_order_of
 from quorate.remoting.message import MessageQueue
 
 if TYPE_CHECKING:
@@ -119,13 +119,18 @@ class Intake(Generic[B]):
         self._capacity.leave(nbytes, count)
 
 
+def keeps_order(order_key: object, message_id: object, selector: object, queue: object) -> bool:
+    """Return whether `send` must go through the buffer, so that it overtakes no earlier message of its key."""
+    return order_key is not None or message_id is not None or (selector is not None and queue is None)
+
+
 def _choice_of(queue: MessageQueue | None, selector: Selector | None, order_key: Text | None) -> Choice | None:
     if (queue is not None) + (selector is not None) + (order_key is not None) > 1:
         raise InvalidArgument("queue, selector and order_key each choose the queue: give only one of them")
     if order_key is not None:
         return in_order_of(text_of("an order key", order_key))
     if selector is not None:
-        return lambda route, message: selector(route.selectable, message)
+        return lambda route, message: call_selector(selector, route, message)
     if not isinstance(queue, MessageQueue):
         raise InvalidArgument(f"queue must be a MessageQueue, as in `MessageQueue(topic, broker_name, {queue!r})`")
     return None

@@ -307,7 +307,16 @@ class PullWorld(World):
         flags += source.is_confirmed, source.is_sure, source.is_suspended, source._has_tried_last
         flags += [source._is_changed] * bool(source.writer)
         flags += [source._is_current, source._has_jumped, source._is_last, self.is_last_commit] * (request is not None)
-        return super().state(), own, flags, self.stored, self.response, request, source.writer, source.is_exclusive and source._sent
+        return (
+            super().state(),
+            own,
+            flags,
+            self.stored,
+            self.response,
+            request,
+            source.writer,
+            source.is_exclusive and source._sent,
+        )
 
 
 class PopWorld(World):
@@ -336,7 +345,7 @@ class PopWorld(World):
         assert lease is None or lease.popped.message.queue_offset in self.handled, "acknowledges an unhandled message"
 
     def release(self, _batch, leases):
-        self.gone.update(each.popped.message.queue_offset for each in leases)
+        self.gone.update(each.popped.message.queue_offset for each in leases if each in self.source.leases)
 
     def is_allowed(self, offset):
         return offset not in self.gone and not (self.orderly and self.is_expired)
@@ -360,14 +369,21 @@ class PopWorld(World):
 
     def stop(self):
         super().stop()
-        self.release(None, self.source.withhold())
+        self.source.release(self.source.withhold())
 
     def is_done(self):
         return len(self.handled | self.gone) == len(self.keys) and self.demand.ready == 0
 
     def state(self):
         leases = [each.popped.message.queue_offset for each in self.source.leases]
-        return super().state(), sorted(self.gone), leases, self.demand.ready, self.source._is_withheld
+        return (
+            super().state(),
+            sorted(self.gone),
+            leases,
+            self.demand.ready,
+            self.source._is_withheld,
+            len(self.source._unreleased),
+        )
 
 
 def search(mode, keys, disturbances):

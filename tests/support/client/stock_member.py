@@ -54,7 +54,7 @@ class StockMember:
 
     async def commit(self, offset: int) -> bool:
         response = await self.call(RequestCode.UPDATE_CONSUMER_OFFSET, commitOffset=offset)
-        return bool(response.code == ResponseCode.SUCCESS)
+        return bool(response.code == ResponseCode.SUCCESS and "previously reset" not in (response.remark or ""))
 
     async def pop_in_order(self, tags: str) -> Any:
         return await self.call(

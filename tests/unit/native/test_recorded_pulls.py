@@ -223,3 +223,15 @@ async def test_each_slow_pull_is_counted_once_with_its_reason(nodes: Nodes) -> N
         before = dict(nodes.counts)
         nodes.pull(changed(nodes.frames[0], **values))
         assert nodes.counts == before | {reason: before[reason] + 1}
+
+
+async def test_the_pull_after_a_redirect_ends_the_reset(tmp_path: Path, client: Client) -> None:
+    rig = mapped_rig(tmp_path)
+    rig.create_topic("T", 1)
+    rig.ask(RequestCode.SEND_MESSAGE_V2, rig.send_ext("T"), b"x")
+    frame = rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0))
+    client.pull(rig, [frame])
+    rig.group.commit()
+    rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"group": "CG", "topic": "T", "queueId": 0, "offset": 0})
+    assert [remarks(client.pull(rig, [frame])) for _ in range(2)] == [["OFFSET_RESET"], ["FOUND"]]
+    assert not rig.broker.offsets.resets

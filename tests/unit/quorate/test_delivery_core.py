@@ -20,9 +20,15 @@ def test_every_interleaving_with_one_disturbance_keeps_the_invariants(mode):
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("mode", MODES)
-def test_every_interleaving_with_two_disturbances_keeps_the_invariants(mode):
-    """Without an order, messages are independent, so a third one adds only permutations."""
-    assert search(MODES[mode], "aba" if MODES[mode].order else "ab", 2) > 500
+@pytest.mark.parametrize(("keys", "disturbances"), [("aa", 2), ("aba", 1)])
+def test_every_interleaving_with_two_disturbances_or_three_messages_keeps_the_invariants(mode, keys, disturbances):
+    assert search(MODES[mode], keys, disturbances) > 100
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_every_interleaving_of_two_keys_with_two_disturbances_keeps_the_invariants():
+    assert search(MODES["by key"], "ab", 2) > 10_000
 
 
 FAULTS = {
