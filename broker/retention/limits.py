@@ -35,9 +35,11 @@ from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.retry_topics import owner_of
 from broker.storage.queue_repair import is_transient
+from broker.storage.records import UNIT
 from broker.storage.store_times import search_with_pins
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.attributes import RESERVE_BYTES, RESERVE_TIME
+from quorate.remoting.codes import TIMER_TOPIC
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -159,6 +161,7 @@ class TopicRetention:
             is_enabled = await self._enable()
             if is_enabled:
                 await self._record_trims()
+                await self._record_delivered()
             await self._hide_finished()
             await self._apply_topic_limits()
             if is_enabled and expiry is not None:
@@ -177,6 +180,15 @@ class TopicRetention:
             if rows and state.is_ready_leader and not state.topics.is_pending(topic):
                 ops.append(floor_operation(topic, rows, is_purge=False))
         await self._hider.log(ops)
+
+    async def _record_delivered(self) -> None:
+        """Move the timer queue's start past delivered messages that a lone trim could take, for `needs_trimmed`."""
+        state, queues, begin = self._state, self._state.queues, self._state.timers.pending_begin
+        first = queues.first_position(TIMER_TOPIC, 0, begin)
+        if first is not None and first < state.raft.trim_limit():
+            offset = state.timers.oldest_offset(queues)
+            if offset > begin and (unit := queues.units(TIMER_TOPIC, 0, offset - 1, 1)):
+                await self._hider.log([("timer_begin", offset, UNIT.unpack(unit)[0] + 1)])
 
     async def _enable(self) -> bool:
         """Enable pins and compaction once every member supports them, and return whether they are enabled.

@@ -442,15 +442,23 @@ class Holds:
             yield from add(topic, {queue_id: (offset, group)}, is_held=False)
         for topic in sorted(self.long_lived):
             yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
+        # The due times of trimmed timer messages are unknown, so only the logged start shows which were delivered.
+        waiting = self._undelivered(tables.timers.begin[0])
+        trimmed.update(each[0] for each in waiting if self._queues.is_trimmed_from(*each))
         return floor
+
+    def _undelivered(self, first_timer: int) -> list[tuple[str, int, int]]:
+        """Return the (topic, queue id, offset) from which each queue of delayed or half messages is needed."""
+        tables = self._tables
+        waiting = [(SCHEDULE_TOPIC, level - 1, tables.delay.get(level) or 0) for level in range(1, MAX_LEVEL + 1)]
+        waiting.append((HALF_TOPIC, 0, tables.transactions.oldest_copy()))
+        return [*waiting, (TIMER_TOPIC, 0, first_timer)]
 
     def floor(self) -> int:
         """Return the log position before which no message is needed, or 0 if a ConsumeQueue cannot be read now."""
         tables, queues, search = self._tables, self._queues, self._search({}, set())
         try:
-            waiting = [(SCHEDULE_TOPIC, level - 1, tables.delay.get(level) or 0) for level in range(1, MAX_LEVEL + 1)]
-            waiting.append((HALF_TOPIC, 0, tables.transactions.oldest_copy()))
-            waiting.append((TIMER_TOPIC, 0, tables.timers.oldest_offset(queues)))
+            waiting = self._undelivered(tables.timers.oldest_offset(queues))
             positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
             positions += (each.position for each in chain(*self.popping.values()))
             positions += (0 for _group, topic in self.resetting if topic in self.topics)

@@ -2,8 +2,10 @@
 
 import pytest
 import trio
+from attrs import evolve
 
 import quorate
+from broker.state.topics import HALF_TOPIC
 from dledger.store.log_store import LogStore
 from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
@@ -297,3 +299,34 @@ async def test_a_full_follower_keeps_the_held_messages_that_its_leader_has_trimm
             each.group._driver.disk.uses_last_segment = each.group._driver.disk.is_full = False
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=120)
         assert len(await finish_all(mq, "g")) == 200
+
+
+@pytest.mark.parametrize("kind", ["timer", "level", "half", "delivered"])
+async def test_it_waits_for_undelivered_messages_once_the_setting_keeps_them(tmp_path, monkeypatch, kind):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, other = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, {}, "g")
+        if kind == "half":
+            await store(cluster.nodes[first], HALF_TOPIC, 1)
+        else:
+            delays = {"timer": {"delay": 3600}, "level": {"delay_level": 17}, "delivered": {"delay": 1}}
+            await mq.send("jobs", "later", **delays[kind])
+            assert await finish_all(mq, "g") == [b"later"] * (kind == "delivered")
+        await cluster.kill(other)
+        await interleave(cluster.nodes[first], 20, events=10)
+        await wait_until(lambda: kind != "delivered" or cluster.nodes[name].state.timers.begin[0])
+        await cluster.kill(first)
+        await trim_alone(foreign, cluster.nodes[name])
+        await cluster.kill(name)
+        foreign.clear()
+        for each, config in cluster.configs.items():
+            cluster.configs[each] = evolve(config, group=evolve(config.group, delete_when_full="unneeded"))
+        for each in (name, other):
+            await cluster.start(each)
+        await trio.sleep(90)  # longer than the group waits for a complete member
+        assert any(each.group.is_ready_leader for each in cluster.nodes.values()) == (kind == "delivered")
+        await cluster.start(first)
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()))
+        assert bool(cluster.nodes[await cluster.leader()].group.first_position) == (kind == "delivered")
