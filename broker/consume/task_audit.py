@@ -14,6 +14,8 @@ import trio
 from broker.consume.subscriptions import AnyFilter
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.state.proposer import is_committed
+from broker.state.retry_topics import retry_topics_of
+from broker.state.topics import retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import properties_start
 from quorate.runtime.clock import next_tick
@@ -104,15 +106,16 @@ class TaskAudit:
             state.log.warning("a work queue drops tasks that match no group's filter", topic=topic, messages=count)
 
     def _correct_offsets(self, topic: str) -> Steps[None]:
-        """Rewind each offset beyond its queue's end.
+        """Rewind each offset beyond its queue's end, in a held topic and in its groups' retry topics.
 
         Such an offset was stored by an earlier release, or before the topic was held. It would skip later messages.
         """
         state = self._state
         for group in state.offsets.groups_of(topic):
-            for queue_id, offset in state.offsets.of_topic(group, topic).items():
-                if offset > state.holds.pending_end(topic, queue_id) and state.is_ready_leader:
-                    state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
+            for name in (topic, retry_topic(group), *retry_topics_of(state.tables, group, topic)):
+                for queue_id, offset in state.offsets.of_topic(group, name).items():
+                    if offset > state.holds.pending_end(name, queue_id) and state.is_ready_leader:
+                        state.offsets.update(group, name, queue_id, state.holds.reserve_start(group, name, queue_id))
             yield
 
     async def _count_skipped(self, topic: str, queue_id: int, offsets: range) -> tuple[int, int]:

@@ -167,3 +167,15 @@ async def test_a_commit_beyond_the_end_finishes_no_later_message(tmp_path):
         for body in "abc":
             await mq.send("jobs", body)
         assert await finish_all(mq, "g") == [b"a", b"b", b"c"]
+
+
+async def test_an_earlier_offset_beyond_the_end_of_a_retry_topic_skips_no_held_retry(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await declare(mq, 0, {}, "g")
+        await finish_all(mq, "g")
+        await mq.pull_consumer("g").commit(quorate.MessageQueue("%RETRY%g", "broker-a", 0), 1)  # as after a restore
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        await mq.send("jobs", "task")
+        await reject(mq, "g")
+        await mq.admin.resend_dead_letters("g")
+        assert await finish_all(mq, "g", pop=True) == [b"task"]
