@@ -130,7 +130,7 @@ class Holds:
             if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
                 self.topics.pop(name, None)
                 continue
-            if name not in self.topics:
+            if self.topics.get(name) != is_work_queue:  # a work queue needs more than a held topic
                 if self._queues.queues_of(name):
                     self.note_needed(0)
                 for group in self._tables.offsets.groups_of(name):

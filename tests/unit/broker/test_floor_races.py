@@ -9,7 +9,7 @@ import quorate
 from broker.consume.offsets import ResetRequest
 from broker.service import ignore_result
 from broker.state.holds import STEPS_AT_ONCE
-from tests.support.broker.compaction import KEPT, read_all
+from tests.support.broker.compaction import KEPT, after_scans, read_all
 from tests.support.broker.trims import SEGMENT_BYTES, SHORT, fill_segments, log, store
 from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, reject
 from tests.support.client.whole_cluster import whole_cluster
@@ -143,3 +143,26 @@ async def test_a_trim_spares_the_dead_letters_of_a_new_subscriber_of_a_large_hel
         await fill_segments(node)
         await trio.sleep(5)
         assert len(await mq.admin.dead_letters("g")) == 1
+
+
+@pytest.mark.parametrize("change", [{"queues": STEPS_AT_ONCE + 1}, {"attributes": WORK}], ids=["reopened", "converted"])
+async def test_a_trim_spares_a_closed_queue_that_a_large_held_topic_needs_again(tmp_path, change):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("jobs", queues=STEPS_AT_ONCE + 1)
+        await store(node, "jobs", 1, queue_id=STEPS_AT_ONCE)
+        await mq.admin.create_group("old", topics=["jobs"])  # it starts at the end, so the queue can be closed
+        await mq.admin.create_topic("jobs", write_queues=STEPS_AT_ONCE)
+        await mq.admin.create_topic("jobs", read_queues=STEPS_AT_ONCE)
+        await mq.admin.delete_group("old")
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        await mq.admin.create_group("g", topics=["jobs"])
+        await store(node, "filler", 2, nbytes=SEGMENT_BYTES * 3 // 4)
+        for queue_id in range(STEPS_AT_ONCE):
+            await store(node, "jobs", 1, queue_id=queue_id)
+        await after_scans(lambda: node.state.holds.floor() > SEGMENT_BYTES)
+        await mq.admin.create_topic("jobs", **change)
+        assert node.state.queues.offsets_of("jobs", STEPS_AT_ONCE) == (0, 1)
+        await fill_segments(node)
+        await after_scans(lambda: node.state.queues.min_offset("filler", 0))
+        assert node.state.queues.offsets_of("jobs", STEPS_AT_ONCE) == (0, 1)
