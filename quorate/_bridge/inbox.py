@@ -69,7 +69,7 @@ class BridgedMessage(ReceivedMessage):
     __slots__ = ()
 
     def __init__(self, portal: Portal[Any], raw: MessageExt, assignment: Ticket, inbox: MessageOwner) -> None:
-        ReceivedMessage.__init__(self, raw, assignment, inbox)  # faster than `super()`
+        self.raw, self._ticket, self._inbox = raw, assignment or Ticket.__new__(Ticket), inbox  # `super()` is slow
 
 
 class BridgedAdapter(Adapter[M]):
@@ -108,7 +108,10 @@ class BridgedAdapter(Adapter[M]):
 
     def claim_buffered(self) -> Ticket | None:
         ticket = None if self.subscription.abandoned else self.prefetch.take()
-        return ticket if ticket is not None and self.claim(ticket) else None
+        if ticket is None or ticket.claim(self.now()):
+            return ticket
+        self.give_back([ticket])
+        return None
 
     def _before_next(self) -> None:
         if self.subscription.abandoned:

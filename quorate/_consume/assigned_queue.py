@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, Literal, NamedTuple
 
 from quorate._consume.core import Dispatcher, Lane, MessageSource, Ticket
-from quorate._consume.process_queue import Progress
+from quorate._consume.process_queue import CACHE_MESSAGES, Progress
 from quorate.remoting.message import PROPERTY_SHARDING_KEY, MessageExt, MessageQueue
 from quorate.remoting.windows import DELAYED_MAX, TEXT_CHARS, DelayedKey, Window
 
@@ -48,7 +48,8 @@ class AssignedQueue(MessageSource):
     ) -> None:
         super().__init__(dispatcher, queue)
         self.progress = Progress(start, by_key=by_key)
-        self.on_finished: Callable[[], object] = lambda: None
+        self.on_finished: Callable[[], object] | None = None
+        """Set while the buffer is full."""
         self.on_idle: Callable[[], object] = lambda: None
         """Called when the last call of a draining queue has ended."""
         self.locked_until = math.inf if locked_until is None else locked_until
@@ -89,7 +90,8 @@ class AssignedQueue(MessageSource):
         if self.is_draining:
             return
         lanes, dispatcher, unpulled, by_key = self.lanes, self.dispatcher, self.progress.unpulled, self._by_key
-        for message in self.progress.accept(messages, next_offset):
+        new = self.progress.accept(messages, next_offset)
+        for message in new if by_key else new[:1]:
             key = order_key_of(message) or message.queue_offset if by_key else None
             if (lane := lanes.get(key)) is None:
                 lane = lanes[key] = Lane(self, key)
@@ -98,11 +100,14 @@ class AssignedQueue(MessageSource):
                 if message.queue_offset in unpulled:
                     dispatcher.pause(lane, unpulled[message.queue_offset][1])
                 dispatcher.offer(lane)
+        if new and not by_key:
+            lanes[None].waiting.extend(new[1:])
 
     def _finished(self, message: MessageExt) -> None:
         self.progress.finish(message.queue_offset)
         self._is_changed = True
-        self.on_finished()
+        if self.on_finished is not None and len(self.progress.messages) < CACHE_MESSAGES:
+            self.on_finished()
 
     def retry(self, ticket: Ticket, due_at: float) -> None:
         self._is_changed = True
@@ -278,7 +283,7 @@ class AssignedQueue(MessageSource):
             if each.error or each.paused_until > now or each in slow or key == self.busy_key
         }
         found: list[DelayedKey] = []
-        for offset, message in sorted(self.progress.messages.items()) if delayed else ():
+        for offset, message in self.progress.messages.items() if delayed else ():
             key = order_key_of(message)
             if (lane := delayed.pop(key or offset, None)) is not None:
                 found.append(DelayedKey(_cut(key or ""), offset, message.reconsume_times, _cut(lane.error)))

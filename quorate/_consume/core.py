@@ -60,31 +60,27 @@ class Reservation(dict["Ticket", bool]):
 class Ticket:
     """One delivery of a message."""
 
-    started_at: float | None = None
-    following: Ticket | None = None
-    """The lane's next ticket, if it was reserved ahead. Whoever finishes this one successfully may take it."""
-    is_in_call = False
-    """Whether a handler is running. It keeps the lane in use, even if it finishes its message early."""
-    is_retried = False
-    keeps_lane = False
-
-    # The adapters keep their notes here. They have no effect on when a message starts.
-    is_decided = False
-    """Whether the message has been acknowledged or given back, even if the trio thread does not know yet."""
-    returned: Awaitable[None] | None = None
-    """Completes when the attempt to send the message back has ended."""
-    level: int | None = None
-    """The delay level with which user code wants the message to be sent back."""
-    error: tuple[str, str] | None = None
-    """The type and the text of the exception that the handler raised."""
-    failed_in_batch = False
-    """Whether that exception may have been caused by another message."""
-    how_left: Left | None = None
-    """How the loop or the handler ended that has left the message unfinished."""
-    handling: Interceptor[Handling] | None = None
-    key: object = None
-    """The result of the `order_by` function of `run_handler`."""
-    key_error: Exception | None = None
+    __slots__ = (
+        "_reservation",
+        "epoch",
+        "error",
+        "failed_in_batch",
+        "following",
+        "handling",
+        "how_left",
+        "is_decided",
+        "is_in_call",
+        "is_retried",
+        "keeps_lane",
+        "key",
+        "key_error",
+        "lane",
+        "level",
+        "raw",
+        "returned",
+        "source",
+        "started_at",
+    )
 
     def __init__(self, raw: MessageExt, lane: Lane, source: MessageSource) -> None:
         self.raw = raw
@@ -92,6 +88,31 @@ class Ticket:
         self.source = source
         self.epoch = source.epoch
         self._reservation = source.reserved
+        self.started_at: float | None = None
+        self.following: Ticket | None = None
+        """The lane's next ticket, if it was reserved ahead. Whoever finishes this one successfully may take it."""
+        self.is_in_call = False
+        """Whether a handler is running. It keeps the lane in use, even if it finishes its message early."""
+        self.is_retried = False
+        self.keeps_lane = False
+
+        # The adapters keep their notes here. They have no effect on when a message starts.
+        self.is_decided = False
+        """Whether the message has been acknowledged or given back, even if the trio thread does not know yet."""
+        self.returned: Awaitable[None] | None = None
+        """Completes when the attempt to send the message back has ended."""
+        self.level: int | None = None
+        """The delay level with which user code wants the message to be sent back."""
+        self.error: tuple[str, str] | None = None
+        """The type and the text of the exception that the handler raised."""
+        self.failed_in_batch = False
+        """Whether that exception may have been caused by another message."""
+        self.how_left: Left | None = None
+        """How the loop or the handler ended that has left the message unfinished."""
+        self.handling: Interceptor[Handling] | None = None
+        self.key: object = None
+        """The result of the `order_by` function of `run_handler`."""
+        self.key_error: Exception | None = None
 
     def claim(self, now: float, grace_s: float = 0.0) -> bool:
         """Return whether the message starts now, at most `grace_s` after a stop. Any thread may call this, once.
@@ -203,7 +224,7 @@ class MessageSource(ABC):
             self._put_back(ticket)
 
     def call_ended(self, ticket: Ticket) -> None:
-        self._leave(ticket.lane)
+        self._end(ticket, is_call=True)
 
     def void(self) -> None:
         """Return the messages of all unclaimed tickets to their lanes."""
@@ -223,11 +244,10 @@ class MessageSource(ABC):
             insert_in_order(ticket.lane.waiting, ticket.raw)
         self._end(ticket)
 
-    def _end(self, ticket: Ticket) -> None:
-        del self.dispatcher.tickets[ticket]
-        self._leave(ticket.lane)
-
-    def _leave(self, lane: Lane) -> None:
+    def _end(self, ticket: Ticket, is_call: bool = False) -> None:
+        if not is_call:
+            del self.dispatcher.tickets[ticket]
+        lane = ticket.lane
         lane.in_flight -= 1
         self.in_flight -= 1
         if lane.waiting:
@@ -269,6 +289,17 @@ class Dispatcher:
                     self._list(lane)
                 return ticket
         return None
+
+    def reserve_many(self, now: float, limit: int) -> list[Ticket]:
+        """Return up to `limit` tickets. An unordered lane gives its share at once, which is cheaper."""
+        tickets: list[Ticket] = []
+        while len(tickets) < limit and (first := self.reserve(now)) is not None:
+            tickets.append(first)
+            if not self.is_ordered:
+                lane, reserve = first.lane, first.source.reserve
+                count = min(len(lane.waiting), (limit - len(tickets)) // (len(self.ready) or 1))
+                tickets += [reserve(lane) for _ in range(count)]
+        return tickets
 
     def _is_free(self, lane: Lane) -> bool:
         return not (not lane.waiting or lane.paused_until or (self.is_ordered and lane.in_flight))

@@ -184,7 +184,7 @@ class ReceivedMessage:
 
     @property
     def _handling(self) -> Interceptor[Handling] | None:
-        return self._ticket.handling
+        return getattr(self._ticket, "handling", None)
 
     @_handling.setter
     def _handling(self, handling: Interceptor[Handling] | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping
 
@@ -24,25 +25,24 @@ class Progress:
         """The offset that the broker has stored; None before the first update."""
         self.bytes_cached = 0
         self.messages: dict[int, MessageExt] = {}
-        """The pulled messages that are unfinished, by offset."""
+        """The pulled messages that are unfinished, in the order of their offsets."""
         self.end = start_offset
         """Each message before this offset is finished, unless it is in `messages` or `unpulled`."""
         self.unpulled: dict[int, tuple[int, float]] = {}
         """The attempts and the monotonic retry time of each unfinished message that has to be pulled, by offset."""
-        self._pulled: deque[int] = deque(maxlen=0 if by_key else None)
+        self._by_key = by_key
+        self._pulled: list[int] = []
 
     @property
     def committed(self) -> int:
         """The offset of the first unfinished message."""
-        return min(self.next_pull, min(self.messages, default=self.next_pull))
+        return min(self.next_pull, next(iter(self.messages), self.next_pull))
 
     @property
     def cached(self) -> int:
         """The messages that a restart would deliver: the unfinished ones, and unless by key, all after them."""
-        pulled = self._pulled
-        while pulled and pulled[0] not in self.messages:
-            pulled.popleft()
-        return len(pulled or self.messages)
+        del self._pulled[: bisect_left(self._pulled, next(iter(self.messages), math.inf))]
+        return len(self._pulled or self.messages)
 
     @property
     def has_room(self) -> bool:
@@ -63,7 +63,9 @@ class Progress:
         for offset in unpulled.keys() & new.keys():
             new[offset].reconsume_times = max(unpulled[offset][0], new[offset].reconsume_times)
         self.messages.update(new)
-        self._pulled.extend(new)
+        self._pulled += () if self._by_key else new
+        if unpulled:
+            self.messages, self._pulled = dict(sorted(self.messages.items())), sorted(self._pulled)
         self.bytes_cached += sum([len(each.body) for each in new.values()])
         if next_offset > self.next_pull:
             self._continue_at(next_offset)
@@ -85,7 +87,7 @@ class Progress:
         for offset, due_at in due_times.items():
             self.unpulled[offset] = self.messages[offset].reconsume_times, due_at
             self.finish(offset)
-        self._pulled = deque(sorted(self.messages), self._pulled.maxlen)
+        self._pulled = [] if self._by_key else list(self.messages)
         self._continue_at(0)
 
     def jump(self, offset: int) -> None:

@@ -70,7 +70,6 @@ class QueuePuller:
         - `free_bytes` returns how many more bytes of bodies the queue may cache.
         """
         self.state = state
-        state.on_finished = self.resume
         self.requests = trio.Lock()
         """Held by the task that opens or commits the queue."""
         self.last_pulled_at = 0
@@ -95,7 +94,7 @@ class QueuePuller:
     def resume(self) -> None:
         """Resume pulling if the prefetch buffer was full, and has space again."""
         if self.is_full and self._has_room:
-            self.is_full = False
+            self.is_full, self.state.on_finished = False, None
             self._capacity_freed.set()
 
     @property
@@ -129,7 +128,7 @@ class QueuePuller:
             with self._client.clock.move_on_after(PROBE_S):
                 while not self._has_room:
                     self._capacity_freed = trio.Event()
-                    self.is_full = True
+                    self.is_full, self.state.on_finished = True, self.resume
                     await self._capacity_freed.wait()
         self.is_full = not self._has_room
         client, topic = self._client, self.state.queue.topic

@@ -106,10 +106,7 @@ class Subscription:
         return ticket
 
     def more(self, limit: int) -> list[Ticket]:
-        reserve, now, tickets = self.dispatcher.reserve, self._now(), list[Ticket]()
-        while len(tickets) < limit and (ticket := reserve(now)) is not None:
-            tickets.append(ticket)
-        return tickets
+        return self.dispatcher.reserve_many(self._now(), limit)
 
     async def extend(self, batch: list[Ticket], max_messages: int) -> bool:
         """Append the messages that wait behind those of `batch` in their ordered lanes, which only it can get.
