@@ -87,6 +87,7 @@ class BridgedAdapter(Adapter[M]):
         self.portal = portal
         self.prefetch: PrefetchBuffer[Ticket] = prefetch_type(portal, self._fetch, self.give_back)
         self.has_exited = False
+        self._acknowledge = subscription.acknowledge  # saves an allocation per message
         self._reads_ahead = False
         """Whether the last message was finished in a way that can continue with `Ticket.following`."""
 
@@ -131,7 +132,7 @@ class BridgedAdapter(Adapter[M]):
             if continues and ticket.following is not None:
                 self.prefetch.add(ticket.following)
                 ticket.following = None
-            self.portal.post(self.subscription.acknowledge, ticket)
+            self.portal.post(self._acknowledge, ticket)
             ticket.is_decided = True  # last, so that Ctrl-C cannot leave it decided and unreported
         return ticket.is_decided
 

@@ -33,7 +33,7 @@ MAX_AGE_S = 1.0
 thread."""
 MIN_WAIT_S = 0.01
 """Minimum timeout of a receive call. Even with a timeout of 0, the trio thread needs time to pass on ready messages."""
-BATCH = 256
+BATCH = 512
 _AT_EXIT_S = 10.0
 """How long interpreter shutdown waits by default for the thread of a client that the program did not close."""
 
@@ -404,7 +404,7 @@ class PrefetchBuffer(ABC, Generic[T]):
         self._items: deque[T] = deque()
         self._limit = 1
         self._is_fetching = False
-        self._fetched_at = (0.0, 0.0)
+        self._fresh_until = (0.0, 0.0)
         self._scope: trio.CancelScope | None = None
         """Cancel scope of the fetch in flight, if there is one."""
         self.is_closed = False
@@ -422,8 +422,8 @@ class PrefetchBuffer(ABC, Generic[T]):
         """
         if not self._items or self.is_closed:
             return None
-        now, fetched_at = _both_clocks(), self._fetched_at
-        if now[0] - fetched_at[0] <= MAX_AGE_S and now[1] - fetched_at[1] <= MAX_AGE_S:
+        # The monotonic clock stops while the machine is suspended, and the wall clock may jump.
+        if time.monotonic() <= self._fresh_until[0] and time.time() <= self._fresh_until[1]:
             return self._items.popleft()
         self._put_back(list(self._items))
         self._items.clear()
@@ -454,7 +454,7 @@ class PrefetchBuffer(ABC, Generic[T]):
 
     def arrive(self, items: Sequence[T]) -> None:
         """Buffer the `items` fetched by the trio thread, and wake the waiting receivers."""
-        self._fetched_at = _both_clocks()
+        self._fresh_until = time.monotonic() + MAX_AGE_S, time.time() + MAX_AGE_S
         self._items.extend(items)
         self._is_fetching = False
         self.notify(len(items))
@@ -482,15 +482,6 @@ class PrefetchBuffer(ABC, Generic[T]):
 def now() -> float:
     """Return monotonic seconds in any thread. The values are not comparable with trio's clock."""
     return time.monotonic()
-
-
-def _both_clocks() -> tuple[float, float]:
-    """Return (monotonic time, wall-clock time) in seconds.
-
-    Neither alone measures elapsed time reliably: the monotonic clock stops while the machine is suspended, and the wall
-    clock may jump.
-    """
-    return time.monotonic(), time.time()
 
 
 _portals: WeakSet[Portal[Any]] = WeakSet()

@@ -212,7 +212,7 @@ class QueuePuller:
 
     def _add(self, messages: list[MessageExt], next_offset: int) -> None:
         """Cache the messages that fit, and at least one. A small response can be large once it is decompressed."""
-        sizes = list(accumulate(len(message.body) for message in messages))
+        sizes = list(accumulate([len(message.body) for message in messages]))
         count = max(1, bisect_right(sizes, self._free_bytes(self.state)))
         if count < len(messages):
             self._wanted, next_offset = count, messages[count].queue_offset

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -30,18 +32,18 @@ def test_a_batch_and_another_thread_get_different_things(monkeypatch: pytest.Mon
     nothing: Any = None
     prefetch: ThreadPrefetchBuffer[int] = ThreadPrefetchBuffer(ThreadPortal(nothing, "test"), nothing, nothing)
     prefetch.arrive([1, 2])
-    this_thread, clocks = threading.current_thread(), portal._both_clocks
+    this_thread = threading.current_thread()
     others: list[threading.Thread] = []
     got: list[int | None] = []
 
-    def look_at_clocks() -> tuple[float, float]:
+    def look_at_clock() -> float:
         if threading.current_thread() is this_thread and len(prefetch._items) == 1:
             others.append(threading.Thread(target=lambda: got.append(prefetch.get(0))))
             others[0].start()
             others[0].join(0.1)
-        return clocks()
+        return time.time()
 
-    monkeypatch.setattr(portal, "_both_clocks", look_at_clocks)
+    monkeypatch.setattr(portal, "time", SimpleNamespace(time=look_at_clock, monotonic=time.monotonic))
     assert list(iter(prefetch.take, None)) == [1, 2]
     others[0].join()
     assert got == [None]

@@ -78,6 +78,7 @@ class World:
     def steps(self):
         if self.dispatcher.ready and not self.is_stopped:
             yield ("reserve",)
+            yield from [("reserve_many",)] * (not self.dispatcher.is_ordered)
         waiting = [tickets[0].raw.keys for tickets in self.buffer]
         for at, key in enumerate(waiting if len(self.calls) < CALLS else ()):
             if self.mode.order != "lanes" or all(call[0].raw.keys != key for call in self.calls):
@@ -98,6 +99,9 @@ class World:
             self.source.reserve_ahead(ticket, 2 * (self.mode.takes == "ahead"))
             while self.mode.takes == "batch" and (behind := self.source.reserve_behind(ticket)):
                 tickets.append(behind)
+
+    def reserve_many(self):
+        self.buffer += [[each] for each in self.dispatcher.reserve_many(self.now, len(self.keys))]
 
     def start(self, at):
         tickets = self.buffer.pop(at)
