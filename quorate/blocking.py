@@ -27,7 +27,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
-from types import TracebackType
+from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from quorate._bridge.detect import check_monkey_patches, expect_loop
@@ -76,6 +76,8 @@ from quorate.runtime.system.signals import stopping_on_signals
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M")
+
+_NOT_PLAIN = "a blocking handler must be a plain function: leave out `async`"
 
 
 class ReceivedMessage(BridgedMessage):
@@ -251,7 +253,7 @@ class _Calls(Generic[M]):
 
     def __init__(self, adapter: BridgedAdapter[Any], handler: Callable[[M], object], timeout: object) -> None:
         if iscoroutinefunction(handler) or not callable(handler):
-            raise InvalidArgument("a blocking handler must be a plain function: leave out `async`")
+            raise InvalidArgument(_NOT_PLAIN)
         self._adapter = adapter
         self._handler = handler
         self._timeout_s = handler_timeout_of(timeout) or math.inf
@@ -262,7 +264,9 @@ class _Calls(Generic[M]):
         message: Any = argument[0] if isinstance(argument, list) else argument
         self._due_at[message] = self._adapter.now() + self._timeout_s
         try:
-            self._handler(argument)
+            if isinstance(result := self._handler(argument), CoroutineType):  # a decorator or a lambda hid the `async`
+                result.close()
+                raise InvalidArgument(_NOT_PLAIN)
         finally:
             self._due_at.pop(message, None)
 

@@ -235,7 +235,7 @@ class _UserCall:
             self.error = error
         elif error is not None:
             self.error = RuntimeError(f"the task was ended by {error!r}")
-        self._token.run_sync_soon(self.done.set)  # not `post`: its queue is not drained while the client closes
+        self._token.run_sync_soon(self.done.set)  # not `post`: its queue is not drained after a failure
 
 
 class AsyncioPrefetchBuffer(PrefetchBuffer[T]):
@@ -375,6 +375,8 @@ def cancelled_alone(
             if this_task() in _cancelled:  # asyncio cancels only once, and the handler's cleanup has failed
                 raise asyncio.CancelledError from error
             raise
+        if _cancelled and this_task() in _cancelled:  # the handler has swallowed its cancellation
+            raise asyncio.CancelledError
 
     if timeout_s is None:
         return call
@@ -387,6 +389,8 @@ def cancelled_alone(
             if not limit.expired():
                 raise
             raise timed_out(timeout_s) from error.__cause__  # the cause shows where the handler was waiting
+        if limit.expired():  # the handler has swallowed its cancellation
+            raise timed_out(timeout_s)
 
     return limited
 

@@ -73,16 +73,20 @@ class Call(ABC):
         context, self._context = self._context, None
         assert context is not None
         context.run(portal.start_soon, self.serve_call, portal)
+        portal.fail_if_stopped(self)
 
     async def serve_call(self, portal: Portal[Any]) -> None:
         """Run this call's async function in the trio thread, and store its result or exception for the caller."""
         assert self._scope is not None
-        with self._scope:
-            try:
+        try:
+            with self._scope:
                 self.value = await self._function()
-            except Exception as error:
-                traceback = error.__traceback__
-                self.error = error.with_traceback(traceback and traceback.tb_next)
+        except Exception as error:
+            traceback = error.__traceback__
+            self.error = error.with_traceback(traceback and traceback.tb_next)
+        except BaseException:
+            portal.fail_if_stopped(self)
+            raise
         portal.calls.discard(self)
         self.finish()
 
@@ -252,12 +256,25 @@ class Portal(ABC, Generic[T]):
         self._token = trio.lowlevel.current_trio_token()
         self._descriptors = LoopDescriptors()
         close_in_children(self._descriptors)
-        async with self._context() as self.value, trio.open_nursery() as self.nursery:
-            self.begun()
-            while True:
-                self._is_woken = False
-                self.run_posted()
-                await self._sleeping.park()
+        async with self._context() as self.value, trio.open_nursery() as outer:
+            async with trio.open_nursery() as self.nursery:
+                self.begun()
+                outer.start_soon(self._serve_posts)  # handlers post until they return, also after `stop`
+                await trio.sleep_forever()
+            outer.cancel_scope.cancel()
+
+    async def _serve_posts(self) -> None:
+        while True:
+            self._is_woken = False
+            self.run_posted()
+            await self._sleeping.park()
+
+    def fail_if_stopped(self, call: Call) -> None:
+        """Fail a call without waiting for this thread to end, which may in turn wait for the calling handler."""
+        if self._is_stopped:
+            self.calls.discard(call)
+            call.error = Closed()
+            call.finish()
 
     def run_posted(self) -> None:
         while self._posted:

@@ -5,7 +5,8 @@ The same coroutines serve trio, asyncio and plain threads. In a plain thread the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
@@ -34,6 +35,8 @@ class Adapter(Generic[M]):
         self.message_type = message_type
         self.lock: AbstractContextManager[object] = nullcontext()
         """Held while `admit` runs."""
+        self.busy_keys: dict[Hashable, OrderedDict[Hashable, Ticket]] = {}
+        """For each `order_by` value that any run is handling, the waiting tickets by queue and offset."""
         self._left: WeakKeyDictionary[Any, list[Ticket]] = WeakKeyDictionary()
         """By task or thread, the last messages of the loops that it has left without an error."""
 

@@ -226,12 +226,13 @@ class Lanes(Generic[M]):
     """Queues the tickets whose key is being handled. Keys may span queues, and come from user code. Not thread-safe."""
 
     def __init__(self, adapter: Adapter[M], order_by: OrderBy[M]) -> None:
-        if not callable(order_by) and order_by != "key":
-            raise InvalidArgument('order_by must be "key", or a function that returns the key of a message')
+        if iscoroutinefunction(order_by) or (not callable(order_by) and order_by != "key"):
+            raise InvalidArgument('order_by must be "key", or a plain function that returns the key of a message')
         self._adapter = adapter
         self._key_of = order_by if callable(order_by) else None
-        self._lanes: dict[Hashable, OrderedDict[Hashable, Ticket]] = {}
-        """For each key that is being handled, the waiting tickets by queue and offset."""
+        self._lanes = adapter.busy_keys
+        self._own: dict[Hashable, None] = {}
+        """The keys that this run is handling."""
 
     def admit(self, ticket: Ticket) -> bool:
         """Return True if no other message with a ticket's key is being handled. Otherwise queue it behind that one."""
@@ -248,7 +249,7 @@ class Lanes(Generic[M]):
             lane.pop(place := (ticket.source, raw.queue_offset), None)  # a void ticket of the same message
             lane[place] = ticket
         elif key is not None:
-            self._lanes[key] = OrderedDict()
+            self._lanes[key], self._own[key] = OrderedDict(), None
         return lane is None
 
     def leave(self, key: object) -> Ticket | None:
@@ -256,10 +257,11 @@ class Lanes(Generic[M]):
         if lane := self._lanes.get(key):
             return lane.popitem(last=False)[1]
         self._lanes.pop(key, None)
+        self._own.pop(key, None)
         return None
 
     def clear(self) -> list[Ticket]:
-        """Remove and return all waiting tickets."""
-        waiting = [ticket for lane in self._lanes.values() for ticket in lane.values()]
-        self._lanes.clear()
+        """Remove and return the tickets that wait for this run."""
+        waiting = [ticket for key in self._own for ticket in self._lanes.pop(key).values()]
+        self._own.clear()
         return waiting

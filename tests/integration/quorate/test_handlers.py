@@ -354,3 +354,61 @@ async def test_a_handler_that_exits_ends_the_run_or_frees_its_key() -> None:
         fill_keys(cluster, "aaa")
         await run_in_thread(program)
     assert outcomes == [True], calls
+
+
+@pytest.mark.parametrize("run", ["run_handler", "run_batches"])
+async def test_a_blocking_handler_that_only_creates_a_coroutine_acknowledges_nothing(run: str) -> None:
+    def consume(inbox: blocking.Inbox) -> None:
+        def decorated(_got: object) -> object:
+            inbox.stop()
+            return asyncio.sleep(0)
+
+        getattr(inbox, run)(decorated, concurrency=1)
+
+    sent_back, committed = await sent_back_by(consume)
+    assert len(sent_back) == committed
+
+
+@pytest.mark.parametrize("cause", ["timeout", "cancellation"])
+async def test_a_handler_that_swallows_its_cancellation_acknowledges_nothing(cause: str) -> None:
+    async def program() -> None:
+        async def handle(_message: aio.ReceivedMessage) -> None:
+            inbox.stop()
+            if cause == "cancellation":
+                run.cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+            run = asyncio.create_task(inbox.run_handler(handle, timeout=0.01 if cause == "timeout" else None))
+            await asyncio.wait([run])
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1, queues=1)
+        await run_in_asyncio(program)
+        assert len(cluster.groups["broker-a"].sent_back) == offsets(cluster)[0] == (cause == "timeout")
+
+
+@pytest.mark.parametrize(
+    "then",
+    [id, lambda mq: mq.admin.topics(), lambda mq: mq.send("u", "", order_key=1)],
+    ids=["fails", "calls", "sends"],
+)
+async def test_a_handler_that_outlasts_its_blocking_client_does_not_hang(then: Any) -> None:
+    def consume() -> None:
+        def handle(_message: blocking.ReceivedMessage) -> None:
+            mq.close()
+            then(mq)
+            raise ValueError
+
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+            inbox.run_handler(handle, concurrency=1)
+        has_ended.set()
+
+    has_ended = threading.Event()
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1, queues=1)
+        threading.Thread(target=consume, daemon=True).start()
+        await run_in_thread(lambda: has_ended.wait(HANG_S))
+        assert has_ended.is_set()
+        assert len(cluster.groups["broker-a"].sent_back) == offsets(cluster)[0]

@@ -268,7 +268,9 @@ async def test_a_member_with_locks_sends_nothing_to_its_retry_topic():
     assert group.stored("%RETRY%g") == []
 
 
-@pytest.mark.parametrize("mistake", [{"concurrency": 0}, {"order_by": "tag"}, {"timeout": -1}, {"handler": None}])
+@pytest.mark.parametrize(
+    "mistake", [{"concurrency": 0}, {"order_by": "tag"}, {"order_by": trio.sleep}, {"timeout": -1}, {"handler": None}]
+)
 async def test_a_handler_that_ends_on_a_bad_argument_is_logged_and_not_ready(tmp_path, caplog, mistake):
     async with whole_cluster(tmp_path) as (mq, _, _):
         await send_events(mq, "a", 1)
@@ -677,3 +679,19 @@ async def test_delayed_messages_with_one_order_key_and_due_time_keep_their_order
         async with worker(namesrv, seen.handle):
             await wait_until(lambda: seen.count == 12, limit=60, every=1)
     assert seen.done["a"] == list(range(12)), seen.done
+
+
+async def test_two_runs_on_one_inbox_keep_a_key_in_order_also_if_one_is_cancelled(tmp_path):
+    seen = Seen()
+
+    async def run(seconds):
+        with trio.move_on_after(seconds):
+            await inbox.run_handler(partial(seen.handle, seconds=1), order_by="key", concurrency=1)
+
+    async with whole_cluster(tmp_path) as (mq, _, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 9)
+        async with mq.subscribe("events", **PULL) as inbox:
+            nursery.start_soon(run, 4.5)
+            await wait_until(lambda: seen.calls)
+            await run(15)
+    seen.check(9)
