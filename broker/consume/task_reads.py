@@ -134,8 +134,8 @@ class TaskReads:
         """Account for the tasks that a commit of `offset` passes, or return why it must not be stored."""
         (group, topic, _queue_id), is_changing = key, self.is_changing(key)
         connected = self._clients.consumer_group(group)
-        has_committers = connected is not None and (group, topic) not in self._popped
-        is_reader = has_committers or caller.peer_text in self._reads.get(key, ())
+        is_committer = connected is not None and caller in connected.members and (group, topic) not in self._popped
+        is_reader = is_committer or caller.peer_text in self._reads.get(key, ())
         if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`
             return self._log(self.skipping(key, offset, is_clone=bool(self._state.holds.departed(topic))))
         is_filtered = self._state.holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)

@@ -649,6 +649,18 @@ async def test_mqadmin_clone_group_offset_counts_the_backlog_although_a_member_p
         assert await expired(mq) == {"g": 3}
 
 
+async def test_mqadmin_clone_group_offset_counts_the_backlog_although_a_member_pulls(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 0, WORK, "old", "g")
+        await (await StockMember(mq, cluster.address("n0"), "worker").subscribe("*")).pull(0)
+        await send_tagged(mq, "a", "b", "c")
+        async with quorate.connect(namesrv, env=mq._instance.env) as mqadmin:
+            await commit_at(mqadmin, cluster.address("n0"), 3)
+        await mq.admin.delete_group("old")
+        await trio.sleep(SUCCESSOR_WAIT_MS / 1000)
+        assert (await expired(mq), await finish_all(mq, "g")) == ({"g": 3}, [])
+
+
 async def test_no_pop_moves_its_group_past_the_task_of_a_pop_that_a_deletion_rejects(tmp_path):
     async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g")
