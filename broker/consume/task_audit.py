@@ -55,6 +55,15 @@ class TaskAudit:
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
         state.on_topics_changed.append(self._topics_changed)
+        state.tables.holders_elsewhere.on_added.append(self._correct_retries)
+        state.offsets.on_moving.append(self._offset_moving)
+
+    def _offset_moving(self, group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
+        if not distance and topic in self._state.holds:  # its first offset may subscribe the group
+            self._correct_retries(group)
+
+    def _correct_retries(self, group: str) -> None:
+        self._rewind(group, retry_topic(group))
 
     def _topics_changed(self, names: list[str]) -> None:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
@@ -71,6 +80,9 @@ class TaskAudit:
     async def examine_all(self) -> None:
         state = self._state
         async with self._examining:  # or skipped tasks would be counted twice
+            for group in list(state.tables.holders_elsewhere.sources):
+                self._correct_retries(group)
+                await trio.lowlevel.checkpoint()
             for topic in list(state.holds.topics):
                 try:
                     if state.is_ready_leader and topic in state.holds:
@@ -113,10 +125,14 @@ class TaskAudit:
         state = self._state
         for group in state.offsets.groups_of(topic):
             for name in (topic, retry_topic(group), *retry_topics_of(state.tables, group, topic)):
-                for queue_id, offset in state.offsets.of_topic(group, name).items():
-                    if offset > state.holds.pending_end(name, queue_id) and state.is_ready_leader:
-                        state.offsets.update(group, name, queue_id, state.holds.reserve_start(group, name, queue_id))
+                self._rewind(group, name)
             yield
+
+    def _rewind(self, group: str, topic: str) -> None:
+        state = self._state
+        for queue_id, offset in state.offsets.of_topic(group, topic).items() if state.is_ready_leader else ():
+            if offset > state.holds.pending_end(topic, queue_id):
+                state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
 
     async def _count_skipped(self, topic: str, queue_id: int, offsets: range) -> tuple[int, int]:
         """Count the tasks that no group has received, and return that with the offset at which the count has stopped.

@@ -179,3 +179,14 @@ async def test_an_earlier_offset_beyond_the_end_of_a_retry_topic_skips_no_held_r
         await reject(mq, "g")
         await mq.admin.resend_dead_letters("g")
         assert await finish_all(mq, "g", pop=True) == [b"task"]
+
+
+async def test_an_earlier_offset_beyond_the_end_skips_no_retry_of_a_new_subscriber(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await declare(mq, 1, HELD)
+        await mq.admin.create_topic("other", queues=1)
+        await finish_all(mq, "g", "other")
+        await mq.pull_consumer("g").commit(quorate.MessageQueue("%RETRY%g", "broker-a", 0), 1)  # as after a restore
+        await reject(mq, "g")
+        await mq.admin.resend_dead_letters("g")
+        assert await finish_all(mq, "g", pop=True) == [b"0"]
