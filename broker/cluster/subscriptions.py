@@ -124,7 +124,9 @@ class SubscriptionExchange:
     # -------------------------------------------------------------------------------------------------------- learning
 
     def _topics_changed(self, names: list[str]) -> None:
-        self._new -= {name for name in names if self._state.topics.get(name) is None}
+        if deleted := {name for name in names if self._state.topics.get(name) is None}:
+            self._new -= deleted
+            self._versions = {}  # others may still hold them
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
             self._serial += 1  # their hold may have changed
@@ -208,6 +210,7 @@ class SubscriptionExchange:
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
         version, is_complete = "", True
+        stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, "")}
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
@@ -225,7 +228,7 @@ class SubscriptionExchange:
             for each in listing.groups:
                 is_complete &= await self._learn(each) and await self._learn_hold(name, each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
-            versions[name] = version
+            versions[name] = version if stores_holds else ""
         return is_complete
 
     def forget(self, name: str, done: Done) -> None:
@@ -239,12 +242,17 @@ class SubscriptionExchange:
             state.proposer.propose_op(("raft_group_del", name), done)
 
     async def _learn_hold(self, source: str, subscribed: Subscribed) -> bool:
-        """Store whether a group subscribes to a held topic that this Raft group lacks. Return False if that fails."""
+        """Store whether a group subscribes to a topic that is held only elsewhere. Return False if that fails."""
         state, group = self._state, subscribed.config.group_name
         known = set(state.tables.holders_elsewhere.sources.get(group, ()))
-        is_news = (source in known) != any(state.topics.get(topic) is None for topic in subscribed.held)
+        is_news = (source in known) != any(topic not in state.holds for topic in subscribed.held)
         if not is_news or state.groups.get_pending(group) is None or state.raft.older_members(RAFT_GROUPS_SINCE):
             return True
+        if source in known:
+            failures: list[Failure | None] = []
+            state.proposer.log_offsets(failures.append)  # a learned subscription must take over the hold first
+            if any(failures):
+                return False
         return await is_committed(
             partial(state.proposer.propose_op, ("holder_elsewhere", group, sorted(known ^ {source})))
         )

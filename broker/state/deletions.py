@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE
+from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, RAFT_GROUPS_SINCE, TASK_READERS_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
 from broker.state.pop_batches import lower_to_first
@@ -34,7 +34,23 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = _kept_topics(group, _work_queues_left(state, group))
         topics += [topic for topic in others if topic not in kept]
-    _propose(state, [], topics, done)
+    _propose(state, _assumed_holds(state, name) if name in topics else [], topics, done)
+
+
+def _assumed_holds(state: BrokerState, topic: str) -> list[tuple[Any, ...]]:
+    """Return the operations that keep a held topic's retries and dead letters until polls show it gone everywhere."""
+    if topic not in state.holds or not state.tables.raft_groups.names or state.raft.older_members(RAFT_GROUPS_SINCE):
+        return []
+    return [
+        ("holder_assumed", group)
+        for group in filter(state.groups.get_pending, state.holds.subscribers(topic))
+        if _has_messages(state, dlq_topic(group)) or _has_unread(state, group, retry_topic(group))
+    ]
+
+
+def _has_unread(state: BrokerState, group: str, topic: str) -> bool:
+    offsets = state.offsets.of_topic(group, topic)
+    return any(offsets.get(each, 0) < state.holds.pending_end(topic, each) for each in state.queues.queues_of(topic))
 
 
 def group_of(topic: str) -> str:
@@ -137,8 +153,8 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
         for each in (group, *holds.departed(topic)):
             lower_to_first(first, state.tables.pop.of_topic(each, topic))
         floors = {
-            queue_id: min(first.get(queue_id, offset), offset, state.queues.max_offset(topic, queue_id))
-            for queue_id, offset in offsets.of_topic(group, topic).items()
+            at: min(first.get(at, offset), offset, state.queues.max_offset(topic, at), holds.polled_to(topic, at))
+            for at, offset in offsets.of_topic(group, topic).items()
             if offset
         }
         yield floor_operation(topic, floors, is_purge=True)

@@ -109,6 +109,7 @@ class Holds:
         """Find the held topics, after the tables have been loaded."""
         self._loads += 1
         self.popping.clear()
+        self.polled.clear()
         self.topics, self.found, self.oldest, self.long_lived = {}, {}, None, set()
         self.note_needed(0)
         self._topics_changed(list(self._tables.topics.committed))
@@ -129,6 +130,7 @@ class Holds:
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
             if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
                 self.topics.pop(name, None)
+                self.polled.pop(name, None)
                 continue
             if self.topics.get(name) != is_work_queue:  # a work queue needs more than a held topic
                 if self._queues.queues_of(name):
@@ -287,7 +289,7 @@ class Holds:
             # Unlike `departed`, this includes a group whose re-creation is not committed yet.
             departed = self._tables.departures.groups.get(topic, [])
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
-            may_be_late = is_new and bool(groups) and not is_declared
+            may_be_late = is_new and not is_declared
             groups = groups or departed[-READERS_SAMPLED:] or list(islice(offsets.groups_of(topic), 1))
             groups += [group] * (not is_new)
         found = {}

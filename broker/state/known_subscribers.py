@@ -48,7 +48,7 @@ class KnownRaftGroups:
 
 
 class HoldersElsewhere:
-    """Knows the consumer groups that subscribe to a held topic which only other Raft groups have.
+    """Knows the consumer groups that subscribe to a topic which only other Raft groups hold.
 
     Stock clients may send their retries and dead letters to any Raft group.
     """

@@ -1,0 +1,126 @@
+"""A Raft group keeps what a subscription in another Raft group holds."""
+
+import pytest
+import trio
+
+import quorate
+from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.compaction import after_scans
+from tests.support.broker.trims import SHORT, pass_traffic, store
+from tests.support.client.jobs import WORK, declare, finish_all
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+
+
+async def give_up(mq, cluster):
+    """Store a dead letter as Java's orderly consumer does: with a plain send, to any Raft group."""
+    send = {"a": "p", "b": "%RETRY%g", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "j": 4, "l": 3}
+    await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send | {"i": "RETRY_TOPIC\1jobs\2"}, b"0")
+
+
+async def subscribe_only_in(mq, cluster, group):
+    await mq.admin.call(cluster.address("n0"), RequestCode.SUBSCRIBE_GROUP, {"consumerGroup": group, "topic": "jobs"})
+
+
+async def unreachable(*_):
+    raise quorate.remoting.errors.ConnectFailed("partitioned")
+
+
+@pytest.mark.parametrize("change", ["deleted", "deleted in a partition", "created without the hold", "upgraded"])
+async def test_a_dead_letter_stays_while_another_raft_group_holds_its_topic(tmp_path, monkeypatch, change):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            node, older = second.nodes["n0"], ["n1"] * (change == "upgraded")
+            monkeypatch.setattr(node.group, "older_members", lambda version: older * (version >= 8))
+            if change.startswith("deleted"):
+                await mq.admin.create_topic("jobs", raft_groups=["broker-b"])
+            await mq.admin.create_group("g")
+            await trio.sleep(3 * POLL_S)
+            await give_up(mq, second)
+            await trio.sleep(3 * POLL_S)
+            older.clear()
+            if change.endswith("partition"):
+                monkeypatch.setattr(node.registration, "invoke", unreachable)
+            if change.startswith("deleted"):
+                await mq.admin.call(second.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
+            elif change.startswith("created"):  # as by `mqadmin updateTopic`
+                fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+                await mq.admin.call(second.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+            await trio.sleep(2 * JUST_DELETED_S)
+            assert len(await mq.admin.dead_letters("g")) == 1
+            await pass_traffic(node)
+            assert len(await mq.admin.dead_letters("g")) == 1
+
+
+async def test_the_hold_ends_once_the_topic_is_deleted_everywhere(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as second:
+        await declare(mq, 0, WORK, "g")
+        await trio.sleep(3 * POLL_S)
+        await give_up(mq, second)
+        await mq.admin.delete_topic("jobs")
+        await after_scans(lambda: not second.nodes["n0"].state.holds.is_holder("g"), limit=2 * JUST_DELETED_S)
+
+
+async def test_an_earlier_offset_beyond_the_end_finishes_no_retry_that_is_held_elsewhere(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, {}, "g")
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            node = second.nodes["n0"]
+            await mq.admin.create_group("g")
+            fields = {"topic": "%RETRY%g", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+            await mq.admin.call(second.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+            fields = {"consumerGroup": "g", "topic": "%RETRY%g", "queueId": 0, "commitOffset": 1}  # as after a restore
+            await mq.admin.call(second.address("n0"), RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+            await mq.admin.create_topic("jobs", attributes=WORK, raft_groups=["broker-a"])
+            await after_scans(lambda: node.state.holds.is_holder("g"))
+            await store(node, "%RETRY%g", 1)
+            await pass_traffic(node)
+            assert node.state.queues.offsets_of("%RETRY%g", 0) == (0, 1)
+
+
+async def test_deleting_the_last_known_subscriber_keeps_the_tasks_since_the_last_poll(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv):
+        await declare(mq, 0, WORK, "workers")
+        await mq.admin.create_group("audit")
+        await trio.sleep(3 * POLL_S)
+        await subscribe_only_in(mq, first, "audit")
+        await mq.send("jobs", "task", queue=(remote := quorate.MessageQueue("jobs", "broker-b", 0)))
+        await mq.pull_consumer("workers").commit(remote, 1)
+        await mq.admin.delete_group("workers")
+        await trio.sleep(3 * POLL_S)
+        assert await finish_all(mq, "audit") == [b"task"]
+
+
+async def test_a_poll_of_a_deleted_queue_does_not_count_for_its_successor(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv) as second:
+        name, queue = await first.leader(), quorate.MessageQueue("jobs", "broker-a", 0)
+        other = next(each for each in first.nodes if each != name)
+        await declare(mq, 1, WORK)
+        await after_scans(lambda: first.nodes[name].state.holds.polled_to("jobs", 0) == 1)
+        await first.nodes[name].group.transfer_and_wait(other)
+        await mq.admin.delete_topic("jobs")
+        await declare(mq, 0, WORK, "workers")
+        await mq.admin.create_group("audit")
+        await trio.sleep(3 * POLL_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(first.nodes[name].registration, "invoke", unreachable)
+            await first.nodes[other].group.transfer_and_wait(name)
+            await subscribe_only_in(mq, second, "audit")
+            await mq.send("jobs", "task", queue=queue)
+            await mq.pull_consumer("workers").commit(queue, 1)
+            await trio.sleep(3 * POLL_S)
+        assert await finish_all(mq, "audit") == [b"task"]
+
+
+async def test_the_hold_has_no_gap_when_the_raft_group_gains_the_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            state, had_hold = second.nodes["n0"].state, []
+            await mq.admin.create_group("g")
+            await after_scans(lambda: state.holds.is_holder("g"))
+            state.offsets.on_moving.append(lambda *_: had_hold.append("g" in state.tables.holders_elsewhere.sources))
+            await mq.admin.create_topic("jobs", raft_groups=["broker-b"])
+            await after_scans(lambda: had_hold and not state.tables.holders_elsewhere.sources)
+            assert had_hold[0]
