@@ -467,9 +467,11 @@ class Client:
                     yield
                 except Exception as error:  # any error in the block sends the unacknowledged messages back
                     failure = error
+                    await inbox._subscription.end_loops()
                     raise
                 else:
                     await inbox._subscription.end_workers(cancels=not inbox.is_stopped)
+                    await inbox._subscription.end_loops()
                     with self._instance.shutdown.step():
                         await inbox.finish_open_messages()
                 finally:

@@ -129,11 +129,12 @@ class BridgedAdapter(Adapter[M]):
     def succeed(self, ticket: Ticket, *, continues: bool) -> bool:
         if ticket.level is None and not ticket.is_decided:
             self._reads_ahead = continues
-            if continues and ticket.following is not None:
-                self.prefetch.add(ticket.following)
+            if (following := ticket.following if continues else None) is not None:
                 ticket.following = None
             self.portal.post(self._acknowledge, ticket)
-            ticket.is_decided = True  # last, so that Ctrl-C cannot leave it decided and unreported
+            ticket.is_decided = True  # after posting, so that Ctrl-C cannot leave it decided and unreported
+            if following is not None:  # last, or another thread could report its outcome first
+                self.prefetch.add(following)
         return ticket.is_decided
 
 

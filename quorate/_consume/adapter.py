@@ -159,6 +159,13 @@ class Adapter(Generic[M]):
             ticket.how_left = how
             self.subscription.abandoned.append(ticket)
 
+    def delay_exit(self) -> Callable[[], None] | None:
+        """Have an ordered subscription's block wait for a loop, and return the function that reports the loop's end."""
+        if not self.subscription.is_ordered:
+            return None
+        self.subscription.loops.add(loop := object())
+        return lambda: self.post(self.subscription.loop_ended, loop)
+
     def begin_loop(self, task: object) -> Sequence[Ticket]:
         """Return the messages that the earlier loops of a task or thread have left to be finished."""
         self.subscription.is_unattended = False

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import dis
 import math
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import lru_cache
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from itertools import takewhile
 from sys import _getframe
 from types import CodeType, FrameType
@@ -53,6 +54,15 @@ def is_loop() -> bool:
     """Return whether a `for` statement has called the `__iter__` or `__aiter__` that calls this."""
     caller = _getframe(2)
     return _instruction(caller.f_code, caller.f_lasti) in _LOOP_BEGINS
+
+
+def _ends_by_itself(code: CodeType, created_at: int) -> bool:
+    """Return whether an iterator belongs to a plain `for` statement. A generator or a wrapper may never be resumed."""
+    return (
+        not code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR)
+        and _instruction(code, created_at) in _LOOP_BEGINS
+        and _instruction(code, created_at + 2) in {*_LOOP_STEPS, "EXTENDED_ARG"}
+    )
 
 
 def how_left() -> Left:
@@ -122,10 +132,14 @@ class _Loop(Generic[M]):
 class InboxIterator(Generic[M]):
     """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
 
+    _release: Callable[[], None] | None = None
+
     def __init__(self, adapter: Adapter[M]) -> None:
         self._adapter, self._loop = adapter, _Loop(adapter)
         caller = _getframe(2)
         self._created = self._asked = caller.f_code, caller.f_lasti
+        if _ends_by_itself(*self._created):
+            self._release = adapter.delay_exit()
 
     def _resumed(self, how: Left) -> Self:
         """Treat a second loop over this iterator as a sign that the first one may have failed."""
@@ -138,6 +152,8 @@ class InboxIterator(Generic[M]):
         if self._loop.message is not None:
             how, caller = how_left(), _getframe().f_back
             self._loop.end(how if how == "cancelled" or caller is None else self._judge(caller, how))
+        if self._release is not None:
+            self._release()
 
     def _judge(self, caller: FrameType, how: Left) -> Left:
         """Correct the verdict `how` for a loop that may not be a plain one."""

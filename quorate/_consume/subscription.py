@@ -69,6 +69,9 @@ class Subscription:
         self.is_unattended = False
         """Whether the last of the `runs` of a handler has ended, and nothing has asked for a message since."""
         self._workers: dict[trio.CancelScope, trio.Event] = {}
+        self.loops: set[object] = set()
+        """The running loops that `end_loops` waits for. Any thread may add to this."""
+        self._exiting = trio.lowlevel.ParkingLot()
         self.failed = 0
 
     # --------------------------------------------------------------------------------------------------------- delivery
@@ -297,6 +300,19 @@ class Subscription:
         with trio.CancelScope(shield=cancels):
             for ended in list(self._workers.values()):
                 await ended.wait()
+
+    def loop_ended(self, loop: object) -> None:
+        self.loops.remove(loop)
+        self._exiting.unpark_all()
+
+    async def end_loops(self) -> None:
+        """Keep the queues until the loops of other tasks have ended. One may wait for this exit, hence the limit."""
+        with self._clock.move_on_after(STUCK_S):
+            while self.loops:
+                self.stop()
+                await self._exiting.park()
+            return
+        self.client.log.warning("a loop is still running, but its queues go to other members", group=self.group)
 
     def stop(self) -> None:
         if not self.is_stopped:

@@ -412,3 +412,60 @@ async def test_a_handler_that_outlasts_its_blocking_client_does_not_hang(then: A
         await run_in_thread(lambda: has_ended.wait(HANG_S))
         assert has_ended.is_set()
         assert len(cluster.groups["broker-a"].sent_back) == offsets(cluster)[0]
+
+
+async def test_no_thread_can_acknowledge_a_message_before_the_previous_one_of_its_key() -> None:
+    """Otherwise a window could store only the later one, which the key would skip after a kill."""
+    finished: list[int] = []
+    overtaking: list[blocking.ReceivedMessage] = []
+
+    def program() -> None:
+        with (
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", group="g", start="first", order_by="key") as inbox,
+        ):
+            adapter = inbox._adapter
+            add, acknowledge = adapter.prefetch.add, adapter._acknowledge
+
+            def record(ticket: Any) -> None:
+                finished.append(ticket.raw.queue_offset)
+                acknowledge(ticket)
+
+            def add_and_switch_threads(ticket: Any) -> None:
+                add(ticket)
+                overtaking.extend(inbox.receive_batch(1, HANG_S))
+                overtaking[0].ack()
+                inbox.stop()
+
+            adapter._acknowledge = adapter.subscription.acknowledge = record
+            adapter.prefetch.add = add_and_switch_threads
+            inbox.run_handler(id, concurrency=1)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, "a" * 20)
+        await run_in_thread(program)
+    assert finished == list(range(overtaking[0].queue_offset + 1))
+
+
+async def test_an_ordered_block_waits_for_the_loop_of_another_thread() -> None:
+    has_begun, has_exited = threading.Event(), threading.Event()
+
+    def loop(inbox: blocking.Inbox) -> None:
+        for _message in inbox:
+            has_begun.set()
+            has_exited.wait(0.5)
+
+    def program() -> None:
+        with (
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", group="g", start="first", orderly=True) as inbox,
+        ):
+            (thread := threading.Thread(target=loop, args=[inbox])).start()
+            has_begun.wait(HANG_S)
+        has_exited.set()
+        thread.join()
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1, queues=1)
+        await run_in_thread(program)
+        assert offsets(cluster) == {0: 1}

@@ -695,3 +695,41 @@ async def test_two_runs_on_one_inbox_keep_a_key_in_order_also_if_one_is_cancelle
             await wait_until(lambda: seen.calls)
             await run(15)
     seen.check(9)
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_block_keeps_its_queue_until_the_loop_of_another_task_has_ended(tmp_path, mode, fails):
+    seen = Seen()
+
+    async def loop():
+        async for message in inbox:
+            await seen.handle(message, 10)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 3)
+        with suppress(KeyError):
+            async with mq.subscribe("events", **PULL, **mode) as inbox:
+                nursery.start_soon(loop)
+                await wait_until(lambda: seen.calls)
+                if fails:
+                    raise KeyError
+        async with worker(namesrv, seen.handle, PULL | mode):
+            await wait_until(lambda: seen.count == 3)
+    seen.check(3)
+
+
+async def test_a_block_exits_with_a_warning_beside_a_loop_that_never_ends(tmp_path, caplog):
+    seen = Seen()
+
+    async def loop():
+        async for message in inbox:
+            await seen.handle(message, 3600)
+
+    async with whole_cluster(tmp_path) as (mq, _, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 1)
+        async with mq.subscribe("events", **PULL, orderly=True) as inbox:
+            nursery.start_soon(loop)
+            await wait_until(lambda: seen.calls)
+        nursery.cancel_scope.cancel()
+    assert "a loop is still running" in caplog.text

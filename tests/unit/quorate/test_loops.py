@@ -20,7 +20,7 @@ from tests.support.client.messages import fill, offsets, take
 class Numbers:
     """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
-    claim = current_task = claim_buffered = staticmethod(lambda: None)
+    claim = current_task = claim_buffered = delay_exit = staticmethod(lambda: None)
 
     def __init__(self):
         self.said = []
