@@ -248,10 +248,10 @@ class Inbox:
             return handle
 
         async def limited(argument: T) -> None:
-            with self._clock.move_on_after(seconds):
+            with self._clock.move_on_after(seconds) as limit:
                 await handle(argument)
-                return
-            raise timed_out(seconds)
+            if limit.cancel_called:  # also if the handler has swallowed its cancellation
+                raise timed_out(seconds)
 
         return limited
 

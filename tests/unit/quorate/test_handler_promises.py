@@ -733,3 +733,17 @@ async def test_a_block_exits_with_a_warning_beside_a_loop_that_never_ends(tmp_pa
             await wait_until(lambda: seen.calls)
         nursery.cancel_scope.cancel()
     assert "a loop is still running" in caplog.text
+
+
+async def test_a_handler_that_swallows_its_timeout_keeps_its_message(tmp_path):
+    seen = Seen()
+
+    async def handle(message):
+        with suppress(BaseException):
+            await seen.handle(message, 0.01 if seen.calls else 10)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 2)
+        async with worker(namesrv, handle, timeout=1):
+            await wait_until(lambda: 1 in seen.done["a"])
+    seen.check(2)
