@@ -27,7 +27,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
-from types import CoroutineType, TracebackType
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from quorate._bridge.detect import check_monkey_patches, expect_loop
@@ -76,8 +76,6 @@ from quorate.runtime.system.signals import stopping_on_signals
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M")
-
-_NOT_PLAIN = "a blocking handler must be a plain function: leave out `async`"
 
 
 class ReceivedMessage(BridgedMessage):
@@ -253,20 +251,18 @@ class _Calls(Generic[M]):
 
     def __init__(self, adapter: BridgedAdapter[Any], handler: Callable[[M], object], timeout: object) -> None:
         if iscoroutinefunction(handler) or not callable(handler):
-            raise InvalidArgument(_NOT_PLAIN)
+            raise InvalidArgument("a blocking handler must be a plain function: leave out `async`")
         self._adapter = adapter
         self._handler = handler
         self._timeout_s = handler_timeout_of(timeout) or math.inf
         self._due_at: dict[ReceivedMessage, float] = {}
         """When each running call is late, by its first message."""
 
-    async def handle(self, argument: M) -> None:
+    async def handle(self, argument: M) -> object:
         message: Any = argument[0] if isinstance(argument, list) else argument
         self._due_at[message] = self._adapter.now() + self._timeout_s
         try:
-            if isinstance(result := self._handler(argument), CoroutineType):  # a decorator or a lambda hid the `async`
-                result.close()
-                raise InvalidArgument(_NOT_PLAIN)
+            return self._handler(argument)
         finally:
             self._due_at.pop(message, None)
 

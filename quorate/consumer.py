@@ -247,11 +247,12 @@ class Inbox:
         if seconds is None:
             return handle
 
-        async def limited(argument: T) -> None:
+        async def limited(argument: T) -> object:
             with self._clock.move_on_after(seconds) as limit:
-                await handle(argument)
+                result = await handle(argument)
             if limit.cancel_called:  # also if the handler has swallowed its cancellation
                 raise timed_out(seconds)
+            return result
 
         return limited
 

@@ -364,9 +364,9 @@ def cancelled_alone(
     own task is cancelled, the CancelledError propagates as usual.
     """
 
-    async def call(argument: T) -> None:
+    async def call(argument: T) -> object:
         try:
-            await function(argument)
+            result = await function(argument)
         except asyncio.CancelledError as error:
             if is_cancelled():
                 raise
@@ -377,20 +377,22 @@ def cancelled_alone(
             raise
         if _cancelled and this_task() in _cancelled:  # the handler has swallowed its cancellation
             raise asyncio.CancelledError
+        return result
 
     if timeout_s is None:
         return call
 
-    async def limited(argument: T) -> None:
+    async def limited(argument: T) -> object:
         try:
             async with asyncio.timeout(timeout_s) as limit:
-                await call(argument)
+                result = await call(argument)
         except TimeoutError as error:
             if not limit.expired():
                 raise
             raise timed_out(timeout_s) from error.__cause__  # the cause shows where the handler was waiting
         if limit.expired():  # the handler has swallowed its cancellation
             raise timed_out(timeout_s)
+        return result
 
     return limited
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable,
 from contextlib import suppress
 from contextvars import Context, copy_context
 from inspect import isawaitable, iscoroutinefunction
-from types import coroutine
+from types import AsyncGeneratorType, CoroutineType, GeneratorType, coroutine
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from quorate._consume.adapter import Adapter
@@ -68,6 +68,15 @@ def _in_context(context: Context, steps: Coroutine[Any, Any, T]) -> Generator[An
             resume, value = steps.send, (yield request)
         except BaseException as error:
             resume, value = steps.throw, error
+
+
+def _check_has_run(result: object) -> None:
+    """Raise InvalidArgument if a handler has returned its work instead of doing it."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise InvalidArgument("the handler returned a coroutine: await it, or leave out `async` in a blocking handler")
+    if isinstance(result, GeneratorType | AsyncGeneratorType):
+        raise InvalidArgument("the handler returned a generator, which nothing runs: leave out `yield`")
 
 
 def _describe(error: Exception) -> tuple[str, str]:
@@ -202,7 +211,8 @@ class Handlers(Generic[M]):
         try:
             if ticket.key_error is not None:
                 raise ticket.key_error
-            await self._handler(argument)
+            if (result := await self._handler(argument)) is not None:
+                _check_has_run(result)
         except Exception as error:
             ticket.error = _describe(error)
             outcome = ": its messages are redelivered, or become dead letters after the last attempt"

@@ -469,3 +469,26 @@ async def test_an_ordered_block_waits_for_the_loop_of_another_thread() -> None:
         fill(cluster, 1, queues=1)
         await run_in_thread(program)
         assert offsets(cluster) == {0: 1}
+
+
+@pytest.mark.parametrize("timeout", [None, HANG_S])
+@pytest.mark.parametrize("kind", ["coroutine", "generator", "async generator"])
+async def test_a_wrapper_that_does_not_run_its_handler_acknowledges_nothing(kind: str, timeout: float | None) -> None:
+    def generator():
+        yield
+
+    async def async_generator():
+        yield
+
+    async def program() -> None:
+        async def wrapper(_message: aio.ReceivedMessage) -> object:
+            inbox.stop()
+            return {"coroutine": program, "generator": generator, "async generator": async_generator}[kind]()
+
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+            await inbox.run_handler(wrapper, timeout=timeout)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1, queues=1)
+        await run_in_asyncio(program)
+        assert len(cluster.groups["broker-a"].sent_back) == 1
