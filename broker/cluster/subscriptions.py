@@ -72,6 +72,8 @@ class SubscriptionExchange:
         self._serial = 0
         self._serials: dict[str, int] = {}
         """The value of `_serial` at each group's latest new subscription."""
+        self._deletion_serial = 0
+        """Its value at the latest deletion of a topic, which may have ended a subscription of any group."""
         self._versions: dict[str, str] = {}
         """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
         self._deleted: dict[str, float] = {}
@@ -85,6 +87,7 @@ class SubscriptionExchange:
         state.offsets.on_moving.append(self._offset_moving)
         state.on_groups_changed.append(self._groups_changed)
         state.on_topics_changed.append(self._topics_changed)
+        state.tables.holders_elsewhere.on_added.append(self._hold_renewed)
         state.on_role.append(lambda *_: self._poll_all())
 
     # --------------------------------------------------------------------------------------------------------- listing
@@ -114,10 +117,11 @@ class SubscriptionExchange:
         """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
         state, (leader, _, serial) = self._state, since[:200].rpartition(" ")
         known = int(serial) if leader == self.version.rpartition(" ")[0] and serial.isdecimal() else -1
-        for group in page.take(state.offsets.groups.after(page.after)) if known != self._serial else ():
+        known = known if known >= self._deletion_serial else -1
+        for group in page.take(state.groups.names.after(page.after)) if known != self._serial else ():
             config = state.groups.get(group) if self._serials.get(group, 0) > known else None
-            topics = [] if config is None else list(filter(self._is_subscribable, state.offsets.topics_of(group)))
-            if config is not None and topics:
+            if config is not None:  # even without topics, so that its hold ends in the other Raft groups
+                topics = list(filter(self._is_subscribable, state.offsets.topics_of(group)))
                 add(Subscribed(config=config, topics=topics, held=[each for each in topics if each in state.holds]))
             yield
 
@@ -126,12 +130,16 @@ class SubscriptionExchange:
     def _topics_changed(self, names: list[str]) -> None:
         if deleted := {name for name in names if self._state.topics.get(name) is None}:
             self._new -= deleted
+            self._serial = self._deletion_serial = self._serial + 1
             self._versions = {}  # others may still hold them
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
             self._serial += 1  # their hold may have changed
             self._serials |= {group: self._serial for name in names for group in self._state.holds.subscribers(name)}
             self._poll_all()
+
+    def _hold_renewed(self, group: str) -> None:
+        self._assumed.pop(group, None)
 
     def _poll_all(self) -> None:
         self._versions = {}
@@ -248,14 +256,9 @@ class SubscriptionExchange:
         is_news = (source in known) != any(topic not in state.holds for topic in subscribed.held)
         if not is_news or state.groups.get_pending(group) is None or state.raft.older_members(RAFT_GROUPS_SINCE):
             return True
-        if source in known:
-            failures: list[Failure | None] = []
-            state.proposer.log_offsets(failures.append)  # a learned subscription must take over the hold first
-            if any(failures):
-                return False
-        return await is_committed(
-            partial(state.proposer.propose_op, ("holder_elsewhere", group, sorted(known ^ {source})))
-        )
+        # Without a source the hold stays assumed, because only complete polls show that nothing else needs it.
+        ops = [("holder_elsewhere", group, sorted(known ^ {source})), ("holder_assumed", group)]
+        return await is_committed(partial(state.proposer.propose_ops, ops))
 
     async def _learn(self, subscribed: Subscribed) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""

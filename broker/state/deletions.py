@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, RAFT_GROUPS_SINCE, TASK_READERS_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
+from broker.state.holds import has_hold
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import is_shared, owner_of
 from broker.state.topics import dlq_topic, retry_topic
@@ -34,18 +35,26 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = _kept_topics(group, _work_queues_left(state, group))
         topics += [topic for topic in others if topic not in kept]
-    _propose(state, _assumed_holds(state, name) if name in topics else [], topics, done)
+    _propose(state, remaining_holds(state, name, None) if name in topics else [], topics, done)
 
 
-def _assumed_holds(state: BrokerState, topic: str) -> list[tuple[Any, ...]]:
-    """Return the operations that keep a held topic's retries and dead letters until polls show it gone everywhere."""
-    if topic not in state.holds or not state.tables.raft_groups.names or state.raft.older_members(RAFT_GROUPS_SINCE):
+def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | None) -> list[tuple[Any, ...]]:
+    """Return the operations that keep a topic's retries and dead letters if its hold ends, perhaps only here.
+
+    `successor` is its next configuration, or None if it is deleted.
+    """
+    if topic not in state.holds or (successor is not None and has_hold(successor.attributes)):
         return []
-    return [
+    if not state.tables.raft_groups.names or state.raft.older_members(RAFT_GROUPS_SINCE):
+        return []
+    ops: list[tuple[Any, ...]] = [
         ("holder_assumed", group)
         for group in filter(state.groups.get_pending, state.holds.subscribers(topic))
-        if _has_messages(state, dlq_topic(group)) or _has_unread(state, group, retry_topic(group))
+        if successor or _has_messages(state, dlq_topic(group)) or _has_unread(state, group, retry_topic(group))
     ]
+    # No poll lists a deleted group.
+    letters = (name for name in map(dlq_topic, state.holds.departed(topic)) if _has_messages(state, name))
+    return ops + [("topic_put", with_hold(each)) for each in filter(None, map(state.topics.get_pending, letters))]
 
 
 def _has_unread(state: BrokerState, group: str, topic: str) -> bool:

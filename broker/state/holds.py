@@ -42,6 +42,10 @@ NOTHING_NEEDED: Final = (1 << 63) - 1
 """The floor of a log in which no message is needed, so that retention may delete any part of it."""
 
 
+def has_hold(attributes: Mapping[str, str]) -> bool:
+    return "true" in (WORK_QUEUE.of(attributes), HOLD_UNREAD.of(attributes))
+
+
 class Hold(NamedTuple):
     """The oldest message that a queue must keep."""
 
@@ -128,7 +132,7 @@ class Holds:
                 self.needed_again.add(name)
                 self.note_needed(0)
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
-            if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
+            if not has_hold(attributes):
                 self.topics.pop(name, None)
                 self.polled.pop(name, None)
                 continue

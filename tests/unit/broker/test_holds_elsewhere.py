@@ -5,6 +5,8 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
+from broker.service import ignore_result
+from broker.state.deletions import delete_topic
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import after_scans
 from tests.support.broker.trims import SHORT, pass_traffic, store
@@ -122,5 +124,72 @@ async def test_the_hold_has_no_gap_when_the_raft_group_gains_the_topic(tmp_path)
             await after_scans(lambda: state.holds.is_holder("g"))
             state.offsets.on_moving.append(lambda *_: had_hold.append("g" in state.tables.holders_elsewhere.sources))
             await mq.admin.create_topic("jobs", raft_groups=["broker-b"])
-            await after_scans(lambda: had_hold and not state.tables.holders_elsewhere.sources)
+            await after_scans(lambda: had_hold and not state.tables.holders_elsewhere.sources, limit=2 * JUST_DELETED_S)
             assert had_hold[0]
+
+
+@pytest.mark.parametrize("is_stored_first", [True, False])
+async def test_a_dead_letter_stays_if_only_this_raft_group_ends_the_hold(tmp_path, monkeypatch, is_stored_first):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+        node = second.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await trio.sleep(3 * POLL_S)
+        if is_stored_first:
+            await give_up(mq, second)
+        monkeypatch.setattr(node.registration, "invoke", unreachable)
+        fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "-work.queue"}
+        await mq.admin.call(second.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+        assert "jobs" not in node.state.holds
+        if not is_stored_first:
+            await give_up(mq, second)
+        await pass_traffic(node)
+        assert len(await mq.admin.dead_letters("g")) == 1
+
+
+async def test_the_hold_ends_once_another_raft_group_deletes_the_groups_only_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            holds = second.nodes["n0"].state.holds
+            await mq.admin.create_group("g")
+            await after_scans(lambda: holds.is_holder("g"))
+            await mq.admin.delete_topic("jobs")
+            await after_scans(lambda: not holds.is_holder("g"), limit=2 * JUST_DELETED_S)
+
+
+async def test_a_dead_letter_stays_if_its_queue_is_deleted_here_during_a_poll(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            node = second.nodes["n0"]
+            state, propose_ops = node.state, node.state.proposer.propose_ops
+            await mq.admin.create_group("g")
+            await after_scans(lambda: state.holds.is_holder("g"))
+            await give_up(mq, second)
+
+            def delete_first(ops, done):
+                if ("holder_elsewhere", "g", []) in ops:
+                    state.proposer.log_offsets()
+                    delete_topic(state, "jobs", ignore_result)
+                    monkeypatch.setattr(node.registration, "invoke", unreachable)
+                propose_ops(ops, done)
+
+            monkeypatch.setattr(state.proposer, "propose_ops", delete_first)
+            fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+            fields["attributes"] = "+work.queue=true"
+            await mq.admin.call(second.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+            await after_scans(lambda: state.topics.get("jobs") is None)
+            await pass_traffic(node)
+            assert len(await mq.admin.dead_letters("g")) == 1
+
+
+async def test_a_deleted_groups_dead_letter_stays_if_only_this_raft_group_deletes_the_queue(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+        await declare(mq, 0, WORK, "g")
+        await trio.sleep(3 * POLL_S)
+        await give_up(mq, second)
+        await mq.admin.delete_group("g")
+        await mq.admin.call(second.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
+        await trio.sleep(2 * JUST_DELETED_S)
+        await pass_traffic(second.nodes["n0"])
+        assert second.nodes["n0"].state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
