@@ -483,6 +483,7 @@ class LifeCycle:
             committed=lambda: driver.applier.applied_index,
             is_sure=lambda: not (driver.core.recovering or driver.core.is_new),
             lone_trim=lambda: driver.retention.lone_trim,
+            lacks_needed=lambda: driver.retention.lacks_needed(),
             is_leader=lambda: driver.core.is_leader,
         )
         server = FetchServer(

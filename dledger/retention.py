@@ -451,6 +451,10 @@ class Retention:
             # This node's log begins later than the group has agreed, and no other member has taken over.
             self._propose(Plan(self._local_trim, True, "this node had to trim alone"))
 
+    async def lacks_needed(self) -> bool:
+        """Return whether this node may have trimmed alone what `delete_when_full` does not let the group delete."""
+        return self.deletes is not True and self._compactor is not None and await self._compactor.live.needs_trimmed()
+
     async def _may_impose_trim(self) -> bool:
         """Return whether the group may delete what this leader has trimmed alone, which may have become needed."""
         if self.deletes is True or self._compactor is None:

@@ -581,6 +581,7 @@ class Raft:
     def _disk_state(self, now: float, ok: bool, has_space: bool) -> None:
         self.is_disk_ok = ok
         self.has_space = has_space
+        self._replication.prefers_segments = has_space  # or else this log may lack a start that the peer still has
         if ok:
             return
         if self.role is Role.LEADER:

@@ -63,6 +63,7 @@ class Replication:
         "_quorum_since",
         "_sent_at",
         "_seq_of_gone",
+        "prefers_segments",
         "progress",
         "spares",
         "term",
@@ -72,6 +73,8 @@ class Replication:
         self._config = config
         self._log = log
         self._outbox = outbox
+        self.prefers_segments = True
+        """Whether a peer that is far behind replaces its log, even though replication could extend it."""
         self.term = 0
         self.progress: dict[str, Progress] = {}
         self._seq_of_gone: dict[str, int] = {}
@@ -215,7 +218,9 @@ class Replication:
         if progress.offered_at is not None and index > progress.offered_at:
             return False  # the peer has just installed segments
         log = self._log
-        return is_far_behind(log.view, index, log.commit_index, log.position_end, self._config)
+        return self.prefers_segments and is_far_behind(
+            log.view, index, log.commit_index, log.position_end, self._config
+        )
 
     def _offer_segments(self, progress: Progress, cause: PeerCause, peer_index: int) -> None:
         log = self._log

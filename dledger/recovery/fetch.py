@@ -15,7 +15,7 @@ silent or disconnected for too long.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 from zlib import crc32
@@ -112,6 +112,7 @@ class LogSource:
         is_sure: Callable[[], bool],
         faults: Sequence[FaultyRange] = (),
         lone_trim: Callable[[], int] = int,
+        lacks_needed: Callable[[], Awaitable[bool]] | None = None,
         is_leader: Callable[[], bool] = bool,
     ) -> None:
         """Create a source that reads from the log `store`.
@@ -120,7 +121,8 @@ class LogSource:
         certainly still has every entry that it acknowledged. `faults` lists the log's damaged ranges. A damaged log
         serves its intact entries and retained data, but no segments or checkpoints. `lone_trim()` returns up to
         where this node lacks old data that the group still keeps, or 0. It then offers no copy of its log, unless it
-        `is_leader()`: a leader's trim can be committed only if a member that lags may copy its log.
+        `is_leader()`: a leader's trim can be committed only if a member that lags may copy its log. The offer then
+        says whether it `lacks_needed()` messages.
         """
         self._env = env
         self._folder = folder
@@ -130,6 +132,7 @@ class LogSource:
         self._is_sure = is_sure
         self._faults = faults
         self._lone_trim = lone_trim
+        self._lacks_needed = lacks_needed
         self._is_leader = is_leader
         self._monotonic = env.clock.monotonic
         self._checkpoints: dict[str, _Sent] = {}
@@ -185,6 +188,7 @@ class LogSource:
 
     async def _manifest(self) -> FetchResponse:
         await trio.lowlevel.checkpoint()
+        lacks_needed = self._lone_trim() and self._lacks_needed is not None and await self._lacks_needed()
         if (position := self._lone_trim()) and not self._is_leader():
             return FetchResponse(FetchStatus.BUSY, total=position, reason=TRIMMED_ALONE)
         manifest = committed_manifest(self._store, self._segment_bytes, self._committed())
@@ -192,7 +196,12 @@ class LogSource:
             return FetchResponse(FetchStatus.BUSY, reason="nothing is committed yet")
         start, end = manifest.retained_range
         return FetchResponse(
-            FetchStatus.OK, encode_manifest(manifest), total=position, leased_position=start, has_retained=start < end
+            FetchStatus.OK,
+            encode_manifest(manifest),
+            total=position,
+            identity=position if lacks_needed else 0,
+            leased_position=start,
+            has_retained=start < end,
         )
 
     async def _retained(self, file_id: int, offset: int, nbytes: int) -> FetchResponse:

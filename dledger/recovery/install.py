@@ -225,7 +225,9 @@ class Installer:
         begun = await env.run_in_thread(self._begun)
         self._resumed_bytes = 0 if begun is None else begun.manifest.nbytes
         fresh = await self._pull_checkpoint(source) if begun is None else None
-        offered = self._offer_in(await self._client.ask(source, FetchKind.MANIFEST))
+        response = await self._client.ask(source, FetchKind.MANIFEST)
+        self._check_keeps_needed(response.identity)
+        offered = self._offer_in(response)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
         own = {file.info for file in self._retained()}
         needed = pulled.manifest.nbytes - sum(info.nbytes for info in pulled.manifest.retained if info in own)
@@ -262,6 +264,14 @@ class Installer:
         finally:
             incoming.close()
         return pulled
+
+    def _check_keeps_needed(self, lacks_before: int) -> None:
+        """Raise _Failed if the local log may have the last copy of needed messages that the source has trimmed."""
+        if self._own is not None and self._own.begin_position < min(lacks_before, self._own.position_end):
+            raise _Failed(
+                "it lacks old messages that may be needed, so this node keeps its own: "
+                "start a member that has all of them, or set delete_when_full = true to give them up"
+            )
 
     def _release_leases(self) -> None:
         """Tell all peers, because one may still hold a lease that this node took before it restarted."""

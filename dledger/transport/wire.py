@@ -231,7 +231,8 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     """The size of the whole checkpoint, if this response carries part of one. If a manifest is refused because the
     responder has trimmed alone, the position at which its log begins."""
     identity: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
-    """The checksum of the whole checkpoint, if this response carries part of one."""
+    """The checksum of the whole checkpoint, if this response carries part of one. With a manifest, the position before
+    which the responder lacks messages that may be needed."""
     reason: Annotated[str, msgspec.Meta(max_length=500)] = ""
 
 

@@ -28,6 +28,17 @@ async def trim_alone(foreign, *nodes, start=lambda node: node.group.first_positi
         disk.uses_last_segment = disk.is_full = False
 
 
+async def restart(cluster, foreign, names, delete_when_full):
+    """Stop all members, and start those in `names` with free disks and another setting."""
+    for each in list(cluster.nodes):
+        await cluster.kill(each)
+    foreign.clear()
+    for each in names:
+        config = cluster.configs[each]
+        cluster.configs[each] = evolve(config, group=evolve(config.group, delete_when_full=delete_when_full))
+        await cluster.start(each)
+
+
 async def test_it_moves_no_consumer_and_fetches_the_messages_again_once_it_has_room(tmp_path, monkeypatch):
     foreign = small_disks(monkeypatch)
     async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
@@ -330,3 +341,48 @@ async def test_it_waits_for_undelivered_messages_once_the_setting_keeps_them(tmp
         await cluster.start(first)
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()))
         assert bool(cluster.nodes[await cluster.leader()].group.first_position) == (kind == "delivered")
+
+
+@pytest.mark.parametrize("way_out", ["complete member", "setting"])
+async def test_a_lagging_member_keeps_the_held_messages_that_its_leader_lacks(tmp_path, monkeypatch, way_out):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        first, is_last_copy = await cluster.leader(), way_out == "setting"
+        name, lagging = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, HELD, "g")
+        await interleave(cluster.nodes[first], 1, jobs=5)
+        await cluster.nodes[lagging].state.checkpoints.save()
+        await cluster.kill(lagging)
+        await interleave(cluster.nodes[first], 20, events=10)
+        await cluster.kill(first)
+        await trim_alone(foreign, cluster.nodes[name])
+        if is_last_copy:
+            await restart(cluster, foreign, [first], True)
+            await trim_alone(foreign, cluster.nodes[first])
+        await restart(cluster, foreign, [name, lagging] + [first] * is_last_copy, "unneeded")
+        await trio.sleep(90)  # longer than the group waits for a complete member
+        kept = {each: node.state.queues.offsets_of("jobs", 0) for each, node in cluster.nodes.items()}
+        assert kept[lagging] == (0, 5), kept
+        await restart(cluster, foreign, [name, lagging, first], is_last_copy or "unneeded")
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=200)
+        assert len(await finish_all(mq, "g")) == (0 if is_last_copy else 5)
+
+
+async def test_a_member_far_behind_restores_the_held_messages_if_the_logs_meet(tmp_path, monkeypatch):
+    foreign, settings = small_disks(monkeypatch), {**DELETING, "segments_behind_bytes": 2 * SEGMENT_BYTES}
+    async with whole_cluster(tmp_path, 3, group=settings, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, lagging = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, HELD, "g")
+        await interleave(cluster.nodes[first], 10, jobs=10)
+        end = cluster.nodes[lagging].group.end_position
+        await cluster.kill(lagging)
+        await interleave(cluster.nodes[first], 12, jobs=10)
+        await cluster.kill(first)
+        await trim_alone(foreign, cluster.nodes[name])
+        await restart(cluster, foreign, [first], True)
+        await trim_alone(foreign, cluster.nodes[first])
+        await restart(cluster, foreign, [name, lagging, first], "unneeded")
+        assert all(each.group.first_position < end for each in cluster.nodes.values())
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=200)
+        assert len(await finish_all(mq, "g")) == 220
