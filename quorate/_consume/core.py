@@ -147,6 +147,8 @@ class Ticket:
 
     def refuse(self) -> None:
         """Keep later tickets from starting until this one has been given back. Any thread may call this."""
+        if self.started_at is not None:
+            self.source.cancelled.append(self)  # first, because `void` may end the refusal at any time
         (self._reservation if self.started_at is None else self.source.reserved).is_refused = True
 
 
@@ -161,6 +163,8 @@ class MessageSource(ABC):
         self.queue = queue
         self.lanes: dict[Hashable, Lane] = {}
         self.reserved = Reservation()
+        self.cancelled: list[Ticket] = []
+        """The started tickets that are being given back."""
         self.in_flight = 0
         self.epoch = 0
         """Counts the resets. A call from an earlier epoch keeps its lane in use, and finishes nothing."""
@@ -227,12 +231,15 @@ class MessageSource(ABC):
         self._end(ticket, is_call=True)
 
     def void(self) -> None:
-        """Return the messages of all unclaimed tickets to their lanes."""
+        """Return the messages of all unclaimed or cancelled tickets to their lanes."""
         reserved, self.reserved = self.reserved, Reservation()
         reserved.is_refused = True
         with suppress(KeyError):  # another thread may have claimed the last one
             while reserved:
                 self._put_back(reserved.popitem()[0])
+        while self.cancelled:
+            if (ticket := self.cancelled.pop()) in self.dispatcher.tickets and not ticket.is_decided:
+                self._put_back(ticket)
 
     def offer(self) -> None:
         """Call this when `may_start` may have become true."""

@@ -9,7 +9,7 @@ from quorate._consume.assigned_queue import AssignedQueue, OpenWindow
 from quorate._consume.core import Dispatcher, MessageSource, Ticket
 from quorate._consume.pop import PopBatch
 from quorate.remoting.windows import Window
-from tests.support.client.core_search import MODES, search
+from tests.support.client.core_search import MODES, PullWorld, search
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -77,3 +77,13 @@ def test_a_running_message_is_kept_if_an_earlier_one_expires_during_a_pause_of_t
     queue.jump(1)  # the next pull finds that offset 0 has expired
     queue.retry(second, 1.0)
     assert queue.next_request(0.0, is_commit_due=True).offset == 1
+
+
+def test_a_cancelled_message_stays_ahead_if_tickets_are_voided_before_it_is_given_back():
+    world = PullWorld(MODES["handler by key"], "aa", 2)
+    world.fetch()
+    world.reserve_many()
+    world.start(0)
+    world.cancel(0)
+    world.source.void()
+    assert world.dispatcher.reserve(world.now).raw.queue_offset == 0
