@@ -231,13 +231,18 @@ class OwnerService:
         for topic, queue_id, offsets in confirmation.messages:
             places = [(topic, queue_id, at) for at in offsets]
             is_listed.update({place: True for place in places if place in is_listed})
-            is_hidden = self._state.queues.is_hidden  # by a purge
-            if gone := [place[2] for place in places if place not in is_listed or is_hidden(*place)]:
+            if gone := [place[2] for place in places if place not in is_listed or self._is_lost(group, *place)]:
                 lost.append((topic, queue_id, gone))
         for key, is_ordered, offsets in owned:
             if released := [at for at in offsets if not is_listed[key.topic, key.queue_id, at]]:
                 self._acks.release(key, bits_of(key.start, released), ignore_result, is_ordered=is_ordered)
         return lost
+
+    def _is_lost(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
+        """Return whether a leased message was purged, or its ordered queue has expired and is open to any pop."""
+        window = self._state.tables.pop_order.get((group, topic, queue_id))
+        is_open = window is not None and window.visible_at <= self._clock.monotonic()
+        return is_open or self._state.queues.is_hidden(topic, queue_id, offset)
 
     async def run(self) -> None:
         """Report and check the owners that have messages or locks. Runs until cancelled."""

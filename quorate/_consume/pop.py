@@ -269,7 +269,8 @@ class PopBatch(MessageSource):
         self._lane = Lane(self, None)
         self._leases: dict[int, Lease] = {}
         self._member = member
-        self._unreleased: list[Lease] = []
+        self.unreleased: list[Lease] = []
+        """Messages that are given up, but must block their ordered queue until the running calls have ended."""
         self._finished_early: set[Ticket] = set()
         self._is_withheld = False
 
@@ -304,14 +305,14 @@ class PopBatch(MessageSource):
 
     def release(self, leases: list[Lease]) -> None:
         """Give messages to other members. Ordered ones wait for the running calls, because they free the queue."""
-        self._unreleased += leases
+        self.unreleased += leases
         if not (self.dispatcher.is_ordered and self.in_flight):
             self._became_idle()
 
     def _became_idle(self) -> None:
-        if self._unreleased:
-            self._member.release(self, self._unreleased)
-            self._unreleased = []
+        if self.unreleased:
+            self._member.release(self, self.unreleased)
+            self.unreleased = []
 
     def _put_back(self, ticket: Ticket) -> None:
         lease = self.lease_of(ticket.raw)

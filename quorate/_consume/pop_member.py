@@ -513,12 +513,8 @@ class PopMember(Member):
 
     async def _confirm(self, broker_name: str) -> None:
         """Tell a Raft group which of its messages this member has, and forget those that it no longer owns."""
-        held = [
-            (batch, lease)
-            for batch in self._batches.values()
-            if batch.broker_name == broker_name
-            for lease in batch.leases
-        ]
+        batches = [batch for batch in self._batches.values() if batch.broker_name == broker_name]
+        held = [(batch, lease) for batch in batches for lease in (*batch.unreleased, *batch.leases)]
         finished = [
             lease for (_, name), done in self._unconfirmed_acks.items() if name == broker_name for lease in done
         ]
@@ -545,7 +541,7 @@ class PopMember(Member):
         for lease in leases:
             batch.forget(lease)
         if self.orderly:
-            batch.release(batch.withhold())
+            batch.release([*leases, *batch.withhold()])
 
     def detect_pause(self) -> None:
         """Drop undelivered messages whose invisible time has expired, for example while this process was suspended."""

@@ -386,7 +386,7 @@ class PopWorld(World):
             leases,
             self.demand.ready,
             self.source._is_withheld,
-            len(self.source._unreleased),
+            len(self.source.unreleased),
         )
 
 

@@ -747,3 +747,43 @@ async def test_a_handler_that_swallows_its_timeout_keeps_its_message(tmp_path):
         async with worker(namesrv, handle, timeout=1):
             await wait_until(lambda: 1 in seen.done["a"])
     seen.check(2)
+
+
+async def test_an_orderly_pop_worker_that_reconnects_starts_no_message_that_others_may_take(tmp_path):
+    seen, mode = Seen(), PULL | ORDERLY["pop"]
+
+    async def handle(message):
+        await seen.handle(message, 8 if len(seen.calls) == 1 else 1)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 10)
+        async with worker(namesrv, handle, mode, concurrency=1) as (client, inbox):
+            await wait_until(lambda: seen.calls)
+            demand = inbox._membership.demand
+            demand.per_receiver = 32  # as after a run of fast calls
+            await wait_until(lambda: len(seen.calls) == 2 and demand.ready)
+            (link := Link(client)).kill()
+            await trio.sleep(3)
+            link.resume()
+            await wait_until(lambda: len(seen.calls) == 4, limit=60, every=0.1)
+            async with worker(namesrv, handle, mode):
+                await wait_until(lambda: seen.count == 10, limit=60, every=0.1)
+    seen.check(10, may_repeat=True)
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+async def test_a_purge_gives_no_other_worker_a_queue_whose_call_is_running(tmp_path, mode):
+    seen = Seen()
+
+    async def handle(message):
+        await seen.handle(message, 0.01 if seen.calls else 25)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        async with worker(namesrv, handle, PULL | mode, concurrency=1):
+            await wait_until(lambda: seen.calls)
+            await mq.admin.purge_topic("events")
+            await send_events(mq, "a", 2, first=1)
+            async with worker(namesrv, handle, PULL | mode):
+                await wait_until(lambda: seen.count == 3, limit=60, every=0.1)
+    seen.check(3)
