@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
 
 RENEW_CHECK_S: Final = 1.0
+DETACHED_S: Final = 2.0
+"""How long after the end of its idle connections a broker may release an owner's messages, even confirmed ones."""
 CHANGES_MAX: Final = 32
 """Maximum number of concurrent requests that change a message's invisible time."""
 UNLOCK_S: Final = 1.0
@@ -491,11 +493,15 @@ class PopMember(Member):
         if not lease.popped.is_owned:
             return lease.ends_at[0]
         confirmed_at = lease.ends_at[0] - self._invisible_s
-        return confirmed_at + self._invisible_s / 2 if confirmed_at > self._client.attachments.detached_at else 0.0
+        return confirmed_at + self._invisible_s / 2 if confirmed_at > self._doubtful_until else 0.0
+
+    @property
+    def _doubtful_until(self) -> float:
+        return self._client.attachments.detached_at + DETACHED_S
 
     async def _renew_leases(self, nursery: trio.Nursery) -> None:
         """Confirm the owned messages, and renew any other once half of its time has passed. Runs until cancelled."""
-        detached_at = self._client.attachments.detached_at
+        doubtful_until = -math.inf
         while True:
             await self._clock.sleep(min(RENEW_CHECK_S, self._invisible_s / 4))
             self.detect_pause()
@@ -505,8 +511,8 @@ class PopMember(Member):
                 for lease in batch.leases:
                     if not lease.popped.is_owned and lease.changed is None and _is_expired(lease, soon):
                         self._client.start_soon(self._renew, batch, lease)
-            if self._client.attachments.detached_at > detached_at:
-                detached_at = self._client.attachments.detached_at
+            if doubtful_until < self._doubtful_until < self._clock.monotonic():
+                doubtful_until = self._doubtful_until
                 self.owner.confirm_soon()
             for broker_name in self.owner.take_due():
                 nursery.start_soon(self._confirm, broker_name)

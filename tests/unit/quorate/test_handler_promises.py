@@ -787,3 +787,24 @@ async def test_a_purge_gives_no_other_worker_a_queue_whose_call_is_running(tmp_p
             async with worker(namesrv, handle, PULL | mode):
                 await wait_until(lambda: seen.count == 3, limit=60, every=0.1)
     seen.check(3)
+
+
+async def test_an_orderly_pop_worker_that_loses_only_its_idle_connection_overlaps_with_no_other(tmp_path):
+    seen, mode = Seen(), PULL | ORDERLY["pop"]
+    handle = partial(seen.handle, seconds=0.3)
+
+    async def refuse(_address):
+        raise ConnectionLost("no new connections")
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 30)
+        async with worker(namesrv, handle, mode, concurrency=1) as (client, inbox):
+            await wait_until(lambda: seen.calls)
+            inbox._membership.demand.per_receiver = 32  # as after a run of fast calls
+            await wait_until(lambda: len(seen.calls) == 3)
+            async with worker(namesrv, handle, mode):
+                pool = client._instance.attachments._pool
+                pool.connect = refuse
+                pool.close(cluster.address("n0"))
+                await wait_until(lambda: seen.count == 30, limit=60, every=0.1)
+    seen.check(30, may_repeat=True)
