@@ -102,7 +102,7 @@ def entries_deleted_during_install(patch: Any) -> None:
 
 def trimmed_log_offered(patch: Any) -> None:
     """Injected bug: A node that has trimmed alone offers its log for an install."""
-    reword(patch, LogSource, "_manifest", ("self._lone_trim()", "0"))
+    reword(patch, LogSource, "_manifest", ("position := self._lone_trim()", "position := 0"))
 
 
 def install_forgets_vote(patch: Any) -> None:
