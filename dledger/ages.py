@@ -5,10 +5,11 @@ Message timestamps come from the wall clock, which can be set to any time. Five 
 - Ages count up to the latest time that a majority of the voters' clocks has reached, and messages are stamped no
   earlier than a majority of peers allows. One wrong clock of three therefore expires nothing early.
 - If the clock jumps ahead while this process runs, the jump is subtracted until the clock is set back.
-- While a voter is absent, a leader may stamp with the slowest clock, so that one counts for one retention time.
+- While a voter is absent, a leader may stamp with the slowest clock, so that one counts for one retention time. So
+  does the majority's former time, if it jumps ahead because peers have restarted.
 - If a full segment has timestamps in the future, its age counts from the moment when this node first saw it full.
-- If even the newest messages appear expired at startup, the clock may be wrong, so nothing is deleted by age for an
-  hour.
+- A clock that was set ahead before a start looks like downtime. So for an hour, the time between the newest message and
+  the start does not count. If even that message appears expired, nothing is deleted by age in that hour.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from contextlib import suppress
 from math import inf
 
 from dledger.core.quorum import majority, quorum_mark
-from quorate.runtime.env import Clock, Files
+from quorate.runtime.env import Clock, Env, Files
 from quorate.runtime.logs import Logger
 
 JUMP_MS = 60_000
@@ -31,7 +32,7 @@ SKEW_MS = 1000
 """A leader stamps messages with its own clock unless that is further behind the majority than this."""
 START_GAP_FILE = "start-gap"
 _START_GAP = struct.Struct("<qq")
-"""The wall-clock time of a start, and the apparent age of the newest message then."""
+"""The wall-clock time of a start, and the apparent age of the newest message then. Or 0, and a jump of the clock."""
 
 
 class LogAges:
@@ -51,7 +52,9 @@ class LogAges:
         self._heard_s: dict[str, float] = {}
         self._slowest = (inf, -inf)
         """The offset of the slowest clock that may not have been outvoted, and when one was last seen."""
-        self._ahead_ms = 0
+        self._majority_offset_ms = inf
+        self._start_gap_ms = 0
+        self._ahead_ms = self._saved_ahead_ms = 0
         self._wall_ms = 0
         """The wall clock at the last reading; 0 before the first."""
         self._monotonic = 0.0
@@ -83,14 +86,33 @@ class LogAges:
         times = {name: round(self._monotonic * 1000 + offset) for name, offset in self._offsets_ms.items()}
         times[self._node_id] = own_ms
         self._now_ms = quorum_mark([times.get(name, 0) for name in self.voters()] or [0])
+        if self._now_ms:
+            before_ms, self._majority_offset_ms = self._majority_offset_ms, self._now_ms - self._monotonic * 1000
+            if self._majority_offset_ms > before_ms + JUMP_MS:
+                self._slowest = min(self._slowest[0], before_ms), self._monotonic
         return self._now_ms
 
-    def lag_ms(self, retention_ms: float) -> int:
-        """Return how far the store times of the last `retention_ms` may be behind the last `now_ms`."""
+    def lag_ms(self, retention_ms: float, *, is_manual: bool = False) -> int:
+        """Return how far the store times of the last `retention_ms` may be behind the last `now_ms`.
+
+        An operator who asks for a deletion, which `is_manual`, vouches for the clock with which this node has started.
+        """
         offset_ms, seen_s = self._slowest
         if (self._monotonic - seen_s) * 1000 >= retention_ms:
-            return 0
-        return max(0, round(self._now_ms - self._monotonic * 1000 - offset_ms))
+            offset_ms = inf
+        if self._start and self._start_gap_ms and not is_manual and self._monotonic < self._start[1] + DOUBT_SECONDS:
+            before_ms = self._start[0] - self._start[1] * 1000
+            offset_ms = min(offset_ms, before_ms if self._majority_offset_ms > before_ms + JUMP_MS else inf)
+        return round(max(0, self._now_ms - self._monotonic * 1000 - offset_ms))
+
+    async def save_jump(self, env: Env, folder: str) -> None:
+        """Record for `started` that the clock was set ahead, since the messages that it stamps seem to confirm it."""
+        self.own_ms()
+        if (ahead_ms := self._ahead_ms) > self._saved_ahead_ms:
+            with suppress(OSError):  # the next call tries again
+                record = _START_GAP.pack(0, ahead_ms + self._start_gap_ms)
+                await env.run_in_thread(env.files.write_atomic, f"{folder}/{START_GAP_FILE}", record)
+                self._saved_ahead_ms = ahead_ms
 
     def own_ms(self) -> int:
         """Return the wall-clock time in milliseconds. If the clock has been set ahead while this process runs, that
@@ -126,10 +148,12 @@ class LogAges:
         with suppress(OSError, struct.error):
             at_ms, saved_ms = _START_GAP.unpack(files.read_bytes(path))
             earlier_ms = saved_ms if abs(own_ms - at_ms) < DOUBT_SECONDS * 1000 else 0
+            gap_ms = gap_ms if at_ms else max(gap_ms, saved_ms)
         if gap_ms > max(JUMP_MS, earlier_ms):
             with suppress(OSError):  # a node with a full disk must start too
                 files.write_atomic(path, _START_GAP.pack(own_ms, gap_ms))
-        self._start = own_ms - max(gap_ms, earlier_ms), self._monotonic
+        self._start_gap_ms = max(gap_ms, earlier_ms)
+        self._start = own_ms - self._start_gap_ms, self._monotonic
 
     def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
         """Return whether the wall clock can be trusted for deleting the messages older than `retention_ms`.

@@ -451,6 +451,7 @@ class LifeCycle:
             client,
             self._log,
             own,
+            replaced=log.store,
             failed_installs=self._failed_installs,
             retained=lambda: log.store.retained.files,
             needs_space=needs_space,

@@ -341,7 +341,7 @@ class Retention:
 
     def time_ms(self, newest_ms: int | None, hours: float | None) -> int | None:
         """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
-        now_ms = self._ages.now_ms() - self._ages.lag_ms((hours or 0) * HOUR_MS)
+        now_ms = self._ages.now_ms() - (self._ages.lag_ms(hours * HOUR_MS) if hours else 0)
         hours = min(hours or inf, self._config.retention_hours)
         return now_ms if now_ms > 0 and self._ages.are_certain(newest_ms, hours * HOUR_MS) else None
 
@@ -434,6 +434,7 @@ class Retention:
     async def _decide(self) -> None:
         is_manual, self._is_manual = self._is_manual, False
         wanted, self._wanted = self._wanted, {}
+        await self._ages.save_jump(self._env, self._config.data_dir)
         await self._disk.refresh_usage()
         if self._disk.is_under_pressure:
             if not await self._catch_up.delete_abandoned():
@@ -453,7 +454,14 @@ class Retention:
 
     async def lacks_needed(self) -> bool:
         """Return whether this node may have trimmed alone what `delete_when_full` does not let the group delete."""
-        return self.deletes is not True and self._compactor is not None and await self._compactor.live.needs_trimmed()
+        if self.deletes is True or self._compactor is None:
+            return False
+        # A new leader has yet to apply the end of its log, which may hold a topic or rewind a group.
+        applied = self._applied()
+        rest = await read_entries(self._store, self._segment_bytes, applied + 1, SCAN_BYTES)
+        if applied + sum(entry.type != EntryType.DATA for entry in rest) < self._store.last_index:
+            return True
+        return await self._compactor.live.needs_trimmed()
 
     async def _may_impose_trim(self) -> bool:
         """Return whether the group may delete what this leader has trimmed alone, which may have become needed."""
@@ -501,7 +509,7 @@ class Retention:
         if live is not None and (any(now.rooms(config)) or self._wanted_position or self._disk.is_reserved):
             is_settled = await live.hide_finished()
             changes, now = live.changes, await self._situation(wanted)
-        now = await self._with_ages(now)
+        now = await self._with_ages(now, is_manual=is_manual)
         self._update_rejection(now)
         if not is_settled:
             return
@@ -539,7 +547,7 @@ class Retention:
             if (position := max(expired, self._store.first_position)) > now.boundary(min(expired, now.floor)):
                 live.expire(position, before_ms, is_manual=is_manual)
 
-    async def _with_ages(self, now: Situation) -> Situation:
+    async def _with_ages(self, now: Situation, *, is_manual: bool) -> Situation:
         """Add the time, and the times at which the old files were closed."""
         closed = self._store.closed_segments()
         has_old = bool(closed and now.segments)
@@ -557,7 +565,7 @@ class Retention:
         self._times = {index: stored_ms for index, stored_ms in self._times.items() if index >= first_index}
         self._ages.forget_before(first)
         is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * HOUR_MS)
-        now_ms -= self._ages.lag_ms(self._config.retention_hours * HOUR_MS)
+        now_ms -= self._ages.lag_ms(self._config.retention_hours * HOUR_MS, is_manual=is_manual)
         return evolve(now, now_ms=now_ms, segments=segments, are_ages_certain=is_certain)
 
     def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> Plan | None:

@@ -122,13 +122,14 @@ class Installer:
         log: Logger,
         own: LogStore | None = None,
         *,
+        replaced: LogStore | None = None,
         failed_installs: int = 0,
         retained: Callable[[], Sequence[RetainedFile]] = tuple,
         needs_space: Callable[[Manifest], Awaitable[None]] | None = None,
     ) -> None:
         """Prepare to fetch segments into `folder`.
 
-        - `own` is this node's log, if it is readable.
+        - `own` is this node's log, if it is readable. `replaced` is that log, even if it is damaged.
         - `failed_installs` is the number of consecutive downloads that have failed verification. After each failure,
           the next peer is tried. After two or more, the data downloaded so far is discarded.
         - `retained()` returns this node's retained files.
@@ -141,6 +142,7 @@ class Installer:
         self._client = client
         self._log = log
         self._own = own
+        self._replaced = replaced
         self._failed_installs = failed_installs
         self._needs_space = needs_space
         self._retained = retained
@@ -267,7 +269,8 @@ class Installer:
 
     def _check_keeps_needed(self, lacks_before: int) -> None:
         """Raise _Failed if the local log may have the last copy of needed messages that the source has trimmed."""
-        if self._own is not None and self._own.begin_position < min(lacks_before, self._own.position_end):
+        old = self._replaced
+        if old is not None and old.begin_position < lacks_before and (old.last_index or old.faults):
             raise _Failed(
                 "it lacks old messages that may be needed, so this node keeps its own: "
                 "start a member that has all of them, or set delete_when_full = true to give them up"

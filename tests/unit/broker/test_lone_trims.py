@@ -1,5 +1,7 @@
 """A node that has deleted old segments on its own makes no consumer skip messages unnoticed."""
 
+from pathlib import Path
+
 import pytest
 import trio
 from attrs import evolve
@@ -7,7 +9,7 @@ from attrs import evolve
 import quorate
 from broker.state.topics import HALF_TOPIC
 from dledger.store.log_store import LogStore
-from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans
+from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans, flip_byte
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
 from tests.support.client.jobs import HELD, WORK, declare, finish_all
@@ -386,3 +388,46 @@ async def test_a_member_far_behind_restores_the_held_messages_if_the_logs_meet(t
         assert all(each.group.first_position < end for each in cluster.nodes.values())
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=200)
         assert len(await finish_all(mq, "g")) == 220
+
+
+async def test_a_damaged_member_keeps_the_held_messages_that_its_leader_lacks(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, damaged = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, HELD, "g")
+        await interleave(cluster.nodes[first], 20, jobs=10)
+        position = cluster.nodes[first].state.queues.first_position("jobs", 0, 0)
+        for each in (name, first):
+            await restart(cluster, foreign, [each], True)
+            await trim_alone(foreign, cluster.nodes[each])
+        await restart(cluster, foreign, [name, first, damaged], "unneeded")
+        flip_byte(path := Path(cluster.configs[damaged].group.data_dir, "log", f"{0:020d}"), position)
+        assert not cluster.nodes[damaged].group.is_intact([position])
+        await trio.sleep(90)  # longer than the group waits for a complete member
+        assert cluster.env.files.exists(str(path))
+
+
+async def test_a_lagging_member_keeps_its_messages_if_its_leader_has_yet_to_apply_their_hold(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, lagging = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, {}, "g")
+        await interleave(cluster.nodes[first], 1, jobs=5)
+        await cluster.nodes[lagging].state.checkpoints.save()
+        await cluster.kill(lagging)
+        await interleave(cluster.nodes[first], 20, events=10)
+        await cluster.kill(first)
+        await trim_alone(foreign, cluster.nodes[name])
+        foreign.clear()
+        complete = await cluster.start(first)
+        await after_scans(lambda: complete.group.is_ready_leader)
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        await restart(cluster, foreign, [name, lagging], "unneeded")
+        assert "jobs" not in cluster.nodes[name].state.holds
+        await trio.sleep(90)  # longer than the group waits for a complete member
+        assert cluster.nodes[lagging].state.queues.offsets_of("jobs", 0) == (0, 5)
+        await cluster.start(first)
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=200)
+        assert len(await finish_all(mq, "g")) == 5

@@ -140,3 +140,35 @@ async def test_a_restart_does_not_confirm_a_wrong_clock(tmp_path, brokers):
             await store(cluster.nodes[await cluster.leader()], "filler", 1)
             await trio.sleep(SCANS_S)
             assert first_offsets(cluster) == {0}
+
+
+@pytest.mark.parametrize(("brokers", "wrong"), [(1, ["n0"]), (3, ["n0"]), (3, ["n1", "n2"]), (3, ["n0", "n1", "n2"])])
+async def test_clocks_that_gain_a_part_of_the_retention_time_in_a_restart_expire_nothing(tmp_path, brokers, wrong):
+    async with whole_cluster(tmp_path, brokers) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": RESERVE_S / 3600})
+        await lead(cluster, "n0")
+        await mq.send("jobs", "older")
+        expires_at = trio.current_time() + RESERVE_S
+        await trio.sleep(15)
+        await mq.send("other", "newest")
+        for name in wrong:
+            await restart(cluster, name, 70_000)
+        await lead(cluster, "n0")
+        await trio.sleep_until(expires_at - 2)
+        assert first_offsets(cluster) == {0}
+        await trio.sleep(SCANS_S)
+        assert first_offsets(cluster) == {1}, "expiry continues"
+
+
+async def test_a_restart_does_not_confirm_a_clock_that_was_set_while_the_node_ran(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": 24})
+        await mq.send("jobs", "fresh")
+        wall_ms = cluster.env.clock.wall_ms
+        monkeypatch.setattr(type(cluster.env.clock), "wall_ms", lambda _clock: wall_ms() + 200 * HOUR_MS)
+        for _ in range(3):
+            await store(cluster.nodes[await cluster.leader()], "filler", 1)
+            await trio.sleep(SCANS_S)
+            assert first_offsets(cluster) == {0}
+            await cluster.kill("n0")
+            await cluster.start("n0")
