@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import trio
@@ -338,12 +338,12 @@ class RaftGroup:
             driver.damaged(error)  # the group repairs itself; the caller must not fail because of it
             return None
 
-    def is_intact(self, positions: Sequence[int]) -> bool:
+    def is_intact(self, positions: Iterable[int]) -> bool:
         """Return whether the entries at `positions` still match their checksums. If not, the log is repaired."""
         if (driver := self._driver) is None:
             return False
         try:
-            driver.store.recheck(positions, driver.store.durable_index)  # later entries have never left memory
+            driver.store.recheck(positions, min(driver.applier.applied_index, driver.store.written_index))
         except LogDamaged as error:
             driver.damaged(error)
             return False

@@ -5,7 +5,7 @@ Tag filters read only the queue's index (ConsumeQueue). SQL92 filters read messa
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from broker.sql92.filters import Filter
@@ -71,12 +71,13 @@ class PropertyScan:
         messages_max: int,
         bytes_max: int,
         segment_bytes: int,
-        log_position: int = 0,
+        log_position: int,
+        is_intact: Callable[[Iterable[int]], bool],
     ) -> None:
         """Prepare a scan with the filter `wanted`.
 
         `units` holds the ConsumeQueue entries of the messages to scan. The first entry has queue offset `offset`.
-        Before `log_position`, the bytes between two messages may be gone.
+        Before `log_position`, the bytes between two messages may be gone. `is_intact` verifies log positions.
         """
         self._filter = wanted
         self._units = list(UNIT.iter_unpack(units))
@@ -84,6 +85,7 @@ class PropertyScan:
         self._bytes_max = bytes_max
         self._segment_bytes = segment_bytes
         self._log_position = log_position
+        self._is_intact = is_intact
         self._done = 0
         """Number of messages evaluated so far."""
         self._range_end = 0
@@ -123,33 +125,35 @@ class PropertyScan:
     def run(self, read: Callable[[int, int], bytes | None]) -> bool:
         """Filter the messages that have not been scanned yet, reading them from the log with `read(position, size)`.
 
-        Return True when finished, or False as soon as `read` returns None.
+        Return True when finished, or False as soon as a range is missing or damaged.
         """
         while (part := self.next_range()) is not None:
-            data = read(*part)
-            if data is None:
+            if not self.feed(read(*part)):
                 return False
-            self.feed(data)
         return True
 
-    def feed(self, data: bytes) -> None:
-        """Evaluate the filter on the messages in the range that `next_range` returned."""
+    def feed(self, data: bytes | None) -> bool:
+        """Filter the range that `next_range` returned. Return False instead if it is missing or damaged."""
+        units = self._units[self._done : self._range_end]
+        if data is None or not self._is_intact([unit[0] for unit in units]):
+            return False
         self._bytes_left -= max(len(data), _GAP_MAX)
         base = self._units[self._done][0]
         view = memoryview(data)
-        for position, size, _code in self._units[self._done : self._range_end]:
+        for position, size, _code in units:
             start = position - base
             end = start + size
             if self._filter.matches(data, properties_start(data, start), end):
                 if self.found and self.nbytes + size > self._bytes_max:
                     self._is_full = True
-                    return
+                    break
                 self.found.append(view[start:end])
                 self.nbytes += size
                 self._is_full = len(self.found) == self._messages_max
             self._done += 1
             if self._is_full:
-                return
+                break
+        return True
 
 
 def units_scanned(wanted: Filter) -> int:

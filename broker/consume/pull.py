@@ -46,7 +46,7 @@ from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, UNIT_BYTES, Ranges, bytes_of_messages, ranges_of
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
-from quorate.remoting.codes import PERM_READ, SQL92
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, SQL92
 from quorate.runtime.boundaries import Boundary
 from quorate.runtime.env import Buffer
 
@@ -83,6 +83,8 @@ class PullRequest(Struct, gc=False):
     is_lite: bool = False
     has_reported_filter: bool = False
     """Whether `expression` was taken from a heartbeat, which a later one may replace while the pull waits."""
+    has_unknown_tags: bool = False
+    """Whether the client may filter by tags that it has yet to report."""
 
 
 class PullStatus(IntEnum):
@@ -270,6 +272,22 @@ class PullService:
         """Like `fetch`, for a pull of `principal` that has waited elsewhere. Its rights are checked again."""
         self._resume(_Pull(caller, request, done, zero_copy, principal), request.offset)
 
+    def must_verify(self, request: PullRequest) -> bool:
+        """Return whether a valid pull verifies even the messages that it finds in memory.
+
+        Only an unfiltered pull of an ordinary topic does not, because that would cost about as much as sending them.
+        """
+        return (
+            request.has_unknown_tags
+            or tag_hashes(request.expression) is not None
+            or request.topic in self._state.holds
+            or request.topic.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
+        )
+
+    def are_intact(self, units: bytes) -> bool:
+        """Verify the messages of the ConsumeQueue entries `units`, which should be in the page cache."""
+        return self._raft.is_intact([unit[0] for unit in UNIT.iter_unpack(units)])
+
     def seconds_to_wait(self, wait_ms: int | None) -> float | None:
         """Return how long a pull that asks for `wait_ms` waits for a message, or None if it does not wait."""
         if wait_ms is not None and not self._settings.long_polling_enable:
@@ -409,7 +427,7 @@ class PullService:
         if group.version_known_of(pull.caller, request.topic) < request.subscription_version:
             if is_tag_type(request.expression_type) and is_tag_type(subscription.expression_type):
                 # The newer subscription may have other tags. Clients check tags themselves, so filter nothing.
-                request.expression = ALL
+                request.expression, request.has_unknown_tags = ALL, True
                 return None
             # Clients do not evaluate SQL92, and the older expression could skip messages that the newer one matches.
             return _NOT_LATEST
@@ -558,16 +576,15 @@ class PullService:
                 pull.done(self._empty(pull, PullStatus.RETRY, "NO_MATCHED_MESSAGE", next_offset))
                 return
             mapped = zero_copy.map(units, is_hot) if zero_copy is not None else None
-        count = len(units) // UNIT_BYTES
-        if mapped is not None or (is_hot and zero_copy is not None and zero_copy.can_defer(nbytes)):
-            pull.done(self._found(pull, next_offset, count, nbytes, (), units))
-            return
-        ranges = ranges_of(units)
-        parts = self._read_from_memory(ranges, nbytes, is_hot=is_hot)
-        if parts is not None:
-            pull.done(self._found(pull, next_offset, count, nbytes, parts))
+        is_zero_copy = mapped is not None or (is_hot and zero_copy is not None and zero_copy.can_defer(nbytes))
+        parts = () if is_zero_copy else self._read_from_memory(ranges_of(units), nbytes, is_hot=is_hot)
+        if parts is None:
+            self._read_later(pull, partial(self._read_cold, pull, units, next_offset))
+        elif self.must_verify(request) and not self.are_intact(units):
+            pull.done(LOG_UNAVAILABLE)
         else:
-            self._read_later(pull, partial(self._read_cold, pull, ranges, next_offset, count, nbytes))
+            count = len(units) // UNIT_BYTES
+            pull.done(self._found(pull, next_offset, count, nbytes, parts, units if is_zero_copy else b""))
 
     def _select(
         self, pull: _Pull, units: bytes, codes: frozenset[int] | None, messages_max: int, bytes_max: int
@@ -631,9 +648,9 @@ class PullService:
         units = self._queues.units(request.topic, request.queue_id, request.offset, units_scanned(sql92))
         if self._is_far_behind(UNIT.unpack_from(units)[0]):
             messages_max, bytes_max = min(messages_max, COLD_MESSAGES_MAX), COLD_BYTES_MAX
-        segment_bytes = self._state.config.group.segment_bytes
+        raft, segment_bytes = self._raft, self._state.config.group.segment_bytes
         return PropertyScan(
-            sql92, units, request.offset, messages_max, bytes_max, segment_bytes, self._raft.log_position
+            sql92, units, request.offset, messages_max, bytes_max, segment_bytes, raft.log_position, raft.is_intact
         )
 
     def _has_match(self, request: PullRequest, sql92: Filter, parked: Parked) -> bool:
@@ -671,20 +688,18 @@ class PullService:
         except trio.WouldBlock:
             pull.done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many pulls wait for the disk"))
 
-    async def _read_cold(
-        self, pull: _Pull, ranges: Ranges, next_offset: int, count: int, nbytes: int
-    ) -> PullResult | Failure:
-        data = await self._raft.read_cold_parts(ranges)
-        return self._unreadable(pull) if data is None else self._found(pull, next_offset, count, nbytes, [data])
+    async def _read_cold(self, pull: _Pull, units: bytes, next_offset: int) -> PullResult | Failure:
+        data = await self._raft.read_cold_parts(ranges_of(units))
+        if data is None or not self.are_intact(units):
+            return self._unreadable(pull)
+        return self._found(pull, next_offset, len(units) // UNIT_BYTES, len(data), [data])
 
     async def _scan_cold(self, pull: _Pull, scan: PropertyScan) -> PullResult | Failure:
         while (part := scan.next_range()) is not None:
-            data = await self._raft.read_cold(*part)
-            if data is None:
+            if not scan.feed(await self._raft.read_cold(*part)):
                 if scan.found:
                     break
                 return self._unreadable(pull)
-            scan.feed(data)
         return self._scanned(pull, scan)
 
     # ------------------------------------------------------------------------------------------------------ results

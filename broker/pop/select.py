@@ -279,11 +279,9 @@ class Selector:
 
     def _select_by_sql92(self, selection: Selection, wanted: Filter, messages_max: int, bytes_max: int) -> None:
         units = self._queues.units(selection.topic, selection.queue_id, selection.next_offset, units_scanned(wanted))
-        segment_bytes = self._state.config.group.segment_bytes
-        scan = PropertyScan(
-            wanted, units, selection.next_offset, messages_max, bytes_max, segment_bytes, self._state.raft.log_position
-        )
-        if not scan.run(self._state.raft.read_cached) and not scan.found:
+        raft, limits = self._state.raft, (messages_max, bytes_max, self._state.config.group.segment_bytes)
+        scan = PropertyScan(wanted, units, selection.next_offset, *limits, raft.log_position, raft.is_intact)
+        if not scan.run(raft.read_cached) and not scan.found:
             raise DiskNeeded(scan, selection, self._batcher.next_offset(*selection.queue))
         self._add_matches(selection, scan)
 
@@ -298,12 +296,10 @@ class Selector:
         selection, scan, queue = needed.selection, needed.scan, needed.queue
         try:
             while not scan.found and (part := scan.next_range()) is not None:
-                data = await self._state.raft.read_cold(*part)
-                if data is None:
+                if not scan.feed(await self._state.raft.read_cold(*part)):
                     if self._state.reader.is_damaged(part[0]):
                         raise LogUnreadable
                     return None
-                scan.feed(data)
         finally:
             self._batcher.busy_queues.discard(queue)
         is_reset = queue[:2] in self._resets.in_progress or self._resets.get(*queue) is not None

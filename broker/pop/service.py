@@ -449,6 +449,10 @@ class PopService:
 
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
+        # Damage ends this node's leadership, so messages that it has taken by then might lose an attempt.
+        if not all(self._is_intact(each) for each in selections if self._state.raft.is_hot(each.messages[0][1])):
+            pop.done(LOG_UNAVAILABLE)
+            return
         self._rates.charge(request.group, sum(len(selection.messages) for selection in selections))
         self._state.holds.popping[id(selections)] = [
             Hold(each.messages[0][1], each.topic, each.group, each.queue_id, each.start) for each in selections
@@ -519,10 +523,13 @@ class PopService:
 
     def _read(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
         data = [self._read_cached(selection) for selection in selections]
-        if all(map(all, data)):
+        if all(map(all, data)) and all(map(self._is_intact, selections)):
             self._deliver(pop, selections, data, pop_ms)
         elif not self._jobs.start(partial(self._read_cold, pop, selections, pop_ms), pop.done, pop.caller.peer_text):
             pop.done(_DISK_BUSY)
+
+    def _is_intact(self, selection: Selection) -> bool:
+        return self._state.raft.is_intact([message[1] for message in selection.messages])
 
     def _read_cached(self, selection: Selection) -> list[bytes | None]:
         """Return the stored records of the selected messages, with None for each one that is not in memory."""
@@ -539,14 +546,15 @@ class PopService:
         failure = MESSAGES_REMOVED
         for selection in selections:
             joined = await raft.read_cold_parts(selection.ranges)
-            records = [] if joined is None else selection.split(joined)
+            records, is_damaged = [] if joined is None else selection.split(joined), False
             for position, size in selection.ranges if joined is None else ():  # retention may have deleted only some
                 records.append(await raft.read_cold(position, size))
-                if records[-1] is None and self._state.reader.is_damaged(position):
-                    key, batch, _next = selection.opened(pop_ms, 0)
-                    self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
-                    records, failure = [None] * len(selection.messages), LOG_UNAVAILABLE
+                if is_damaged := records[-1] is None and self._state.reader.is_damaged(position):
                     break
+            if is_damaged or not self._is_intact(selection):
+                key, batch, _next = selection.opened(pop_ms, 0)
+                self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
+                records, failure = [None] * len(selection.messages), LOG_UNAVAILABLE
             data.append(records)
         self._deliver(pop, selections, data, pop_ms, failure)
 

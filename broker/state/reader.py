@@ -139,6 +139,8 @@ class MessageReader:
                 head = await raft.read_cold(missing.physical_offset, missing.nbytes)
                 if head is None and (not raft.is_serving or missing.physical_offset >= raft.first_position):
                     return False
+                if not raft.is_intact([missing.physical_offset]):
+                    return False
                 # A message that was trimmed meanwhile counts as older than any time.
                 known[missing.physical_offset] = -1 if head is None else store_timestamp_of(head)
             try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -59,6 +59,9 @@ class Log(Protocol):
     async def read_cold(self, physical_offset: int, nbytes: int) -> bytes | None:
         """Read from the log in a thread. Return None if the bytes are unavailable."""
 
+    def is_intact(self, positions: Iterable[int]) -> bool:
+        """Return whether the entries at these positions match their checksums."""
+
     async def read_retained(self, position: int, end: int) -> tuple[list[Range], int] | None:
         """Return the next messages that compaction has kept, and the position at which to continue."""
 
@@ -103,6 +106,8 @@ async def read_records(log: Log, start: int, end: int, visit: Visitor) -> bool:
             if data is not None:
                 break
         else:
+            return False
+        if not log.is_intact(range(position, stop, HEAD_BYTES)):  # or a wrong tag would outlast the repair of the log
             return False
         held += data
         position = stop

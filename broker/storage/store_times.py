@@ -89,6 +89,11 @@ def search_by_time(
             low = middle + 1
         else:
             high = middle
+    if low > queue.min_offset and queues.log is not None:
+        # Store times never decrease, so only a corrupt time of this message can make the result skip any.
+        position = queues.files.unit(queue, low - 1)[0]
+        if not queues.log.is_intact([position]):
+            raise NotCached(position, STORE_TIMESTAMP_END)
     if not upper:
         return low
     return low - 1 if low > queue.min_offset else 0

@@ -377,7 +377,8 @@ class TimerService:
             async def read() -> None:
                 while cold:
                     number = cold.pop()
-                    found[number] = await raft.read_cold(*units[number][:2])
+                    data = await raft.read_cold(*units[number][:2])
+                    found[number] = data if raft.is_intact(units[number][:1]) else None
 
             async with trio.open_nursery() as nursery:
                 for _ in range(min(_COLD_READERS, len(cold))):

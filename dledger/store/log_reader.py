@@ -5,7 +5,7 @@ Positions before the first segment are read from the retained files, which have 
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,7 +24,7 @@ from dledger.store.recovery import RecoveredLog
 from dledger.store.retained import BLOCK_BYTES, Range, RetainedDamaged, RetainedFiles
 from dledger.store.rows import ROW_BYTES, Row, marked_rows, row_of, suppress_disk_full, unpack_row
 from dledger.store.segments import Segment, read_around
-from dledger.store.verify import CHUNK_BYTES, chunks_of, is_verified, verify_chunks
+from dledger.store.verify import CHUNK_BYTES, chunks_of, intact_bytes, is_verified, verify_chunks
 from quorate.runtime.env import Buffer, Env, File
 from quorate.runtime.fd_cache import UNREADABLE, Replaced, view_of
 from quorate.runtime.files import join_parts
@@ -37,8 +37,8 @@ CHUNKS_ON_LOOP_MAX = 2
 """The maximum number of 1 MiB chunks whose checksums one read may verify on the event loop. Verifying this many takes a
 few milliseconds if they are in the page cache."""
 RECHECKED_SECONDS = 1.0
-"""How long `recheck` trusts its last result, so that the messages of one entry do not each verify all of it."""
-_RECHECKED_BYTES = 16 * 1024
+"""How long `recheck` trusts a result, so that the messages of one entry do not each verify all of it."""
+_RECHECKED_BYTES = 64 * 1024
 _WALK_BYTES = 1 << 20
 AHEAD_BYTES = 1 << 20
 """The number of bytes to prefetch after a consumer's read from disk, since the consumer will ask for the following
@@ -58,7 +58,9 @@ class LogReader:
         self.faults = recovered.faults
         """The ranges that recovery found damaged. They cannot be read, and a log with faults must not be served."""
         self.scrubbed_chunks = 0
-        self._rechecked, self._rechecked_until = range(0), 0.0
+        self._rechecked: list[int] = []
+        """The start and the end of each range that `recheck` trusts, ascending."""
+        self._rechecked_until = 0.0
         self._base = recovered.base
         self._segments = recovered.segments
         self.cached_from = 0
@@ -308,18 +310,46 @@ class LogReader:
 
         A segment is otherwise verified only before its first use, whereas retained files are at every read.
         """
-        now, end = self._env.clock.monotonic(), self.end_of(last_index)
-        for position in sorted(positions):
-            if self.first_position <= position < end and not (
-                position in self._rechecked and now < self._rechecked_until
-            ):
-                low = self._by_base[position - position % self._segment_bytes].first_index
-                high = self._last_of(self._number_of(low), last_index)
-                entries = self._read_entries(
-                    bisect_right(range(high), position, low, key=self.end_of), _RECHECKED_BYTES
-                )
-                self._rechecked = range(entries[0].position, entries[-1].end)
-                self._rechecked_until = now + RECHECKED_SECONDS
+        bounds, start, stop = self._rechecked, 0, self.first_position
+        if (now := self._env.clock.monotonic()) >= self._rechecked_until:
+            bounds.clear()
+            self._rechecked_until = now + RECHECKED_SECONDS
+        for position in positions:
+            if start <= position < stop:
+                continue
+            if (at := bisect_right(bounds, position)) % 2:
+                start, stop = bounds[at - 1], bounds[at]
+            elif self.first_position <= position < (end := self.end_of(last_index)):
+                start, stop = self._recheck_from(self._index_at(position, last_index), end)
+                if stop <= position:  # in the padding after a segment's last entry
+                    stop = position - position % self._segment_bytes + self._segment_bytes
+                low, high = bisect_left(bounds, start), bisect_right(bounds, stop)
+                bounds[low:high] = (start, stop)[low % 2 : 2 - high % 2]  # merged with the ranges that it touches
+
+    def _index_at(self, position: int, last_index: int) -> int:
+        """Return the first entry that ends after `position`, or else the last one of that segment."""
+        start = position - position % self._segment_bytes
+        low = self._by_base[start].first_index
+        high = self._last_of(self._number_of(low), last_index)
+        stop, steps = self.end_of(high), 0
+        while low < high and position < stop:
+            # Each step may read a row. Interpolating takes few steps, and halving bounds their number.
+            steps += 1
+            share = (position - start) / (stop - start) if steps % 4 else 0.5
+            index = min(low + int(share * (high + 1 - low)), high - 1)
+            if (end := self.end_of(index)) <= position:
+                low, start = index + 1, end
+            else:
+                high, stop = index, end
+        return high
+
+    def _recheck_from(self, index: int, end: int) -> tuple[int, int]:
+        """Verify entry `index`, and the small ones that follow it before `end`. Return the range that is intact."""
+        row, segment = self._recent.get(index) or self._row(index), self._segment_of(index)
+        stop = max(row.end, min(row.position + _RECHECKED_BYTES, end, segment.end))
+        data, _ = read_around(segment.file, stop - row.position, row.position - segment.base)
+        nbytes = intact_bytes(data, row.head_crc) or len(self._read_entries(index, 1)[0].frame)  # reports the damage
+        return row.position, row.position + nbytes
 
     def read_parts(self, parts: Sequence[tuple[int, int]], nbytes: int) -> bytes | None:
         """Like `read`, but concatenate several (position, size) ranges, given in ascending order. `nbytes` is their

@@ -3,11 +3,14 @@ segments, which keeps startup fast."""
 
 from __future__ import annotations
 
-from dledger.core.types import HEADER_BYTES
+from contextlib import suppress
+
+from dledger.core.types import HEADER_BYTES, BadFrame, parse_entry
 from dledger.store.faults import EntryDamaged, FaultyRange
 from dledger.store.rows import ROW_BYTES, Row, read_row
 from dledger.store.segments import Segment
 from dledger.store.walk import READ_AHEAD, FrameReader
+from quorate._native import hot
 
 CHUNK_BYTES = READ_AHEAD
 
@@ -19,6 +22,20 @@ def chunks_of(offset: int, nbytes: int) -> tuple[int, int]:
 
 def is_verified(segment: Segment, first: int, last: int) -> bool:
     return segment.unverified is None or not any(segment.unverified[first : last + 1])
+
+
+def intact_bytes(data: bytes, head_crc: int) -> int:
+    """Return the length of the chain of intact frames with which `data` begins. The first must have `head_crc`."""
+    if hot is not None:
+        return hot.intact_bytes(data, head_crc)
+    at = 0
+    with suppress(BadFrame):
+        while True:
+            entry = parse_entry(data, at, is_copied=False)
+            if (entry.prev_crc if at else entry.head_crc) != head_crc:
+                break
+            at, head_crc = at + len(entry.frame), entry.head_crc
+    return at
 
 
 def verify_chunks(segment: Segment, first: int, last: int, end: int) -> None:

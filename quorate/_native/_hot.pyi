@@ -49,6 +49,9 @@ def decode_messages(
     `bytes_to_host`.
     """
 
+def intact_bytes(data: bytes, head_crc: int) -> int:
+    """Equivalent to `dledger.store.verify.intact_bytes`."""
+
 def join_frame(header: bytes, parts: list[Any], body_len: int) -> tuple[bytes, int]:
     """Join a header and body parts into a log entry's frame with both checksums. Return it and the header's CRC."""
 

@@ -7,6 +7,7 @@
 #define FRAME_VERSION 1
 #define HEAD_CRC_AT 4
 #define BODY_CRC_AT 8 /* the header's own checksum covers the bytes from here on */
+#define PREV_CRC_AT 12
 #define STEP_BYTES 16384 /* small enough to be still in the cache when it is checksummed */
 
 static void write_crc(uint8_t *at, uint32_t crc)
@@ -78,19 +79,44 @@ PyObject *join_frame(PyObject *Py_UNUSED(module), PyObject *args)
     return Py_BuildValue("(NI)", frame, (unsigned int)crc);
 }
 
+/* Return the length of a frame, or 0 if it is incomplete or corrupt. */
+static uint64_t verified_length(const uint8_t *frame, const uint8_t *end)
+{
+    if (end - frame < FRAME_HEADER_BYTES)
+        return 0;
+    uint64_t body_length = read_little(frame + 40, 4), length = FRAME_HEADER_BYTES + body_length;
+    int is_intact = read_little(frame, 4) == FRAME_MAGIC && read_little(frame + 56, 2) == FRAME_VERSION
+        && length <= (uint64_t)(end - frame)
+        && crc32_of(frame + BODY_CRC_AT, FRAME_HEADER_BYTES - BODY_CRC_AT, 0) == read_little(frame + HEAD_CRC_AT, 4)
+        && crc32_of(frame + FRAME_HEADER_BYTES, body_length, 0) == read_little(frame + BODY_CRC_AT, 4);
+    return is_intact ? length : 0;
+}
+
+PyObject *intact_bytes(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    const uint8_t *data;
+    Py_ssize_t nbytes, at = 0, length;
+    unsigned int crc;
+    if (!PyArg_ParseTuple(args, "y#I", &data, &nbytes, &crc))
+        return NULL;
+    for (; (length = verified_length(data + at, data + nbytes)); at += length) {
+        if (read_little(data + at + (at ? PREV_CRC_AT : HEAD_CRC_AT), 4) != crc)
+            break;
+        crc = read_little(data + at + HEAD_CRC_AT, 4);
+    }
+    return PyLong_FromSsize_t(at);
+}
+
 PyObject *read_entry(const uint8_t **at, const uint8_t *end, PyObject *type)
 {
     const uint8_t *frame = *at;
-    if (end - frame < FRAME_HEADER_BYTES)
+    unsigned long long length = verified_length(frame, end);
+    if (!length)
         return NULL;
-    unsigned long long magic = read_little(frame, 4), head_crc = read_little(frame + HEAD_CRC_AT, 4),
-        body_crc = read_little(frame + BODY_CRC_AT, 4), prev_crc = read_little(frame + 12, 4), index = read_little(frame + 16, 8),
-        term = read_little(frame + 24, 8), position = read_little(frame + 32, 8), body_length = read_little(frame + 40, 4),
-        count = read_little(frame + 44, 2), kind = frame[46], commit_hint = read_little(frame + 48, 8),
-        version = read_little(frame + 56, 2), length = FRAME_HEADER_BYTES + body_length;
-    if (magic != FRAME_MAGIC || version != FRAME_VERSION || length > (uint64_t)(end - frame) || position > INT64_MAX
-        || crc32_of(frame + BODY_CRC_AT, FRAME_HEADER_BYTES - BODY_CRC_AT, 0) != head_crc
-        || crc32_of(frame + FRAME_HEADER_BYTES, body_length, 0) != body_crc)
+    unsigned long long head_crc = read_little(frame + HEAD_CRC_AT, 4), prev_crc = read_little(frame + PREV_CRC_AT, 4),
+        index = read_little(frame + 16, 8), term = read_little(frame + 24, 8), position = read_little(frame + 32, 8),
+        count = read_little(frame + 44, 2), kind = frame[46], commit_hint = read_little(frame + 48, 8);
+    if (position > INT64_MAX)
         return NULL;
     *at += length;
     return PyObject_CallFunction(type, "KKKKKKy#KKK", index, term, position, position + length, kind, count, frame,

@@ -235,6 +235,7 @@ static PyMethodDef methods[] = {
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
     {"decode_messages", decode_messages, METH_VARARGS, "See _hot.pyi."},
+    {"intact_bytes", intact_bytes, METH_VARARGS, "See _hot.pyi."},
     {"join_frame", join_frame, METH_VARARGS, "See _hot.pyi."},
     {"map_messages", map_messages, METH_VARARGS, "See _hot.pyi."},
     {"pick_units", pick_units, METH_VARARGS, "See _hot.pyi."},

@@ -19,7 +19,7 @@
 #define COPIED_BYTES 65536 /* a TLS client's responses are sent once they are larger */
 
 /* The first items of a `CachedPull`. */
-enum { CACHED_QUEUE, CACHED_MESSAGES_MAX, CACHED_SIGNATURE, CACHED_CODES, CACHED_WAIT, CACHED_ITEMS };
+enum { CACHED_QUEUE, CACHED_MESSAGES_MAX, CACHED_SIGNATURE, CACHED_CODES, CACHED_WAIT, CACHED_VERIFY, CACHED_ITEMS };
 
 /* The cache key: a pull's header without its three varying numbers and its signature. */
 typedef struct {
@@ -307,10 +307,23 @@ static int copy_response(Client *client, PyObject *head, PyObject *mapped)
     return is_copied;
 }
 
+/* Return whether the selected messages pass `verify`, which may be None. Returns 0 on error too. */
+static int are_intact(PyObject *verify, const Choice *choice)
+{
+    if (verify == Py_None)
+        return 1;
+    PyObject *result = PyObject_CallFunction(verify, "y#", choice->units, (Py_ssize_t)(choice->count * UNIT_BYTES));
+    int is_true = result == Py_True;
+    Py_XDECREF(result);
+    return is_true;
+}
+
 /* Send or copy a response, and add `note` to the results. Returns 0 if nothing was sent, and on error. */
-static int respond(Service *service, Client *client, PyObject *note, const Pull *pull, const Choice *choice)
+static int respond(Service *service, Client *client, PyObject *note, const Pull *pull, const Choice *choice, PyObject *verify)
 {
     const Stretch *log = choice->count ? find_stretch(service, choice) : NULL;
+    if (log && !are_intact(verify, choice))
+        return 0;
     PyObject *head = log || !choice->count ? head_of(pull, choice, service->head_end) : NULL;
     Response response = {head, choice->units, choice->count};
     PyObject *mapped = head && log ? map_response(log->view, &response, log->base, choice->end) : NULL;
@@ -354,7 +367,9 @@ static int serve_pull(Service *service, Client *client, Input *input)
     int must_wait = pull.offset == choice.high && PyTuple_GET_ITEM(known, CACHED_WAIT) != Py_None;
     PyObject *note = Py_BuildValue("(OOLLLLL)", client->client, known, (long long)pull.opaque, (long long)pull.offset,
         (long long)key.numbers[COMMIT_OFFSET], (long long)(must_wait ? -1 : choice.count), (long long)choice.nbytes);
-    int is_served = note && (must_wait ? !PyList_Append(service->served, note) : respond(service, client, note, &pull, &choice));
+    PyObject *verify = PyTuple_GET_ITEM(known, CACHED_VERIFY);
+    int is_served = note
+        && (must_wait ? !PyList_Append(service->served, note) : respond(service, client, note, &pull, &choice, verify));
     Py_XDECREF(note);
     Py_DECREF(choice.held);
     if (is_served)

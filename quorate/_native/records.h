@@ -239,6 +239,7 @@ PyObject *build_pull_response(PyObject *module, PyObject *args);
 PyObject *cut_frames(PyObject *module, PyObject *args);
 PyObject *decode_messages(PyObject *module, PyObject *args);
 int prepare_messages(void);
+PyObject *intact_bytes(PyObject *module, PyObject *args);
 PyObject *join_frame(PyObject *module, PyObject *args);
 PyObject *map_messages(PyObject *module, PyObject *args);
 int add_mapped(PyObject *module);

@@ -9,6 +9,7 @@ import trio
 
 import quorate
 from broker.state.topics import HALF_TOPIC
+from broker.storage.queue_repair import read_records
 from quorate._admin.search import MessageQuery, MessageSearch
 from quorate._consume.pop import pop
 from quorate.grpc import messages as pb
@@ -286,3 +287,48 @@ async def test_a_task_that_has_rotted_outside_the_page_cache_is_delivered_intact
             monkeypatch.setattr(leader.group, name, lambda *_, **__: None)
         async with mq.subscribe("jobs", group="g", pop=pop, filter="mailtag") as inbox:
             assert (await receive(inbox, within_s=60)).body == b"payload"
+
+
+@pytest.mark.parametrize("options", [{}, {"pop": True}, {"pop": True, "orderly": True}], ids=str)
+@pytest.mark.parametrize(
+    ("attributes", "expression"),
+    [(WORK, "*"), (WORK, "mailtag"), ({}, "mailtag"), ({}, quorate.Sql("TAGS = 'mailtag'"))],
+)
+async def test_a_message_that_is_corrupt_in_the_page_cache_is_delivered_intact(
+    tmp_path, attributes, expression, options
+):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, attributes, "g")
+        await mq.send("jobs", "payload", tag="mailtag")
+        await flip_bit_in_segment(cluster.nodes[await cluster.leader()], lambda content: content.index(b"mailtag"))
+        async with mq.subscribe("jobs", group="g", filter=expression, **options) as inbox:
+            message = await receive(inbox, within_s=20)
+            assert (message.tag, message.reconsume_times) == ("mailtag", 0)
+
+
+async def test_a_corrupt_store_time_moves_no_search_past_its_message(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        began_ms = cluster.env.clock.wall_ms()
+        await send_all(mq)
+        leader = cluster.nodes[await cluster.leader()]
+        await flip_bit_in_segment(leader, lambda _: leader.state.queues.first_position("audit", 0, DAMAGED) + 58)
+        with suppress(quorate.QuorateError):
+            assert await mq.pull_consumer("g").search(QUEUE, began_ms) == 0
+
+
+async def test_no_index_is_rebuilt_from_a_corrupt_message(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await mq.send("jobs", "payload", tag="mailtag")
+        await flip_bit_in_segment(node := cluster.nodes["n0"], lambda content: content.index(b"mailtag"))
+        assert not await read_records(node.group, 0, node.group.committed_position, lambda *_: None)
+
+
+async def test_a_due_message_that_is_corrupt_on_the_disk_is_delivered_intact(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "payload", delay=5)
+        leader = cluster.nodes[await cluster.leader()]
+        await flip_bit_in_segment(leader, lambda content: content.index(b"payload"))
+        monkeypatch.setattr(leader.group, "read_cached", lambda *_: None)
+        await trio.sleep(10)
+        assert await finish_all(mq, "g") == [b"payload"]

@@ -148,6 +148,9 @@ class TimedLog:
         struct.pack_into(">q", head, 56, self.times[physical_offset // 100])
         return memoryview(bytes(head))[:nbytes]
 
+    def is_intact(self, _positions: list[int]) -> bool:
+        return True
+
 
 def filled(tmp_path: Path, count: int, *, file_units: int = 10, flush_bytes: int = 80) -> tuple[QueueTable, QueueState]:
     table = QueueTable(RealFiles(), str(tmp_path), file_units=file_units, flush_bytes=flush_bytes, open_files=2)

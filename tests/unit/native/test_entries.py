@@ -8,6 +8,7 @@ import pytest
 
 from dledger.core import types
 from dledger.core.types import BODY_BYTES_MAX, Entry, frame_entry, parse_entry
+from dledger.store import verify
 from quorate import _native as native
 from tests.support.env import needs_extension
 
@@ -28,6 +29,17 @@ def test_both_make_the_same_frame(seed: int, monkeypatch: pytest.MonkeyPatch) ->
     assert parse_entry(entry.frame) == entry
     monkeypatch.setattr(types, "hot", None)
     assert random_entry(seed) == entry
+
+
+@pytest.mark.parametrize("hot", [native.hot, None], ids=["c", "python"])
+def test_both_stop_at_the_first_corrupt_incomplete_or_foreign_frame(hot, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(verify, "hot", hot)
+    first = frame_entry(1, 1, 0, 1, 1, [b"first"], 0, 0)
+    data = first.frame + frame_entry(2, 1, first.end, 1, 1, [b"second"], first.head_crc, 0).frame
+    assert [verify.intact_bytes(data + first.frame, crc) for crc in (first.head_crc, 0)] == [len(data), 0]
+    for at in range(len(data)):
+        for damaged in (data[:at], *(data[:at] + bytes([data[at] ^ bit]) + data[at + 1 :] for bit in (1, 128))):
+            assert verify.intact_bytes(damaged, first.head_crc) == (0 if at < first.end else first.end)
 
 
 def test_memory_for_a_message_has_the_wanted_length() -> None:

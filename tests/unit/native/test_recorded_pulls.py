@@ -235,3 +235,18 @@ async def test_the_pull_after_a_redirect_ends_the_reset(tmp_path: Path, client: 
     rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"group": "CG", "topic": "T", "queueId": 0, "offset": 0})
     assert [remarks(client.pull(rig, [frame])) for _ in range(2)] == [["OFFSET_RESET"], ["FOUND"]]
     assert not rig.broker.offsets.resets
+
+
+@pytest.mark.parametrize("way", ["socket", "tls", "waiting"])
+async def test_a_cached_pull_with_a_filter_gets_no_corrupt_message(tmp_path: Path, client: Client, way: str) -> None:
+    pull = next(one for one in recorded_frames() if (one.kind, one.variant, one.is_signed) == ("pull", "ascii", False))
+    nodes = Nodes(tmp_path, client, [pull])
+    for _ in range(2):
+        assert remarks(nodes.pull(nodes.frames[0])) == ["FOUND"]
+    assert nodes.counts["immediate"]
+    for rig in nodes.rigs:
+        rig.group.is_intact = lambda _positions: False
+    if way == "waiting":
+        assert not nodes.pull(changed(nodes.frames[0], queueOffset=nodes.end))
+    (remark,) = remarks(nodes.send(TAGS["ascii"]) if way == "waiting" else nodes.pull(nodes.frames[0], way))
+    assert "cannot be read now" in remark
