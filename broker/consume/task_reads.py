@@ -37,6 +37,8 @@ class _Read:
     filter_hash: int
     start: int
     end: int
+    former_end: int
+    """How far the connection had come before this range."""
 
 
 class TaskReads:
@@ -75,7 +77,7 @@ class TaskReads:
         _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
         read = reads.get(caller.peer_text)
         if read is None or read.filter_hash != used or offset < read.start:
-            read = _Read(used, offset, offset)
+            read = _Read(used, offset, offset, max(read.end, read.former_end) if read else 0)
         read.end = max(read.end, offset)
         _put(reads, caller.peer_text, read, READERS_MAX)
         is_ahead = self.is_changing(key) and read.start > self._reached(key)
@@ -151,7 +153,10 @@ class TaskReads:
             # A client may commit on another connection than it pulls on.
             used = hash(str(reported.filters)) if own is None and reported else own
             if used == present and present in served.values():
-                return None
+                # Java's lite pull consumer repeats its former offset, while the new filter's tasks are only prefetched.
+                is_lite = connected is not None and connected.consume_type == "CONSUME_ACTIVELY"
+                may_be_stale = is_lite and any(offset <= each.former_end for each in reads.values())
+                return self._log([("tasks_read", *key, start, offset, None)] if may_be_stale else [])
             if used is not None or present not in served.values():
                 self._clients.changes += 1  # a pull that was cached before a rewind would leave no evidence
                 problem = f"group {group} now reads the work queue {topic} with another filter"

@@ -139,6 +139,20 @@ async def test_a_new_leader_serves_the_former_filter_only_once_the_present_one_h
             assert await inbox.receive(timeout=2 * ROLLBACK_S) is not None
 
 
+async def test_what_a_lite_pull_consumer_may_only_have_prefetched_with_its_new_filter_is_counted(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_tagged(mq, "video", "video", "mail")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        await member.pull(0)
+        await member.subscribe("mail||video")
+        await member.beat(consumeType="CONSUME_ACTIVELY")
+        assert await member.pull(3) == ResponseCode.PULL_OFFSET_MOVED
+        await member.pull(0)
+        assert await member.commit(3)  # it has consumed only the mail, and then crashes
+        assert await expired(mq) == {"g": 3}
+
+
 async def test_a_member_commits_only_what_it_has_been_served_with_its_new_filter(tmp_path):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g")
