@@ -6,7 +6,7 @@ Until all of them have responded once for a held topic, that topic keeps all of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +14,7 @@ import trio
 
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE, upgrade_problem
 from broker.service import Done, ErrorCode, Failure
+from broker.state.claims import ANY_TOPIC
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
@@ -36,6 +37,8 @@ PAUSE_PER_POLL: Final = 20
 JUST_DELETED_S: Final = 60.0
 """For this long, a deleted group is not learned again, because it is deleted from each Raft group in turn."""
 TOPICS_PER_ENTRY: Final = 1_000
+CLAIMS_PER_POLL: Final = 100
+"""The number of claimed topics that one poll asks about."""
 
 
 class Subscribed(Body):
@@ -54,6 +57,8 @@ class SubscribedList(Body):
     """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
     groups: Sequence[Subscribed] = ()
     is_draining: bool = False
+    unheld: Sequence[str] = ()
+    """Those of the request's `claimed` topics that are missing or not held."""
 
 
 class SubscriptionExchange:
@@ -72,13 +77,10 @@ class SubscriptionExchange:
         self._serial = 0
         self._serials: dict[str, int] = {}
         """The value of `_serial` at each group's latest new subscription."""
-        self._deletion_serial = 0
-        """Its value at the latest deletion of a topic, which may have ended a subscription of any group."""
         self._versions: dict[str, str] = {}
         """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
         self._deleted: dict[str, float] = {}
-        self._assumed: dict[str, float] = {}
-        """When a complete poll first showed no hold of each group that is assumed to have one."""
+        self._rng = state.env.rng("broker.subscriptions")
         self._new: set[str] = set()
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
         self.missing: set[str] = set()
@@ -87,7 +89,7 @@ class SubscriptionExchange:
         state.offsets.on_moving.append(self._offset_moving)
         state.on_groups_changed.append(self._groups_changed)
         state.on_topics_changed.append(self._topics_changed)
-        state.tables.holders_elsewhere.on_added.append(self._hold_renewed)
+        state.tables.claims.on_changed.append(lambda _group: self._wake_up.notify())
         state.on_role.append(lambda *_: self._poll_all())
 
     # --------------------------------------------------------------------------------------------------------- listing
@@ -103,7 +105,6 @@ class SubscriptionExchange:
             self._serial = self._serials[name] = self._serial + 1
             if self._state.groups.get(name) is None:
                 del self._serials[name]
-                self._assumed.pop(name, None)
                 self._deleted[name] = self._clock.monotonic()
 
     def was_just_deleted(self, group: str) -> bool:
@@ -113,15 +114,17 @@ class SubscriptionExchange:
     def version(self) -> str:
         return f"{self._state.raft.group_uuid} {self._state.term} {self._serial}"
 
+    def unheld(self, topics: Iterable[str]) -> list[str]:
+        holds = self._state.holds
+        return [each for each in topics if not (holds.topics if each == ANY_TOPIC else each in holds)]
+
     def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
         """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
         state, (leader, _, serial) = self._state, since[:200].rpartition(" ")
         known = int(serial) if leader == self.version.rpartition(" ")[0] and serial.isdecimal() else -1
-        known = known if known >= self._deletion_serial else -1
         for group in page.take(state.groups.names.after(page.after)) if known != self._serial else ():
             config = state.groups.get(group) if self._serials.get(group, 0) > known else None
-            if config is not None:  # even without topics, so that its hold ends in the other Raft groups
-                topics = list(filter(self._is_subscribable, state.offsets.topics_of(group)))
+            if config is not None and (topics := list(filter(self._is_subscribable, state.offsets.topics_of(group)))):
                 add(Subscribed(config=config, topics=topics, held=[each for each in topics if each in state.holds]))
             yield
 
@@ -130,16 +133,12 @@ class SubscriptionExchange:
     def _topics_changed(self, names: list[str]) -> None:
         if deleted := {name for name in names if self._state.topics.get(name) is None}:
             self._new -= deleted
-            self._serial = self._deletion_serial = self._serial + 1
             self._versions = {}  # others may still hold them
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
             self._serial += 1  # their hold may have changed
             self._serials |= {group: self._serial for name in names for group in self._state.holds.subscribers(name)}
             self._poll_all()
-
-    def _hold_renewed(self, group: str) -> None:
-        self._assumed.pop(group, None)
 
     def _poll_all(self) -> None:
         self._versions = {}
@@ -153,9 +152,9 @@ class SubscriptionExchange:
                 await self._wake_up.wait()
             begun_s = clock.monotonic()
             self._deleted = {name: at for name, at in self._deleted.items() if at > begun_s - JUST_DELETED_S}
+            state.tables.claims.renewed.clear()
             if not state.is_ready_leader:
                 self._new.clear()
-                self._assumed.clear()
             elif not state.raft.older_members(WORK_QUEUES_SINCE):
                 if not await self._poll(registration):
                     self._wake_up.notify()
@@ -168,6 +167,8 @@ class SubscriptionExchange:
             name: state.topics.get(name) for name in sorted(state.holds.topics.keys() - state.tables.known.topics)
         }
         new = self._new.copy()
+        claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
+        unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
         queues, held = state.queues, filter(state.holds.is_work_queue, state.holds.topics)
         ends = {topic: {each: queues.max_offset(topic, each) for each in queues.queues_of(topic)} for topic in held}
         try:
@@ -183,14 +184,14 @@ class SubscriptionExchange:
         is_complete &= not self.missing
         for name in sorted(up):
             try:
-                is_complete &= await self._learn_from(registration, brokers[name], versions)
+                is_complete &= await self._learn_from(registration, brokers[name], versions, unheld)
             except RemotingError as error:
                 state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                 is_complete = False
         if is_complete:
             state.holds.polled = ends
             self._new -= new
-            await self._end_assumed_holds()
+        await self._end_claims(unheld if is_complete else set(), term)
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
             same = [
@@ -201,40 +202,45 @@ class SubscriptionExchange:
             is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
         return is_complete or not unknown
 
-    async def _end_assumed_holds(self) -> None:
-        """End the holds that no poll has confirmed. That waits, as the group may just have been deleted elsewhere."""
-        state, now = self._state, self._clock.monotonic()
-        sources = state.tables.holders_elsewhere.sources
-        self._assumed = {group: self._assumed.get(group, now) for group, names in sources.items() if not names}
-        due = [group for group, since in self._assumed.items() if now >= since + JUST_DELETED_S][:TOPICS_PER_ENTRY]
-        for group in due:
-            del self._assumed[group]
-        if due:
-            await is_committed(partial(state.proposer.propose_ops, [("holder_elsewhere", group, []) for group in due]))
+    async def _end_claims(self, unheld: set[str], term: int) -> None:
+        """End the claims on topics that no other Raft group holds, and those of groups that have left nothing."""
+        state, claims = self._state, self._state.tables.claims
+        for group, row in list(claims.committed.items()):
+            await trio.lowlevel.checkpoint()
+            ended = self.unheld(filter(unheld.__contains__, row)) if state.holds.may_claim(group) else row
+            if ended and group not in claims.renewed and state.term == term:
+                await is_committed(partial(state.proposer.propose_op, ("claims_end", group, ended)))
 
-    async def _learn_from(self, registration: Registration, broker: BrokerData, versions: dict[str, str]) -> bool:
-        """Store the subscriptions of one Raft group. Return False if some are missing. Raises RemotingError."""
+    async def _learn_from(
+        self, registration: Registration, broker: BrokerData, versions: dict[str, str], unheld: set[str]
+    ) -> bool:
+        """Store the subscriptions of one Raft group, and remove the topics that it may hold from `unheld`.
+
+        Returns False if some subscriptions are missing. Raises RemotingError.
+        """
         state, name = self._state, broker.broker_name
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
         version, is_complete = "", True
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
-            ext = {AFTER: after, "since": versions.get(name, "")}
+            ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
             if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                unheld.clear()
                 return True  # it is asked again after its upgrade
             if response.code != ResponseCode.SUCCESS:
                 raise ResponseError(response.code, response.remark, address)
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
+            unheld.intersection_update(listing.unheld)
             # Adding a Raft group that drains would undo `forget`.
             is_new = name not in state.tables.raft_groups.names and not listing.is_draining
             if is_new and not state.raft.older_members(RAFT_GROUPS_SINCE):
                 await is_committed(partial(state.proposer.propose_op, ("raft_group_put", name)))
             for each in listing.groups:
-                is_complete &= await self._learn(each) and await self._learn_hold(name, each)
+                is_complete &= await self._learn(each) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
         return is_complete
@@ -249,16 +255,10 @@ class SubscriptionExchange:
         else:
             state.proposer.propose_op(("raft_group_del", name), done)
 
-    async def _learn_hold(self, source: str, subscribed: Subscribed) -> bool:
-        """Store whether a group subscribes to a topic that is held only elsewhere. Return False if that fails."""
-        state, group = self._state, subscribed.config.group_name
-        known = set(state.tables.holders_elsewhere.sources.get(group, ()))
-        is_news = (source in known) != any(topic not in state.holds for topic in subscribed.held)
-        if not is_news or state.groups.get_pending(group) is None or state.raft.older_members(RAFT_GROUPS_SINCE):
-            return True
-        # Without a source the hold stays assumed, because only complete polls show that nothing else needs it.
-        ops = [("holder_elsewhere", group, sorted(known ^ {source})), ("holder_assumed", group)]
-        return await is_committed(partial(state.proposer.propose_ops, ops))
+    async def _claim(self, subscribed: Subscribed) -> bool:
+        """Claim a group's topics that only others hold, for the copies from before that. Return False if that fails."""
+        ops = self._state.holds.claim(subscribed.config.group_name, self.unheld(subscribed.held))
+        return not ops or await is_committed(partial(self._state.proposer.propose_ops, ops))
 
     async def _learn(self, subscribed: Subscribed) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""

@@ -55,7 +55,7 @@ class TaskAudit:
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
         state.on_topics_changed.append(self._topics_changed)
-        state.tables.holders_elsewhere.on_added.append(self._correct_retries)
+        state.tables.claims.on_changed.append(self._correct_retries)
         state.offsets.on_moving.append(self._offset_moving)
 
     def _offset_moving(self, group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
@@ -80,7 +80,7 @@ class TaskAudit:
     async def examine_all(self) -> None:
         state = self._state
         async with self._examining:  # or skipped tasks would be counted twice
-            for group in list(state.tables.holders_elsewhere.sources):
+            for group in list(state.tables.claims.committed):
                 self._correct_retries(group)
                 await trio.lowlevel.checkpoint()
             for topic in list(state.holds.topics):

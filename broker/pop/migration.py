@@ -20,12 +20,11 @@ from msgspec.structs import replace
 from broker.produce.policy import priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.service import ignore_result
-from broker.state.deletions import with_hold
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
-from broker.storage.records import decode_record, join_properties, properties_dict
+from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -211,10 +210,13 @@ class RetryMigration:
             return None
         target = pop_retry_queue(state, group, (origin or b"").decode(errors="replace"), record.properties, needed)
         if target is None:
-            target = dlq_topic(group), 0
-            if state.topics.get_pending(target[0]) is None:
-                needed[target[0]] = one_queue_topic(target[0])
+            return self._dead_letter(group, record, needed)
         return as_sent(record, target[0].encode(), target[1])
+
+    def _dead_letter(self, group: str, record: Record, needed: dict[str, TopicConfig]) -> Reappend:
+        if self._state.topics.get_pending(name := dlq_topic(group)) is None:
+            needed[name] = one_queue_topic(name)
+        return as_sent(record, name.encode(), 0)
 
     def _for_next_group(self, group: str, topic: str, data: bytes, needed: dict[str, TopicConfig]) -> Reappend | None:
         """Return a copy of a deleted group's retry, addressed to its work queue, or None if the retry is dropped."""
@@ -222,12 +224,9 @@ class RetryMigration:
         if topic == retry_topic(group):
             origin = properties_dict(record.properties).get(b"RETRY_TOPIC", b"").decode(errors="replace")
         config = state.topics.get_pending(origin)
-        if config is None and topic in state.holds:  # its work queue is in another Raft group
-            dead = dlq_topic(group)
-            if dead not in state.holds:  # this hold must outlast the work queues that the group has left here
-                needed[dead] = with_hold(state.topics.get_pending(dead) or one_queue_topic(dead))
-            return as_sent(record, dead.encode(), 0)
         if config is None or not (state.holds.is_work_queue(origin) or group in state.holds.departed(origin)):
+            if state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group
+                return self._dead_letter(group, record, needed)
             # It waits for a group of the same name, if the offsets do.
             is_kept = config is not None and state.offsets.has_offsets(group, origin)
             target = pop_retry_queue(state, group, origin, record.properties, needed) if is_kept else None

@@ -31,6 +31,7 @@ from broker.produce.request import IncomingSend, SendRequest, SendResult
 from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
+from broker.state.deletions import group_of
 from broker.state.topics import one_queue_topic
 from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
@@ -140,9 +141,9 @@ class SendService:
             send.done(failure)
         elif request.is_batch:
             self._plain.send_batch(send, policy)
-        elif (group := self._unknown_holder(send)) is not None:
-            self._state.proposer.propose_op(
-                ("holder_assumed", group),
+        elif claims := self._claims_of(send):
+            self._state.proposer.propose_ops(
+                claims,
                 lambda failed: send.done(failure_before_logging(failed)) if failed else self.process(send),
             )
         elif self._destinations.is_dead_letter(send):
@@ -150,13 +151,12 @@ class SendService:
         else:
             self._store(send, self._destinations.of(send, policy.config), policy)
 
-    def _unknown_holder(self, send: IncomingSend) -> str | None:
-        """Return the group of a retry that may be held, although no poll of the other Raft groups has shown that."""
+    def _claims_of(self, send: IncomingSend) -> list[tuple[object, ...]]:
+        """Return the operations that must precede a retry or a dead letter, which may be from any Raft group."""
         topic = send.request.topic
-        if not topic.startswith(RETRY_TOPIC_PREFIX) or not (origin := send.pairs.get(b"RETRY_TOPIC")):
-            return None
-        group = topic.removeprefix(RETRY_TOPIC_PREFIX)
-        return group if self._state.holds.may_hold_elsewhere(group, origin.decode(errors="replace")) else None
+        if not topic.startswith(_COPY_PREFIXES) or not (origin := send.pairs.get(b"RETRY_TOPIC")):
+            return []
+        return self._state.holds.claim(group_of(topic), [origin.decode(errors="replace")])
 
     def _store_dead_letter(self, send: IncomingSend) -> None:
         """Store the message in its group's dead-letter topic, which may have to be created first."""

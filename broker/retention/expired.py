@@ -234,6 +234,8 @@ class ExpiredMessages:
             self._add(group, topic, count)
 
     def _add(self, group: str, topic: str, count: int) -> None:
+        if count > 0 and self._state.groups.get(group) is None and topic in self._state.holds.claimed(group):
+            group = NO_GROUP
         if count > 0 and (group == NO_GROUP or self._state.groups.get(group) is not None):
             self.counts.setdefault(topic, Counter())[group] += count
             self._unlogged[group, topic] += count

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
-from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, RAFT_GROUPS_SINCE, TASK_READERS_SINCE
+from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
 from broker.state.holds import has_hold
@@ -15,7 +13,6 @@ from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import is_shared, owner_of
 from broker.state.topics import dlq_topic, retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate.remoting.attributes import HOLD_UNREAD
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
@@ -33,7 +30,7 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
     if (group := owner_of(name)) is not None and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
-        kept = _kept_topics(group, _work_queues_left(state, group))
+        kept = {*_kept_topics(group, _work_queues_left(state, group)), *state.holds.claimed(group)}
         topics += [topic for topic in others if topic not in kept]
     _propose(state, remaining_holds(state, name, None) if name in topics else [], topics, done)
 
@@ -45,21 +42,8 @@ def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | Non
     """
     if topic not in state.holds or (successor is not None and has_hold(successor.attributes)):
         return []
-    if not state.tables.raft_groups.names or state.raft.older_members(RAFT_GROUPS_SINCE):
-        return []
-    ops: list[tuple[Any, ...]] = [
-        ("holder_assumed", group)
-        for group in filter(state.groups.get_pending, state.holds.subscribers(topic))
-        if successor or _has_messages(state, dlq_topic(group)) or _has_unread(state, group, retry_topic(group))
-    ]
-    # No poll lists a deleted group.
-    letters = (name for name in map(dlq_topic, state.holds.departed(topic)) if _has_messages(state, name))
-    return ops + [("topic_put", with_hold(each)) for each in filter(None, map(state.topics.get_pending, letters))]
-
-
-def _has_unread(state: BrokerState, group: str, topic: str) -> bool:
-    offsets = state.offsets.of_topic(group, topic)
-    return any(offsets.get(each, 0) < state.holds.pending_end(topic, each) for each in state.queues.queues_of(topic))
+    groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
+    return [op for group in groups for op in state.holds.claim(group, [topic])]
 
 
 def group_of(topic: str) -> str:
@@ -75,7 +59,7 @@ def why_kept(state: BrokerState, topic: str, *, has_returned: bool = False) -> s
     for queue in _work_queues_left(state, group):
         if topic in _kept_topics(group, [queue]):
             return f"{topic} returns a deleted group's tasks to the work queue {queue}: it stays while that exists"
-    is_held = topic in state.holds or state.holds.owner_of_letters(topic) is not None
+    is_held = topic in state.holds or topic in state.holds.claimed(group) or state.holds.owner_of_letters(topic)
     may_have_more = _may_have_retries(state, group, topic) and not state.tables.purges.get_pending(topic)
     if is_held and (may_have_more or _has_messages(state, topic)):
         return f"{topic} holds a deleted group's unfinished messages: purge it first"
@@ -87,10 +71,6 @@ def _may_have_retries(state: BrokerState, group: str, topic: str) -> bool:
     return topic == retry_topic(group) or (topic in state.holds and any(state.offsets.groups_of(topic)))
 
 
-def with_hold(config: TopicConfig) -> TopicConfig:
-    return replace(config, attributes={**(config.attributes or {}), HOLD_UNREAD.name: "true"})
-
-
 def _has_messages(state: BrokerState, topic: str) -> bool:
     return any(range(*state.queues.offsets_of(topic, each)) for each in state.queues.queues_of(topic))
 
@@ -99,37 +79,22 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     """Propose the deletion of a consumer group. Repeating it changes nothing more.
 
     If `clean` is true, the group's offsets and retry topics are deleted too, except for those that record the
-    unfinished messages of a work queue (`broker.state.departures`). Its dead-letter topic is always kept.
+    unfinished messages of a work queue (`broker.state.departures`) or that it claims (`broker.state.claims`). Its
+    dead-letter topic is always kept.
     """
     work_queues = _work_queues_left(state, name)
-    kept = _kept_topics(name, work_queues)
+    kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
-    if work_queues and not state.raft.older_members(DEPARTURES_SINCE):
+    if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
     if not state.raft.older_members(TASK_READERS_SINCE):
         ops[:0] = [("tasks_begin", each) for each in work_queues if not state.tables.task_readers.has_begun(each)]
-    to_hold = _topics_to_hold(state, name, work_queues)
     for topic in (retry_topic(name), dlq_topic(name)) if state.groups.get_pending(name) else ():
-        is_held = topic in to_hold or topic in state.holds
+        is_held = topic in kept or topic in state.holds
         if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):
             ops.insert(0, ("topic_purge", topic, 0))  # only a later purge gives the retries up
-    for config in filter(None, map(state.topics.get_pending, to_hold)):
-        ops.insert(0, ("topic_put", with_hold(config)))
-        kept.add(config.topic_name)
-        if config.topic_name == retry_topic(name):  # its offsets may go, and a finished retry must not run again
-            offsets = state.offsets.of_topic(name, config.topic_name).items()
-            floors = {at: min(offset, state.queues.max_offset(config.topic_name, at)) for at, offset in offsets}
-            ops.insert(0, floor_operation(config.topic_name, floors, is_purge=True))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, ops, [topic for topic in topics if topic not in kept and topic not in state.holds], done)
-
-
-def _topics_to_hold(state: BrokerState, group: str, left: list[str]) -> list[str]:
-    """Return the topics that may have a group's tasks from other work queues than those in `left`."""
-    if group in state.tables.holders_elsewhere.sources:
-        return [dlq_topic(group), retry_topic(group)]
-    others = (topic for topic in state.offsets.topics_of(group) if topic not in left)
-    return [dlq_topic(group)] if any(map(state.holds.is_work_queue, others)) else []
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -178,17 +143,12 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
 
 def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:
     """Return the retry topics that POP consumers of any group use for `topic` alone."""
-    v2 = [name for name in _topics_starting(state, RETRY_TOPIC_PREFIX) if name.endswith(f"+{topic}")]
+    v2 = [name for name in state.topics.starting_with(RETRY_TOPIC_PREFIX) if name.endswith(f"+{topic}")]
     return v2 + _own_v1_topics(state, ((group, topic) for group in state.offsets.groups_of(topic)))
 
 
-def _topics_starting(state: BrokerState, prefix: str) -> list[str]:
-    pending = (name for name in state.topics.pending_keys() if name.startswith(prefix))
-    return [*state.topics.names.starting_with(prefix), *pending]
-
-
 def _pop_retry_topics(state: BrokerState, group: str) -> list[str]:
-    v2 = _topics_starting(state, pop_retry_topic(group, "", RETRY_V2))
+    v2 = state.topics.starting_with(pop_retry_topic(group, "", RETRY_V2))
     return v2 + _own_v1_topics(state, ((group, topic) for topic in state.offsets.topics_of(group)))
 
 

@@ -11,8 +11,10 @@ A third has store times instead of positions: those before which work queues wer
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
+from broker.state.retry_topics import owner_of
 from broker.state.table import Operation, PendingTable
 from broker.storage.records import find_property
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -25,11 +27,15 @@ _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 class TopicFences(PendingTable[str, int]):
     """Maps each deleted topic's name to the log position of its latest deletion. The oldest deletion comes first."""
 
-    __slots__ = ("_operation",)
+    __slots__ = ("_is_exempt", "_operation")
 
-    def __init__(self, operation: str = "topic_fence") -> None:
+    def __init__(
+        self, operation: str = "topic_fence", is_exempt: Callable[[str, str], bool] = lambda *_: False
+    ) -> None:
+        """`is_exempt(group, topic)` returns whether a group's retries outlast the fence of their original topic."""
         super().__init__()
         self._operation = operation
+        self._is_exempt = is_exempt
 
     def is_fenced(self, topic: bytes, properties: bytes, position: int) -> bool:
         """Return whether `topic` was deleted after the message at log `position` was stored.
@@ -39,8 +45,9 @@ class TopicFences(PendingTable[str, int]):
         if not self.committed and not self._pending:
             return False
         origin = find_property(properties, b"RETRY_TOPIC\x01") if topic.startswith(_RETRY_PREFIX) else None
-        return any(
-            position < (self.get_pending(name.decode(errors="replace")) or 0) for name in (topic, origin) if name
+        name, source = topic.decode(errors="replace"), (origin or b"").decode(errors="replace")
+        return position < (self.get_pending(name) or 0) or (
+            position < (self.get_pending(source) or 0) and not self._is_exempt(owner_of(name) or "", source)
         )
 
     def operations(self) -> dict[str, Operation]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import chain, islice, repeat
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import trio
 
@@ -23,6 +23,8 @@ from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
+from quorate.remoting.names import validate_topic
+from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -100,7 +102,7 @@ class Holds:
         """The lowest position that has become needed since the latest `refresh` began."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.groups.on_changed.append(self._groups_changed)
-        tables.holders_elsewhere.on_added.append(self._note_holder)
+        tables.claims.on_changed.append(self._note_holder)
         tables.offsets.on_moving.append(self._offset_moving)
 
     def __contains__(self, topic: str) -> bool:
@@ -149,7 +151,7 @@ class Holds:
 
     def _note_holder(self, group: str, topics: Iterable[str] = ()) -> None:
         """Outdate the decisions to delete what a group has begun to hold: `topics`, its retries and dead letters."""
-        self.needed_again.update((retry_topic(group), dlq_topic(group)))
+        self.needed_again.update((retry_topic(group), dlq_topic(group), *self.claimed(group)))
         for topic in topics:
             self.needed_again.update((topic, *retry_topics_of(self._tables, group, topic)))
         self.note_needed(0)
@@ -186,21 +188,32 @@ class Holds:
         return topic in self._tables.known.topics or is_alone or bool(self._raft.older_members(WORK_QUEUES_SINCE))
 
     def is_holder(self, group: str) -> bool:
-        """Return whether a group subscribes to a held topic, so that its retries and dead letters are held too."""
+        """Return whether a group has a claim or subscribes to a held topic. Its retries and letters are held then."""
         tables = self._tables
-        if group in tables.holders_elsewhere.sources:
+        if tables.claims.get_pending(group):
             return True
         return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
-    def may_hold_elsewhere(self, group: str, topic: str) -> bool:
-        """Return whether a group may subscribe to `topic` as a held topic, without any record of that here."""
+    def claim(self, group: str, topics: Iterable[str]) -> list[tuple[Any, ...]]:
+        """Return the operations by which a group claims those of `topics` that another Raft group may hold."""
         tables = self._tables
-        if group in tables.holders_elsewhere.sources or tables.groups.get_pending(group) is None:
-            return False
-        is_unknown = tables.topics.get(topic) is None or (
-            topic in self and not tables.offsets.has_offsets(group, topic)
-        )
-        return is_unknown and bool(tables.config.namesrv) and not self._raft.older_members(RAFT_GROUPS_SINCE)
+        if not tables.config.namesrv or self._raft.older_members(RAFT_GROUPS_SINCE) or not self.may_claim(group):
+            return []
+        if not tables.raft_groups.names:  # a copy that the group cannot have read here shows that there is another one
+            topics = (each for each in topics if not tables.offsets.has_offsets(group, each))
+        return tables.claims.claim(group, [each for each in topics if validate_topic(each) is None])
+
+    def may_claim(self, group: str) -> bool:
+        names = (retry_topic(group), dlq_topic(group), *self.claimed(group))
+        return bool(self._tables.groups.get_pending(group)) or any(map(self._tables.topics.get_pending, names))
+
+    def claimed(self, group: str) -> list[str]:
+        """Return the existing retry topics that a group's claims hold."""
+        claims, topics, prefix = self._tables.claims, self._tables.topics, pop_retry_topic(group, "", RETRY_V2)
+        if not claims.get_pending(group):
+            return []
+        of_pops = (name for name in topics.starting_with(prefix) if claims.covers(group, name.removeprefix(prefix)))
+        return list(filter(topics.get_pending, (retry_topic(group), *of_pops)))
 
     def is_held_for(self, group: str, topic: str) -> bool:
         return topic in self.topics or (topic == retry_topic(group) and self.is_holder(group))
@@ -426,7 +439,7 @@ class Holds:
                         found[topic, queue_id] = Hold(position, topic, group, queue_id, offset)
                 yield
 
-        holders = dict.fromkeys(tables.holders_elsewhere.sources)
+        holders = dict.fromkeys(tables.claims.committed)
         for topic in list(self.topics):
             yield from add(topic, (yield from self.first_needed(topic)))
             for group in chain(self.subscribers(topic), self.departed(topic)):
@@ -438,7 +451,8 @@ class Holds:
         for number, group in enumerate(holders, 1):
             if not self.is_work_queue(dead := dlq_topic(group)):
                 yield from add(dead, dict.fromkeys(self._queues.queues_of(dead), (0, group)))
-            yield from add(name := retry_topic(group), (yield from self._unfinished(name, iter([group]))))
+            for name in self.claimed(group) or [retry_topic(group)]:
+                yield from add(name, (yield from self._unfinished(name, iter([group]))))
             if not number % QUEUES_PER_STEP:
                 yield
         for group, topic in tables.pop.readers():

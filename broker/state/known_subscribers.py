@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from broker.state.table import Operation
 
 
@@ -45,39 +43,3 @@ class KnownRaftGroups:
 
     def restore(self, snapshot: list[str] | None) -> None:
         self.names = set(snapshot or ())
-
-
-class HoldersElsewhere:
-    """Knows the consumer groups that subscribe to a topic which only other Raft groups hold.
-
-    Stock clients may send their retries and dead letters to any Raft group.
-    """
-
-    def __init__(self) -> None:
-        self.sources: dict[str, list[str]] = {}
-        """By existing consumer group, the names of those Raft groups. Empty while the hold is only assumed."""
-        self.on_added: list[Callable[[str], None]] = []
-
-    def operations(self) -> dict[str, Operation]:
-        """["holder_elsewhere", consumer group, Raft groups] replaces a row. ["holder_assumed", group] adds one."""
-        return {
-            "holder_assumed": Operation(apply=lambda _term, group: self._add(group, self.sources.get(group, []))),
-            "holder_elsewhere": Operation(apply=self._put),
-            "group_del": Operation(apply=lambda term, group, _clean, _wall_ms: self._put(term, group, [])),
-        }
-
-    def _put(self, _term: int, group: str, names: list[str]) -> None:
-        self.sources.pop(group, None)
-        if names:
-            self._add(group, names)
-
-    def _add(self, group: str, names: list[str]) -> None:
-        self.sources[group] = names
-        for listener in self.on_added:
-            listener(group)
-
-    def snapshot(self) -> dict[str, list[str]]:
-        return dict(self.sources)
-
-    def restore(self, snapshot: dict[str, list[str]] | None) -> None:
-        self.sources = dict(snapshot or {})

@@ -18,11 +18,12 @@ import cbor2
 import msgspec
 
 from broker.errors import InvariantBroken, StartupError
+from broker.state.claims import Claims
 from broker.state.departures import Departures
 from broker.state.fences import TopicFences
 from broker.state.floors import KeepNeeded, Pins, TopicFloors
 from broker.state.groups import GroupTable
-from broker.state.known_subscribers import HoldersElsewhere, KnownRaftGroups, KnownSubscribers
+from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
@@ -105,10 +106,10 @@ class ReplicatedTables:
         self.transactions = self.add("transactions", TransactionTable())
         self.timers = self.add("timers", TimerTable())
         self.pop_retry_limits = self.add("pop_retry_limits", PopRetryLimits())
-        self.fences = self.add("fences", TopicFences())
+        self.claims = self.add("claims", Claims())
+        self.fences = self.add("fences", TopicFences(is_exempt=self.claims.covers))
         self.pop_leases = self.add("pop_leases", leases)
         self.pins = self.add("pins", Pins(queues))
-        self.holders_elsewhere = self.add("holders_elsewhere", HoldersElsewhere())
         self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge"))

@@ -224,6 +224,10 @@ class TopicTable(ConfigTable[TopicConfig]):
         self.first_sends = dict((snapshot or {}).get("first_sends", {}))
         self.is_draining = (snapshot or {}).get("draining", False)
 
+    def starting_with(self, prefix: str) -> list[str]:
+        """Return the names with a prefix, including those with an uncommitted change."""
+        return [*self.names.starting_with(prefix), *(name for name in self.pending_keys() if name.startswith(prefix))]
+
     def attributes_of(self, name: str) -> dict[str, str]:
         """Return a topic's committed attributes. A topic that does not exist has none."""
         config = self.get(name)

@@ -11,6 +11,7 @@ from broker.cluster.subscriptions import PAUSE_S
 from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._consume.pop import pop
 from quorate.pull import subscription_of
+from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import Cluster
 from tests.support.env import wait_until
 
@@ -78,6 +79,13 @@ async def reject(mq: quorate.Client, group: str, count: int = 1) -> None:
     async with mq.subscribe("jobs", group=group, start="first", pop=True) as inbox:
         for _ in range(count):
             (await receive(inbox)).reject()
+
+
+async def send_retry(mq, cluster, attempts=1, level=0, group="g", body=b"0", origin="jobs"):
+    """Send a retry as a stock client does after a failed send-back. The fourth attempt makes it a dead letter."""
+    send = {"a": "p", "b": f"%RETRY%{group}", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "l": 3}
+    send |= {"i": f"RETRY_TOPIC\x01{origin}\x02" + f"DELAY\x01{level}\x02" * bool(level), "j": attempts}
+    await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send, body)
 
 
 async def expired(mq):

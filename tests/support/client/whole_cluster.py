@@ -14,6 +14,7 @@ import quorate
 from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
 from quorate.access.config import AccessConfig
+from quorate.remoting.errors import ConnectFailed
 from tests.support.broker.node_rig import Cluster, cluster_of
 from tests.support.env import test_env
 from tests.support.security import SECRETS, access_config
@@ -57,6 +58,11 @@ async def secured_cluster(
 def now(mq: quorate.Client) -> datetime:
     """Return the time on the client's wall clock, which is virtual in unit tests."""
     return datetime.fromtimestamp(mq.clock.wall_ms() / 1000, UTC)
+
+
+async def unreachable(*_: object) -> None:
+    """Replace `Registration.invoke` with this to cut a node off from the other Raft groups."""
+    raise ConnectFailed("partitioned")
 
 
 @asynccontextmanager

@@ -5,27 +5,21 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
-from broker.service import ignore_result
-from broker.state.deletions import delete_topic
+from broker.state.claims import ANY_TOPIC, CLAIMS_PER_GROUP
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import after_scans
 from tests.support.broker.trims import SHORT, pass_traffic, store
-from tests.support.client.jobs import WORK, declare, finish_all
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.client.jobs import WORK, declare, finish_all, send_retry
+from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 
 
 async def give_up(mq, cluster):
     """Store a dead letter as Java's orderly consumer does: with a plain send, to any Raft group."""
-    send = {"a": "p", "b": "%RETRY%g", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "j": 4, "l": 3}
-    await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send | {"i": "RETRY_TOPIC\1jobs\2"}, b"0")
+    await send_retry(mq, cluster, attempts=4)
 
 
 async def subscribe_only_in(mq, cluster, group):
     await mq.admin.call(cluster.address("n0"), RequestCode.SUBSCRIBE_GROUP, {"consumerGroup": group, "topic": "jobs"})
-
-
-async def unreachable(*_):
-    raise quorate.remoting.errors.ConnectFailed("partitioned")
 
 
 @pytest.mark.parametrize("change", ["deleted", "deleted in a partition", "created without the hold", "upgraded"])
@@ -115,19 +109,6 @@ async def test_a_poll_of_a_deleted_queue_does_not_count_for_its_successor(tmp_pa
         assert await finish_all(mq, "audit") == [b"task"]
 
 
-async def test_the_hold_has_no_gap_when_the_raft_group_gains_the_topic(tmp_path):
-    async with whole_cluster(tmp_path) as (mq, namesrv, _):
-        await declare(mq, 0, WORK, "g")
-        async with second_raft_group(tmp_path, namesrv) as second:
-            state, had_hold = second.nodes["n0"].state, []
-            await mq.admin.create_group("g")
-            await after_scans(lambda: state.holds.is_holder("g"))
-            state.offsets.on_moving.append(lambda *_: had_hold.append("g" in state.tables.holders_elsewhere.sources))
-            await mq.admin.create_topic("jobs", raft_groups=["broker-b"])
-            await after_scans(lambda: had_hold and not state.tables.holders_elsewhere.sources, limit=2 * JUST_DELETED_S)
-            assert had_hold[0]
-
-
 @pytest.mark.parametrize("is_stored_first", [True, False])
 async def test_a_dead_letter_stays_if_only_this_raft_group_ends_the_hold(tmp_path, monkeypatch, is_stored_first):
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
@@ -157,32 +138,6 @@ async def test_the_hold_ends_once_another_raft_group_deletes_the_groups_only_top
             await after_scans(lambda: not holds.is_holder("g"), limit=2 * JUST_DELETED_S)
 
 
-async def test_a_dead_letter_stays_if_its_queue_is_deleted_here_during_a_poll(tmp_path, monkeypatch):
-    async with whole_cluster(tmp_path) as (mq, namesrv, _):
-        await declare(mq, 0, WORK, "g")
-        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
-            node = second.nodes["n0"]
-            state, propose_ops = node.state, node.state.proposer.propose_ops
-            await mq.admin.create_group("g")
-            await after_scans(lambda: state.holds.is_holder("g"))
-            await give_up(mq, second)
-
-            def delete_first(ops, done):
-                if ("holder_elsewhere", "g", []) in ops:
-                    state.proposer.log_offsets()
-                    delete_topic(state, "jobs", ignore_result)
-                    monkeypatch.setattr(node.registration, "invoke", unreachable)
-                propose_ops(ops, done)
-
-            monkeypatch.setattr(state.proposer, "propose_ops", delete_first)
-            fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
-            fields["attributes"] = "+work.queue=true"
-            await mq.admin.call(second.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
-            await after_scans(lambda: state.topics.get("jobs") is None)
-            await pass_traffic(node)
-            assert len(await mq.admin.dead_letters("g")) == 1
-
-
 async def test_a_deleted_groups_dead_letter_stays_if_only_this_raft_group_deletes_the_queue(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
         await declare(mq, 0, WORK, "g")
@@ -193,3 +148,74 @@ async def test_a_deleted_groups_dead_letter_stays_if_only_this_raft_group_delete
         await trio.sleep(2 * JUST_DELETED_S)
         await pass_traffic(second.nodes["n0"])
         assert second.nodes["n0"].state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
+
+
+@pytest.mark.parametrize("is_everywhere", [False, True])
+async def test_a_waiting_retry_is_cancelled_only_if_its_queue_is_deleted_everywhere(tmp_path, is_everywhere):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv) as second:
+        await declare(mq, 0, WORK, "g")
+        await send_retry(mq, second, level=4)
+        for cluster in (second, first)[: 1 + is_everywhere]:
+            await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
+        await trio.sleep(40)
+        assert second.nodes["n0"].state.queues.max_offset("%RETRY%g", 0) == (0 if is_everywhere else 1)
+
+
+async def test_a_dead_letter_stays_if_its_topic_has_just_become_held_elsewhere(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+        await declare(mq, 0, {}, "g")
+        monkeypatch.setattr(second.nodes["n0"].registration, "invoke", unreachable)
+        await mq.admin.create_topic("jobs", attributes=WORK, raft_groups=["broker-a"])
+        await give_up(mq, second)
+        await pass_traffic(second.nodes["n0"])
+        assert len(await mq.admin.dead_letters("g")) == 1
+
+
+async def test_a_claim_outlasts_an_outage_and_ends_when_that_raft_group_is_forgotten(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            node = second.nodes["n0"]
+            await mq.admin.create_group("g")
+            await after_scans(lambda: node.state.holds.is_holder("g"))
+            await first.kill("n0")
+            await trio.sleep(3 * POLL_S)
+            assert node.state.holds.is_holder("g")
+            node.broker.subscriptions.forget("broker-a", lambda _: None)
+            await after_scans(lambda: not node.state.holds.is_holder("g"))
+
+
+async def test_a_poll_ends_no_claim_that_was_renewed_after_it_began(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+        await declare(mq, 0, {}, "g")
+        registration, renewed = second.nodes["n0"].registration, trio.Event()
+        invoke = registration.invoke
+
+        async def respond_late(address, command, *rest):
+            response = await invoke(address, command, *rest)
+            if command.ext.get("claimed"):
+                monkeypatch.setattr(registration, "invoke", unreachable)
+                await mq.admin.create_topic("jobs", attributes=WORK, raft_groups=["broker-a"])
+                await give_up(mq, second)
+                renewed.set()
+            return response
+
+        monkeypatch.setattr(registration, "invoke", respond_late)
+        await send_retry(mq, second)
+        await after_scans(renewed.is_set)
+        await pass_traffic(second.nodes["n0"])
+        assert len(await mq.admin.dead_letters("g")) == 1
+
+
+async def test_too_many_claims_become_one_that_lasts_while_any_topic_is_held(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as second:
+        await declare(mq, 0, WORK, "g")
+        claims = second.nodes["n0"].state.tables.claims
+        with monkeypatch.context() as patch:
+            patch.setattr(second.nodes["n0"].registration, "invoke", unreachable)
+            for number in range(CLAIMS_PER_GROUP + 2):
+                await send_retry(mq, second, origin=f"topic{number}")
+        await trio.sleep(3 * POLL_S)
+        assert claims.committed == {"g": [ANY_TOPIC]}
+        await mq.admin.delete_topic("jobs")
+        await after_scans(lambda: not claims.committed)

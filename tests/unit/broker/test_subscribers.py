@@ -357,4 +357,5 @@ async def test_a_raft_group_without_the_held_topic_holds_its_dead_letters_too(tm
             await pass_traffic(node)
             assert len(await mq.admin.dead_letters("g")) == 1
             await mq.admin.delete_group("g")
-            assert not node.state.holds.is_holder("g")
+            await mq.admin.delete_topic("jobs")
+            await wait_until(lambda: not node.state.holds.is_holder("g"), limit=30, every=1)

@@ -13,17 +13,10 @@ from tests.support.broker.compaction import (
 )
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import WORK, declare, expired, finish_all, receive, reject
+from tests.support.client.jobs import WORK, declare, expired, finish_all, receive, reject, send_retry
 from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
-
-
-async def send_retry(mq, cluster, attempts=1, level=0):
-    """Send a retry as a stock client does after a failed send-back."""
-    send = {"a": "p", "b": "%RETRY%g", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "l": 3}
-    send |= {"i": "RETRY_TOPIC\x01jobs\x02" + f"DELAY\x01{level}\x02" * bool(level), "j": attempts}
-    await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send, b"0")
 
 
 @pytest.mark.parametrize("then", ["purge", "delete", "rename", "pop", "resend"])
@@ -151,7 +144,7 @@ async def test_a_finished_retry_does_not_run_again_after_its_group_is_created_ag
             await wait_until(lambda: tables.raft_groups.names, limit=30, every=1)
             await mq.admin.create_group("g")
             await send_retry(mq, second if is_elsewhere else cluster)
-            await wait_until(lambda: tables.holders_elsewhere.sources, limit=30, every=1)
+            await wait_until(lambda: tables.claims.committed, limit=30, every=1)
             assert await finish_all(mq, "g") == [b"0"]
             await mq.admin.delete_group("g")
             await trio.sleep(35)
@@ -168,7 +161,7 @@ async def test_a_deleted_groups_retry_stays_in_a_raft_group_with_another_work_qu
             await wait_until(lambda: node.state.tables.raft_groups.names, limit=30, every=1)
             await mq.admin.create_topic("mails", queues=1, attributes=WORK)
             await mq.admin.create_group("g", topics=["mails"] * has_other_queue)
-            await wait_until(lambda: node.state.tables.holders_elsewhere.sources, limit=30, every=1)
+            await wait_until(lambda: node.state.tables.claims.committed, limit=30, every=1)
             await send_retry(mq, second)
             await mq.admin.delete_group("g")
             await trio.sleep(35)
@@ -219,7 +212,7 @@ async def test_mqadmin_keeps_a_retry_in_a_raft_group_without_the_work_queue(tmp_
             tables = second.nodes["n0"].state.tables
             await wait_until(lambda: tables.raft_groups.names, limit=30, every=1)
             await mq.admin.create_group("g")
-            await wait_until(lambda: tables.holders_elsewhere.sources, limit=30, every=1)
+            await wait_until(lambda: tables.claims.committed, limit=30, every=1)
             await send_retry(mq, second, level=level)
             await delete_with_mqadmin(mq, second)
             await trio.sleep(35)
@@ -250,7 +243,6 @@ async def test_a_retry_whose_origin_no_poll_has_shown_stays_until_it_is_purged(t
             await wait_until(lambda: state.tables.raft_groups.names, limit=30, every=1)
             await mq.admin.create_group("g", topics=["jobs"])
             await send_retry(mq, second)
-            assert not state.tables.holders_elsewhere.sources.get("g")
             await delete_with_mqadmin(mq, second)
             assert state.queues.offsets_of("%RETRY%g", 0) == (0, 1)
             await mq.admin.purge_topic("%RETRY%g")
@@ -270,7 +262,6 @@ async def test_a_retry_stays_in_a_raft_group_that_has_yet_to_learn_of_its_hold(t
             await trio.sleep(3)
             await mq.admin.create_group("g", topics=["jobs"] if other is None else ["jobs", "mails"])
             await send_retry(mq, second, level=3)
-            assert not node.state.tables.holders_elsewhere.sources.get("g")
             await mq.admin.delete_group("g")
             await trio.sleep(35)
             await mq.admin.delete_topic("mails")

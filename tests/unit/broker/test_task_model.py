@@ -3,6 +3,7 @@
 Each seed draws a sequence of steps. A failure prints the shortest part of it that still fails.
 """
 
+import json
 import random
 import tempfile
 from collections import defaultdict
@@ -17,8 +18,10 @@ import quorate
 from broker.consume.task_audit import TaskAudit
 from broker.storage.records import decode_record
 from quorate.remoting.codes import RequestCode
-from tests.support.client.jobs import WORK, abandon, declare
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.broker.node_rig import send_ext
+from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.jobs import WORK, abandon, declare, send_retry
+from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 from tests.support.env import wait_until
 
 GROUPS = "ghk"
@@ -28,7 +31,15 @@ FILTERS = {"abc": "*", "a": "a", "b": "b", "ab": "a || b", "c": quorate.Sql("kin
 LAYOUTS = [(1, False), (1, False), (1, True), (3, False)]
 """The number of nodes, and whether a second Raft group shares the queue."""
 DRAIN_S = 90
-SEEDS = [pytest.param(each, marks=() if each in (2, 3, 45, 225) else pytest.mark.slow) for each in range(400)]
+ATTRIBUTES = {
+    "work": "+work.queue=true",
+    "held": "+work.queue=false,+hold.unread=true",
+    "ordinary": "+work.queue=false,+hold.unread=false",
+}
+
+
+def seeds(count, *quick):
+    return [pytest.param(each, marks=() if each in quick else pytest.mark.slow) for each in range(count)]
 
 
 def draw(seed):
@@ -74,6 +85,36 @@ def draw(seed):
     return [*steps, ("drain", pick([*KINDS]), pick(["all", "new", "old"]))]
 
 
+def draw_uneven(seed):
+    """Return steps of `UnevenModel`. Most seeds leave the work queue alone in one Raft group, so that it holds."""
+    rng = random.Random(seed)
+    pick, groups = rng.choice, rng.choice(["g", "g", "gh"])
+    anywhere = ["a", "b", "ab"]
+    changing = pick([["a"], ["b"], ["b"], [*anywhere, "a", "b"]])
+    arguments = {
+        "send": lambda: [pick(anywhere)],
+        "fail": lambda: [pick(groups), pick("ab"), pick([1, 1, 4]), pick([0, 3, 5])],
+        "consume": lambda: [
+            pick(groups),
+            pick(["pull", "pop"]),
+            "abc",
+            rng.choices(["nak", "reject", "keep", "ack"], [4, 2, 2, 1], k=3),
+        ],
+        "change_topic": lambda: [pick(changing), pick([*ATTRIBUTES, "deleted", "deleted"])],
+        "create_in": lambda: [pick(anywhere), pick(groups), pick(["jobs", "jobs", "mails"])],
+        "delete_in": lambda: [pick(anywhere), pick(groups), pick(["clean", "keep", "mqadmin"])],
+        "resend": lambda: [pick(groups)],
+        "partition": lambda: [pick([*anywhere, ""])],
+        "outage": lambda: [pick("ab"), (name := pick(["press", "wait", "change_topic"]), *arguments[name]())],
+        "restart": lambda: [pick("ab")],
+        "press": list,
+        "wait": lambda: [pick([1, 11, 75])],
+    }
+    names = ["send", "fail", "fail", "consume", "change_topic", "delete_in", *rng.choices([*arguments], k=7)]
+    names = ["change_topic", "create_in", "send", *rng.choices(names, k=rng.randint(6, 18)), "wait", "press"]
+    return [*((name, *arguments[name]()) for name in names), ("drain", pick(["pull", "pop"]), "all")]
+
+
 async def task_at(state, queue_id, offset):
     data = await state.reader.read_queued(state.queues, "jobs", queue_id, offset)
     return data and bytes(decode_record(data).body).decode()
@@ -97,8 +138,8 @@ class Model:
         self.counted = set()
         self.is_work_queue = True
 
-    async def _states(self):
-        return {name: each.nodes[await each.leader()].state for name, each in self.clusters.items()}
+    async def _states(self, where="ab"):
+        return {name: each.nodes[await each.leader()].state for name, each in self._up(where).items()}
 
     def watch_counts(self, patch):
         """Note which tasks are counted. A total may include received ones, and would hide a loss."""
@@ -128,10 +169,14 @@ class Model:
             if not self.is_work_queue:
                 self.skipped |= {task for task in self.sent if task[0] not in tags}
 
-    async def _call(self, code, **fields):
-        for cluster in self.clusters.values():
+    def _up(self, where="ab"):
+        """Return the Raft groups that are up, and whose names end with one of the given letters."""
+        return {name: each for name, each in self.clusters.items() if name[-1] in where and each.nodes}
+
+    async def _call(self, code, where="ab", body=b"", **fields):
+        for cluster in self._up(where).values():
             with suppress(quorate.QuorateError):
-                await self.admin.call(cluster.address("n0"), code, fields)
+                await self.admin.call(cluster.address("n0"), code, fields, body)
 
     async def step(self, name, *arguments):
         with suppress(quorate.NoGroup, quorate.InvalidArgument, quorate.RequestRefused):
@@ -229,8 +274,8 @@ class Model:
             offsets = range(passed_by_all(state, queue_id))
             self.given_up |= self.skipped & {await task_at(state, queue_id, offset) for offset in offsets}
 
-    async def restart(self):
-        cluster = self.clusters["broker-a"]
+    async def restart(self, where="a"):
+        cluster = self.clusters[f"broker-{where}"]
         await cluster.kill(leader := await cluster.leader())
         await cluster.start(leader)
         node = cluster.nodes[await cluster.leader()]
@@ -266,15 +311,127 @@ class Model:
         return found
 
 
-async def problem_of(folder, nodes, is_shared, steps):
+class UnevenModel(Model):
+    """Changes the queue and its groups in either of two Raft groups, and sends failed tasks to either."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.holding = set(self.clusters)
+        self.copied = set()
+        """The tasks that a plain send has stored again, and that therefore no longer depend on their queue."""
+
+    async def send(self, where):
+        for (name, state), _ in product((await self._states(where)).items(), range(3)):
+            if state.holds.is_work_queue("jobs"):
+                task = f"{name[-1]}{len(self.sent)}"
+                await self.admin.call(
+                    self.clusters[name].address("n0"),
+                    RequestCode.SEND_MESSAGE_V2,
+                    send_ext(0, task, "jobs"),
+                    task.encode(),
+                )
+                self.sent.add(task)
+
+    async def fail(self, group, where, attempts, level):
+        """Pull a task from each Raft group, and return it with a plain send to one of them."""
+        consumer = self.mq.pull_consumer(group)
+        for name, state in (await self._states()).items():
+            if not state.holds.is_work_queue("jobs"):
+                continue
+            with suppress(quorate.QuorateError):
+                queue = quorate.MessageQueue("jobs", name, 0)
+                result = await consumer.pull(queue, await consumer.query(queue) or 0, max_messages=1)
+                for each in result.messages:
+                    await send_retry(
+                        self.mq, self.clusters[f"broker-{where}"], attempts, level, group, bytes(each.body)
+                    )
+                    await consumer.commit(queue, result.next_offset)
+                    self.copied.add(bytes(each.body).decode())
+
+    async def _in_queue(self, state, *topics):
+        found = set()
+        for topic, queue_id in product(topics, range(2)):
+            for offset in range(state.queues.max_offset(topic, queue_id)):
+                if data := await state.reader.read_queued(state.queues, topic, queue_id, offset):
+                    record = decode_record(data)
+                    found |= {bytes(record.body).decode()} - (set() if record.reconsume_times else self.copied)
+        return found
+
+    async def change_topic(self, where, kind):
+        """Where the work queue ends, what is in it is given up. Its copies are given up only with the last hold."""
+        for name, state in (await self._states(where)).items():
+            if kind != "work":
+                of_pops = [f"%RETRY%{group}+jobs" for group in GROUPS if kind == "deleted"]
+                self.given_up |= await self._in_queue(state, "jobs", *of_pops)
+            if kind == "held":  # the retries of its own messages now belong to their group
+                self.given_up |= {task for task in self.sent - self.copied if task[0] == name[-1]}
+            if kind == "deleted":
+                await self._call(RequestCode.DELETE_TOPIC_IN_BROKER, name[-1], topic="jobs")
+            else:
+                await self._put_topic(name[-1], "jobs", kind)
+            self.holding = self.holding | {name} if kind in ("work", "held") else self.holding - {name}
+            if not self.holding:
+                self.given_up |= self.sent
+
+    async def _put_topic(self, where, topic, kind):
+        fields = {"topic": topic, "readQueueNums": 2, "writeQueueNums": 2, "perm": 6, "attributes": ATTRIBUTES[kind]}
+        await self._call(RequestCode.UPDATE_AND_CREATE_TOPIC, where, **fields)
+
+    async def create_in(self, where, group, topic):
+        if topic != "jobs":
+            await self._put_topic(where, topic, "work")
+        await self._call(
+            RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, where, json.dumps({"groupName": group}).encode()
+        )
+        await self._call(RequestCode.SUBSCRIBE_GROUP, where, consumerGroup=group, topic=topic)
+
+    async def delete_in(self, where, group, how):
+        fields = {"groupName": group, "cleanOffset": how == "clean"}
+        for cluster in self._up(where).values():  # like mqadmin, this deletes no topic after a refusal
+            await self.admin.call(cluster.address("n0"), RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)
+        for prefix in ("%RETRY%", "%DLQ%") if how == "mqadmin" else ():
+            await self._call(RequestCode.DELETE_TOPIC_IN_BROKER, where, topic=prefix + group)
+
+    async def partition(self, where):
+        for name, cluster in self.clusters.items():
+            for node in cluster.nodes.values():
+                vars(node.registration).pop("invoke", None)
+                if name[-1] in where:
+                    node.registration.invoke = unreachable
+
+    async def outage(self, where, step):
+        cluster = self.clusters[f"broker-{where}"]
+        for name in cluster.configs:
+            await cluster.kill(name)
+        await self.step(*step)
+        for name in cluster.configs:
+            await cluster.start(name)
+        await cluster.nodes[await cluster.leader()].registration.routed.wait()
+
+    async def press(self):
+        async with trio.open_nursery() as nursery:
+            for cluster in self._up().values():
+                nursery.start_soon(pass_traffic, cluster.nodes[await cluster.leader()], 10)
+
+    async def drain(self, kind, who):
+        await self.partition("")
+        await self.change_topic("ab", "work")
+        for group in "gh":  # retries away from their queue wait for a group of the same name
+            await self.create(group, True, 1)
+        return await super().drain(kind, who)
+
+
+async def problem_of(folder, steps, nodes, is_shared, kind=Model, **settings):
     with tempfile.TemporaryDirectory(dir=folder) as own, pytest.MonkeyPatch.context() as patch:
-        async with whole_cluster(Path(own), nodes) as (mq, namesrv, cluster), AsyncExitStack() as stack:
+        async with whole_cluster(Path(own), nodes, **settings) as (mq, namesrv, cluster), AsyncExitStack() as stack:
             clusters = {"broker-a": cluster}
             if is_shared:
-                clusters["broker-b"] = await stack.enter_async_context(second_raft_group(Path(own), namesrv))
+                clusters["broker-b"] = await stack.enter_async_context(
+                    second_raft_group(Path(own), namesrv, **settings)
+                )
             nursery = await stack.enter_async_context(trio.open_nursery())
             await declare(mq, 0, WORK, queues=2)
-            model = Model(mq, namesrv, clusters, nursery)
+            model = kind(mq, namesrv, clusters, nursery)
             model.watch_counts(patch)
             for step in steps[:-1]:
                 await model.step(*step)
@@ -283,11 +440,19 @@ async def problem_of(folder, nodes, is_shared, steps):
     return problem
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-async def test_each_task_is_accounted_for_after_random_steps(tmp_path, seed):
-    steps, layout = draw(seed), LAYOUTS[seed % len(LAYOUTS)]
-    if problem := await problem_of(tmp_path, *layout, steps):
+async def check(folder, steps, *layout, **settings):
+    if problem := await problem_of(folder, steps, *layout, **settings):
         for index in reversed(range(len(steps) - 1)):
-            if found := await problem_of(tmp_path, *layout, fewer := steps[:index] + steps[index + 1 :]):
+            if found := await problem_of(folder, fewer := steps[:index] + steps[index + 1 :], *layout, **settings):
                 steps, problem = fewer, found
         pytest.fail(f"{problem} after {steps}", pytrace=False)
+
+
+@pytest.mark.parametrize("seed", seeds(400, 2, 3, 45, 225))
+async def test_each_task_is_accounted_for_after_random_steps(tmp_path, seed):
+    await check(tmp_path, draw(seed), *LAYOUTS[seed % len(LAYOUTS)])
+
+
+@pytest.mark.parametrize("seed", seeds(300))
+async def test_each_task_is_accounted_for_when_two_raft_groups_differ(tmp_path, seed):
+    await check(tmp_path, draw_uneven(seed), 3 if seed % 8 == 7 else 1, True, UnevenModel, group=SHORT)
