@@ -131,13 +131,14 @@ class DiskMonitor:
                 return what
         return None
 
-    def health_change(self, *, is_unfit: bool) -> bool | None:
+    def health_change(self, *, is_unfit: bool, is_needed: bool = False) -> bool | None:
         """Check the disk. Return True if it has become healthy, False if it has become unhealthy, and None if nothing
         has changed since the last call.
 
         `is_unfit=True` makes even a working disk count as unhealthy, which keeps this node from being the leader.
+        `is_needed=True` ignores a stall, because a slow leader is better than none.
         """
-        stalled = self.stalled
+        stalled = None if is_needed else self.stalled
         is_ok = stalled is None and not self.is_full and not is_unfit
         if is_ok == self.is_ok:
             return None

@@ -739,7 +739,7 @@ def _statistics_of(driver: Driver, config: GroupConfig, now: float) -> GroupStat
         inflight={peer: len(each.inflight) for peer, each in progress.items()},
         lag_seconds={peer: driver.lag.seconds(peer, now, each.written, last_index) for peer, each in progress.items()},
         trimmed_position=driver.retention.begin_position,
-        disk_ok=core.is_disk_ok,
+        disk_ok=core.is_disk_ok and driver.disk.stalled is None,
         disk_usage=driver.disk.usage.share,
         disk_watermarks=config.disk_watermarks,
         delete_when_full=driver.retention.deletes,

@@ -1,17 +1,19 @@
 """Decides whether a member is slow, by comparing its delays with those of the other voters. Performs no I/O.
 
 There is one rule for every cause: a member adds up the delays that a send would suffer if it led, and is slow if they
-stay far above those of another voter. See docs/decisions/0021-health-is-relative.md.
+stay far above those of another voter. Leadership moves only to where commits would be faster. See
+docs/decisions/0021-health-is-relative.md.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import inf
 from statistics import fmean, median_low
 from typing import Final
 
+from dledger.core.quorum import majority
 from dledger.disk_health import Hysteresis
 from quorate.runtime.node_health import FROM_LOAD, Health
 
@@ -20,6 +22,11 @@ MARGIN_SECONDS: Final = 0.010
 TOTAL_RATIO: Final = 1.5
 """A member is much worse than another if its delays exceed RATIO times the other's by MARGIN_SECONDS, cause by cause,
 and its total exceeds TOTAL_RATIO times the other's by as much. A delay that both have thus hides no other."""
+GAIN_RATIO: Final = 1.25
+GAIN_SECONDS: Final = 0.005
+"""Another voter would commit clearly faster if this member takes GAIN_RATIO times as long, plus GAIN_SECONDS."""
+DISK_WAITS: Final = 1.5
+"""An entry waits for its own write or sync, and on average for half of the one before."""
 BUSY_SECONDS: Final = 0.250
 """How much of a busy member's event-loop and network delay is put down to its load, which any leader would have."""
 SLOW_AFTER_ROUNDS: Final = 5
@@ -67,6 +74,35 @@ def attribute(
     return Health(less(write, loop), less(sync, loop), loop, less(network, loop))
 
 
+def commit_seconds(own: Health, peers: Iterable[tuple[float, Health]], voters: int, *, is_sync: bool) -> float | None:
+    """Estimate a commit under a leader with the delays `own`, or return None if too few of the `voters` are known.
+
+    `peers` has the round-trip time and the report of each other voter that is known.
+    """
+
+    def disk(member: Health, *, syncs: bool = is_sync) -> float:
+        return DISK_WAITS * ((member.write or 0.0) + syncs * (member.sync or 0.0))
+
+    copies = sorted([disk(own), *(trip + disk(report) for trip, report in peers)])
+    if len(copies) < majority(voters):
+        return None
+    return (own.loop or 0.0) + max(disk(own, syncs=False), copies[majority(voters) - 1])
+
+
+def _from_load(own: Health, causes: Iterable[str]) -> float:
+    """Return the part of a member's delays that any leader would have under its load."""
+    delays = own.delays() if own.is_busy else {}
+    return min(BUSY_SECONDS, sum(delays.get(cause, 0.0) for cause in causes if cause in FROM_LOAD))
+
+
+def _is_faster(other: Health, own: Health) -> bool:
+    """Return whether commits would be clearly faster under `other`. An unknown time is no gain."""
+    if own.commit is None or other.commit is None:
+        return False
+    # A late event loop also delays both ends of a round trip.
+    return own.commit - _from_load(own, (*FROM_LOAD, "loop", "loop")) > GAIN_RATIO * other.commit + GAIN_SECONDS
+
+
 class HealthRule:
     """Tracks whether this member is slow, and limits how often it gives up leadership for that reason."""
 
@@ -75,43 +111,64 @@ class HealthRule:
         self._hysteresis = Hysteresis(RECOVERY_SECONDS)
         self._worse_rounds = 0
         self._better: dict[str, float] = {}
-        """The total delay of each voter that was much better in the latest round."""
-        self._acted_at = -inf
+        """The commit time of each voter that was much healthier and clearly faster in the latest round."""
+        self._faster_rounds: dict[str, int] = {}
+        """For how many consecutive rounds each voter would have committed clearly faster."""
+        self._acted_at = self._slow_until = -inf
         self._pause = 0.0
 
     def update(self, now: float, own: Health, voters: Mapping[str, Health]) -> bool:
         """Compare `own` with the current reports of the other voters, once per round. Return whether it is slow."""
         excess = {name: self._excess(own, other) for name, other in voters.items() if not other.is_slow}
-        better = (name for name in excess if excess[name] > 1)
-        self._better = {name: sum(voters[name].delays(is_sync=self._is_sync).values()) for name in better}
+        faster = [name for name in excess if _is_faster(voters[name], own)]
+        self._faster_rounds = {name: self._faster_rounds.get(name, 0) + 1 for name in faster}
+        healthier = {name: voters[name] for name in excess if excess[name] > 1}
+        self._better = {
+            name: other.commit or sum(other.delays(is_sync=self._is_sync).values())
+            for name, other in healthier.items()
+            if name in faster or other.commit is None  # 0.6.0 reports no commit time
+        }
         is_good = max(excess.values(), default=0.0) < 0.5
-        self._worse_rounds = 0 if is_good else self._worse_rounds + bool(self._better)
-        is_bad = bool(self._better) and self._worse_rounds >= SLOW_AFTER_ROUNDS
+        if voters:  # the fault itself may hold back the reports
+            self._worse_rounds = 0 if is_good else self._worse_rounds + bool(healthier)
+        is_bad = bool(healthier) and self._worse_rounds >= SLOW_AFTER_ROUNDS
         is_stable = self._hysteresis.update(now, is_good=is_good, is_bad=is_bad)
-        return not is_stable or now < self._acted_at + min(SLOW_FOR_PAUSES * self._pause, PAUSE_SECONDS_MAX)
+        return not is_stable or now < self._slow_until
 
     def _excess(self, own: Health, other: Health) -> float:
         """Return this member's delay as a multiple of the highest that is tolerable next to `other`."""
         ours, theirs = own.delays(is_sync=self._is_sync), other.delays(is_sync=self._is_sync)
         causes = [cause for cause in ours if cause in theirs]
-        from_load = sum(ours[cause] for cause in causes if cause in FROM_LOAD) if own.is_busy else 0.0
-        excused = min(from_load, BUSY_SECONDS)
+        excused = _from_load(own, causes)
         unusual = sum(max(0.0, ours[cause] - RATIO * theirs[cause]) for cause in causes) - excused
         total = sum(ours[cause] for cause in causes) - excused
         tolerable = TOTAL_RATIO * sum(theirs[cause] for cause in causes) + MARGIN_SECONDS
         return min(unusual / MARGIN_SECONDS, total / tolerable)
 
     def take_successor(self, now: float, distances: Mapping[str, float]) -> str | None:
-        """Return the voter to which this leader should transfer leadership now, if any.
+        """Return the voter to which this leader should transfer leadership now because it is slow, if any.
 
-        `distances` has the round-trip time to each available voter. Each attempt doubles the pause before the next one,
-        until there has been none for twice the longest pause.
+        `distances` has the round-trip time to each available voter, which the clients of this leader would add.
         """
         costs = {name: delay + distances[name] for name, delay in self._better.items() if name in distances}
         successor = min(costs, key=costs.__getitem__, default=None)
-        if successor is None or self._hysteresis.is_stable or now < self._acted_at + self._pause:
-            return None
+        return successor if successor and not self._hysteresis.is_stable and self.take_attempt(now) else None
+
+    def take_faster(self, now: float, available: Iterable[str]) -> str | None:
+        """Return the voter to which a leader that replaced a slow one should transfer leadership now, if any."""
+        successor = next((name for name in available if self._faster_rounds.get(name, 0) >= SLOW_AFTER_ROUNDS), None)
+        return successor if successor and self.take_attempt(now, is_slow=False) else None
+
+    def take_attempt(self, now: float, *, is_slow: bool = True) -> bool:
+        """Return whether this leader may try to give up leadership now, and if so, count the attempt.
+
+        Each attempt doubles the pause before the next one, until there has been none for twice the longest pause.
+        """
+        if now < self._acted_at + self._pause:
+            return False
         is_repeated = now - self._acted_at < 2 * PAUSE_SECONDS_MAX
         self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX) if is_repeated else PAUSE_SECONDS_MIN
         self._acted_at = now
-        return successor
+        if is_slow:
+            self._slow_until = now + min(SLOW_FOR_PAUSES * self._pause, PAUSE_SECONDS_MAX)
+        return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
+from math import inf
 from typing import TYPE_CHECKING
 
 from dledger.core.config import RaftConfig
@@ -15,6 +16,8 @@ YIELD_SECONDS_MIN = 0.15
 YIELD_SECONDS_MAX = 0.30
 """The longest time for which a node postpones its campaign to let another candidate win. It covers a few round
 trips."""
+VOTE_TIMEOUTS_MAX = 4
+"""The longest vote round, in election timeouts. The candidate and a voter each sync twice in it."""
 SPLIT_VOTE_DELAY_MIN = 0.02
 SPLIT_VOTE_DELAY_MAX = 0.20
 
@@ -84,7 +87,16 @@ class ElectionTimer:
     smaller `share`, so they campaign sooner (see `transfer.jitter_share`).
     """
 
-    __slots__ = ("_config", "_has_held_back", "_rng", "_timeout", "_vote_seconds", "deadline", "share")
+    __slots__ = (
+        "_config",
+        "_has_held_back",
+        "_rng",
+        "_timeout",
+        "_vote_seconds",
+        "abstains_until",
+        "deadline",
+        "share",
+    )
 
     def __init__(self, config: RaftConfig, rng: Random, now: float, share: float) -> None:
         self._config = config
@@ -93,6 +105,8 @@ class ElectionTimer:
         self._timeout = 0.0
         self._vote_seconds = config.round_timeout
         self.deadline = now
+        self.abstains_until = -inf
+        """Until then, a leader that has resigned does not campaign: its log is the longest, so it would win."""
         self._has_held_back = False
         self.arm(now)
 
@@ -109,6 +123,7 @@ class ElectionTimer:
         or becomes the leader."""
         self.deadline = now + self._timeout
         self._vote_seconds = self._config.round_timeout
+        self.abstains_until = -inf
 
     def fire_within(self, now: float, latest: float, earliest: float = 0.0) -> None:
         """Schedule the next campaign after a random delay of `earliest` to `latest` seconds, instead of a full election
@@ -138,7 +153,7 @@ class ElectionTimer:
 
     def allow_later_votes(self) -> None:
         """Double the timeout of the next vote round, so that an election can succeed even on a slow network or disk."""
-        self._vote_seconds = min(2 * self._vote_seconds, self._config.election_timeout_max)
+        self._vote_seconds = min(2 * self._vote_seconds, VOTE_TIMEOUTS_MAX * self._config.election_timeout_max)
 
     def yield_round(self, now: float) -> None:
         """Schedule a new campaign after a short delay. Called when this node has abandoned its pre-vote to let another

@@ -106,10 +106,16 @@ class DiskState(msgspec.Struct, frozen=True):
 
 class SlowMembers(msgspec.Struct, frozen=True):
     """Names the members that are much slower than another voter (`dledger.health`). They are the last choice for a
-    leadership transfer, and let the others campaign first."""
+    leadership transfer."""
 
     now: float
     names: frozenset[str]
+
+
+class Resign(msgspec.Struct, frozen=True):
+    """Makes a leader step down without a transfer, and leave the next election to the other voters."""
+
+    now: float
 
 
 class ReadIndex(msgspec.Struct, frozen=True):
@@ -149,6 +155,7 @@ Event = (
     | PeerLost
     | PeerUp
     | DiskState
+    | Resign
     | SlowMembers
     | Transfer
     | ReadIndex

@@ -186,7 +186,6 @@ class Raft:
         self.failed: str | None = None
         self.is_disk_ok = True
         self.has_space = True
-        self._yielded_term = -1
         self._announced: tuple[Role, int, str | None] = (self.role, self.term, self.leader)
         self._now = now
 
@@ -355,6 +354,8 @@ class Raft:
                 self._disk_state(event.now, event.ok, event.has_space)
             elif isinstance(event, ev.SlowMembers):
                 self._transfers.slow = event.names
+            elif isinstance(event, ev.Resign):
+                self._resign(event.now)
             elif isinstance(event, ev.Transfer):
                 self._begin_transfer(event.now, event.target)
             elif isinstance(event, ev.AcceptLoss):
@@ -521,9 +522,8 @@ class Raft:
                 self._timer.arm(now)
             else:
                 self._follow(now, Cause.ROUND_LOST, self.term, None)
-        elif self.role is Role.FOLLOWER and self.node_id in self.slow and self._yielded_term < self.term:
-            self._yielded_term = self.term  # only once, because no other node may be able to win
-            self._timer.arm(now)
+        elif self.role is Role.FOLLOWER and now < self._timer.abstains_until:
+            self._timer.deadline = self._timer.abstains_until
         elif self.role is Role.FOLLOWER:
             self._campaign(now, Cause.ELECTION_TIMEOUT, 0)
         else:
@@ -591,6 +591,12 @@ class Raft:
             self._follow(now, Cause.DISK_BAD, self.term, None)
         elif self.role is not Role.FOLLOWER:
             self._follow(now, Cause.DISK_BAD, self.term, None)
+
+    def _resign(self, now: float) -> None:
+        if self.role is Role.LEADER:
+            self._transfers.name_successor()
+            self._follow(now, Cause.RESIGNED, self.term, None)
+            self._timer.abstains_until = now + 2 * self.config.election_timeout_max
 
     def _accept_loss(self, now: float) -> None:
         if not self.recovering:

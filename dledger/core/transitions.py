@@ -25,6 +25,7 @@ class Cause(Enum):
     LEADER_CLOSED = "the leader closed its connection"
     QUORUM_LOST = "no quorum answered within the election timeout"
     DISK_BAD = "the disk is failing or stalled"
+    RESIGNED = "this node is too slow to lead"
     LEADER_SILENT = "no leader is heard, and this node may not become one"
     MEMBERS_CHANGED = "the members of the group have changed"
     REMOVED = "this node is no voter of the group any more"
@@ -67,6 +68,7 @@ ROLE_TRANSITIONS: dict[Role, dict[Cause, Role]] = {
         # election safety (Raft 5.2).
         Cause.HIGHER_TERM: Role.FOLLOWER,
         Cause.QUORUM_LOST: Role.FOLLOWER,
+        Cause.RESIGNED: Role.FOLLOWER,
         Cause.DISK_BAD: Role.FOLLOWER,
         # A removed leader leads until its removal is committed (dissertation 4.2.2).
         Cause.REMOVED: Role.FOLLOWER,

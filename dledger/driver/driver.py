@@ -48,7 +48,6 @@ from dledger.core.events import (
     PeerUp,
     ReadIndex,
     Receive,
-    SlowMembers,
     Tick,
     Written,
 )
@@ -293,7 +292,7 @@ class Driver:
             store=self.store,
             peers=self.peers,
             metrics=self.metrics,
-            set_slow=self._set_slow,
+            post=self._post,
             transfer=self.leadership.transfer,
         )
 
@@ -661,6 +660,7 @@ class Driver:
             case fx.TransferEnded(target, done, reason):
                 self._log.info("leadership transfer ended", target=target, done=done, reason=reason)
                 self.leadership.transfer_ended(None if done else reason)
+                self._health.transfer_ended(is_done=done)
             case fx.ReadReady(token, index):
                 self._reads.confirm(token, index)
             case fx.ReadRefused(token, reason):
@@ -870,7 +870,9 @@ class Driver:
             self._catch_up_lease.announce(now)
             self.lag.note(now, self.store.last_index)
             self.lag.note_peers(now, self._written_by_peers())
-        is_ok = self.disk.health_change(is_unfit=self.retention.is_unfit)
+        # A slow candidate keeps no other from winning, and all disks may be as slow.
+        is_needed = self.core.role is Role.CANDIDATE or (self.core.is_leader and not self._health.is_replaceable())
+        is_ok = self.disk.health_change(is_unfit=self.retention.is_unfit, is_needed=is_needed)
         has_space = self.disk.is_stable() and not self.retention.lacks_messages
         if is_ok is not None or has_space != self.core.has_space:
             self._inbox.append(DiskState(now, self.disk.is_ok, has_space))
@@ -886,8 +888,8 @@ class Driver:
         last_index = self.store.last_index
         return {peer: last_index if self.peers.is_connected(peer) else -1 for peer in self.roster.members.all}
 
-    def _set_slow(self, names: frozenset[str]) -> None:
-        self._inbox.append(SlowMembers(self._monotonic(), names))
+    def _post(self, event: Event) -> None:
+        self._inbox.append(event)
         self.schedule_iteration()
 
     def _synced(self) -> None:

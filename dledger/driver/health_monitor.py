@@ -6,14 +6,16 @@ as often, because packet loss and a starved process delay only some of them. Sen
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from msgspec.structs import replace
 
 from dledger.config import GroupConfig
+from dledger.core.events import Event, Resign, SlowMembers
 from dledger.core.quorum import majority
 from dledger.core.raft import Raft
-from dledger.health import Delay, HealthRule, attribute
+from dledger.core.transitions import PeerState
+from dledger.health import Delay, HealthRule, attribute, commit_seconds
 from dledger.metrics import GroupMetrics
 from dledger.store.log_store import LogStore
 from dledger.transport.peers import Peers
@@ -31,11 +33,16 @@ BUSY_FOR_SECONDS = 5.0
 BUSY_CPU_SHARE = 0.25
 BUSY_BYTES_PER_SECOND = 2_000_000
 """A member is busy for BUSY_FOR_SECONDS after a round in which its CPU usage or its log's growth was this high."""
+STALLED_ROUNDS = 5
+"""A leader resigns if entries have waited this many rounds without any commit, and for two election timeouts."""
+SUBSTITUTE_ROUNDS = 3
+"""A leader is a *substitute* if a voter is slow in this many first rounds of its term. The report can come after the
+election."""
 
 
 class HealthMonitor:
-    """Keeps `peers.health` current. `set_slow` gets the slow members whenever they change, and `transfer` starts a
-    leadership transfer."""
+    """Keeps `peers.health` current. `post` queues an event for the Raft core, and `transfer` starts a leadership
+    transfer."""
 
     def __init__(
         self,
@@ -47,7 +54,7 @@ class HealthMonitor:
         store: LogStore,
         peers: Peers,
         metrics: GroupMetrics,
-        set_slow: Callable[[frozenset[str]], None],
+        post: Callable[[Event], None],
         transfer: Callable[[str], None],
     ) -> None:
         self._clock = env.clock
@@ -58,12 +65,36 @@ class HealthMonitor:
         self._store = store
         self._peers = peers
         self._metrics = metrics
-        self._set_slow = set_slow
+        self._post = post
         self._transfer = transfer
         self._rule = HealthRule(is_sync=config.flush == "sync")
         self._write, self._sync, self._loop = Delay(), Delay(), Delay()
         self._alert_until = self._busy_until = 0.0
         self._awaited_index = 0
+        self._commit_index = self._stalled_rounds = self._led_rounds = 0
+        self._substitute_term = self._leaving_term = 0
+
+    def is_replaceable(self, unfit: Container[str] = ()) -> bool:
+        """Return whether the other voters that are up, and not `unfit`, could commit without this member."""
+        peers, membership, reports = self._peers, self._core.membership, self._peers.reports()
+        up = (name for name in membership.voting_peers if name in reports or peers.is_connected(name))
+        return sum(name not in unfit for name in up) >= majority(len(membership.voters))
+
+    def transfer_ended(self, *, is_done: bool) -> None:
+        """Resign if this slow leader's transfer has failed, because its fault would delay the next one too."""
+        term, self._leaving_term = self._leaving_term, 0
+        if not is_done and term == self._core.term and self._can_resign():
+            self._resign("it is slow, and its transfer has failed")
+
+    def _can_resign(self) -> bool:
+        peers = self._core.progress.values()
+        return self.is_replaceable(
+            {each.peer for each in peers if not each.disk_ok or each.state is PeerState.SEGMENTS}
+        )
+
+    def _resign(self, reason: str) -> None:
+        self._log.warning("this node resigns as the leader", reason=reason)
+        self._post(Resign(self._clock.monotonic()))
 
     def watch_replication(self, now: float) -> None:
         """Sample more often if a follower still lacks an entry that existed at the last call, a moment ago."""
@@ -121,7 +152,10 @@ class HealthMonitor:
         network = known[needed - 1] if 0 < needed <= len(known) else None
         write, sync, loop = (delay.end_round(now) for delay in (self._write, self._sync, self._loop))
         own = attribute(write, sync, loop, network, writes_block=not self._store.is_slow)
-        own = replace(own, is_busy=now < self._busy_until, is_alert=now < self._alert_until)
+        trips = {name: peers.probers[name].fastest + delay for name, delay in links.items() if delay is not None}
+        others = [(trips[name], reports[name]) for name in voters if name in trips and name in reports]
+        commit = commit_seconds(own, others, len(voters) + 1, is_sync=is_sync)
+        own = replace(own, commit=commit, is_busy=now < self._busy_until, is_alert=now < self._alert_until)
         is_slow = self._rule.update(now, own, {name: reports[name] for name in voters if name in reports})
         if is_slow != peers.health.is_slow:
             delays = {cause: round(seconds, 4) for cause, seconds in own.delays(is_sync=is_sync).items()}
@@ -134,12 +168,34 @@ class HealthMonitor:
         core = self._core
         slow = frozenset(name for name, report in reports.items() if report.is_slow)
         if slow != core.slow:
-            self._set_slow(slow)
-        if not core.accepts_proposals:
-            return
+            self._post(SlowMembers(now, slow))
+        self._led_rounds = self._led_rounds + 1 if core.is_leader else 0
+        if 0 < self._led_rounds <= SUBSTITUTE_ROUNDS and not slow.isdisjoint(core.membership.voting_peers):
+            self._substitute_term = core.term
+        # The count outlasts a term, because such a leader has the longest log and tends to be elected again.
+        is_stalled = self._commit_index == core.commit_index < core.last_index
+        self._stalled_rounds = self._stalled_rounds + core.is_leader if is_stalled else 0
+        self._commit_index = core.commit_index
+        if core.accepts_proposals and self.is_replaceable() and self._give_up_leadership(now):
+            self._metrics.counters["slow_transfers"] += 1
+
+    def _give_up_leadership(self, now: float) -> bool:
+        """Transfer leadership or resign, if another voter would do better. Return whether this leader has tried."""
+        core, rule, priority = self._core, self._rule, self._core.config.priorities.get
         available = core.successors(now)
         distances = {name: prober.fastest for name, prober in self._peers.probers.items() if name in available}
-        if successor := self._rule.take_successor(now, distances):
+        equals = [name for name in available if priority(name, 0) >= priority(core.node_id, 0)]
+        is_stalled = self._stalled_rounds >= max(STALLED_ROUNDS, 2 * core.config.election_timeout_max / ROUND_SECONDS)
+        if is_stalled and self._can_resign() and rule.take_attempt(now):
+            self._stalled_rounds = 0
+            self._resign("it commits nothing")
+        elif successor := rule.take_successor(now, distances):
             self._log.warning("transferring leadership because this node is slow", target=successor)
-            self._metrics.counters["slow_transfers"] += 1
+            self._leaving_term = core.term
             self._transfer(successor)
+        elif self._substitute_term == core.term and (successor := rule.take_faster(now, equals)):
+            self._log.info("transferring leadership because commits would be faster", target=successor)
+            self._transfer(successor)
+        else:
+            return False
+        return True

@@ -402,6 +402,8 @@ class Peers:
         self._dialled[peer] = link
         self._refusing.discard(peer)
         self._spoken[peer] = link.version
+        if self.health.loop is not None:
+            self._ping(link)  # on a path that drops large packets, nothing arrives after the first of them
         self._events.on_peer_up(peer)
         self._events.iterate_now()
         try:

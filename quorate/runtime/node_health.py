@@ -14,7 +14,7 @@ FROM_LOAD: Final = ("loop", "network")
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None
 
 
-class Health(msgspec.Struct, frozen=True, rename={cause: f"{cause}_seconds" for cause in CAUSES}):
+class Health(msgspec.Struct, frozen=True, rename={cause: f"{cause}_seconds" for cause in (*CAUSES, "commit")}):
     """A member's recent delays in seconds, as it reports them to peers and operators. None means unknown."""
 
     write: Seconds = None
@@ -28,6 +28,8 @@ class Health(msgspec.Struct, frozen=True, rename={cause: f"{cause}_seconds" for 
     is_alert: bool = False
     """Whether the member has just noticed a delay. All members then sample more often, to stay comparable."""
     is_slow: bool = False
+    commit: Seconds = None
+    """How long a commit would take if the member led, with the delays of the other voters and their distance."""
 
     def delays(self, *, is_sync: bool = True) -> dict[str, float]:
         """Return the known delays that a send waits for, by cause. It waits for a sync only if `is_sync`."""

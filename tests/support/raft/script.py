@@ -30,6 +30,7 @@ Commands:
     read NODE TOKEN              ask for a read by index
     disk NODE bad|good           its disk stalls, or works again
     slow [NODE...]               all nodes learn that these members are slow
+    resign NODE                  the leader steps down because it is too slow
     trim NODE INDEX              its log is forgotten up to INDEX, as by retention
     install NODE PEER INDEX      NODE has fetched PEER's closed segments up to INDEX, and starts with them
     restart NODE                 with log and hard state only
@@ -51,7 +52,7 @@ from attrs import evolve
 from dledger.core import effects as fx
 from dledger.core import messages as msg
 from dledger.core.config import RaftConfig
-from dledger.core.events import AcceptLoss, DiskState, SlowMembers, Transfer
+from dledger.core.events import AcceptLoss, DiskState, Resign, SlowMembers, Transfer
 from dledger.core.log import MemoryLog
 from dledger.core.membership import AddLearner, Change, Members, Promote, Remove
 from dledger.core.types import Entry, EntryType, HardState, Role
@@ -254,6 +255,9 @@ class Script:
 
     def _disk(self, name: str, state: str) -> None:
         self.group[name].step(DiskState(self.group.now, state == "good"))
+
+    def _resign(self, name: str) -> None:
+        self.group[name].step(Resign(self.group.now))
 
     def _slow(self, *names: str) -> None:
         for node in self.group.members.values():
