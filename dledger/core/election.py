@@ -17,7 +17,7 @@ YIELD_SECONDS_MAX = 0.30
 """The longest time for which a node postpones its campaign to let another candidate win. It covers a few round
 trips."""
 VOTE_TIMEOUTS_MAX = 4
-"""The longest vote round, in election timeouts. The candidate and a voter each sync twice in it."""
+"""How many election timeouts a vote round allows for a slow disk, on which a voter must sync twice."""
 SPLIT_VOTE_DELAY_MIN = 0.02
 SPLIT_VOTE_DELAY_MAX = 0.20
 
@@ -92,6 +92,7 @@ class ElectionTimer:
         "_has_held_back",
         "_rng",
         "_timeout",
+        "_vote_began",
         "_vote_seconds",
         "abstains_until",
         "deadline",
@@ -104,7 +105,7 @@ class ElectionTimer:
         self.share = share
         self._timeout = 0.0
         self._vote_seconds = config.round_timeout
-        self.deadline = now
+        self._vote_began = self.deadline = now
         self.abstains_until = -inf
         """Until then, a leader that has resigned does not campaign: its log is the longest, so it would win."""
         self._has_held_back = False
@@ -149,7 +150,12 @@ class ElectionTimer:
         self.deadline = now + self._config.round_timeout
 
     def begin_vote(self, now: float) -> None:
-        self.deadline = now + self._vote_seconds
+        self._vote_began, self.deadline = now, now + self._vote_seconds
+
+    def send_votes(self, now: float) -> None:
+        """Restart the vote round once the candidate has saved its term. The voters' disks may be as slow."""
+        saving = min(now - self._vote_began, VOTE_TIMEOUTS_MAX * self._config.election_timeout_max)
+        self.deadline = now + self._vote_seconds + 2 * saving
 
     def allow_later_votes(self) -> None:
         """Double the timeout of the next vote round, so that an election can succeed even on a slow network or disk."""

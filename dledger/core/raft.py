@@ -376,6 +376,7 @@ class Raft:
             return
         self._outbox.release()
         if self.role is Role.CANDIDATE:
+            self._timer.send_votes(event.now)
             # Our own vote counts like any other: once it is on stable storage.
             self._ballot.record(self.node_id, granted=True, recovering=self.recovering)
             self._tally_round(event.now)
@@ -526,6 +527,8 @@ class Raft:
             self._timer.deadline = self._timer.abstains_until
         elif self.role is Role.FOLLOWER:
             self._campaign(now, Cause.ELECTION_TIMEOUT, 0)
+        elif self.role is Role.CANDIDATE and self._outbox.is_unsaved:
+            self._timer.begin_round(now)  # its requests have yet to leave
         else:
             if self.role is Role.CANDIDATE:
                 self._timer.allow_later_votes()

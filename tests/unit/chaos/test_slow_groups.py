@@ -228,7 +228,7 @@ def test_a_leader_is_elected_although_every_sync_takes_longer_than_an_election_t
     async def script(world, system, _begin):
         for name in by_role(system):
             world.machines[name].disk.sync_seconds = 2.0
-        assert await seconds_to_replace_leader(world, system) < 40
+        assert await seconds_to_replace_leader(world, system) < 20
 
     play(script)
 

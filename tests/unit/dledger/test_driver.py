@@ -428,7 +428,7 @@ async def test_cuts_and_writes_in_threads_keep_their_order(tmp_path: Path, disk:
             # Silence alone would also take leadership from it. But then it may win an election with what it has not
             # written.
             await wait_until(
-                lambda: old.running.role is not Role.LEADER and not old.running.statistics().disk_ok,
+                lambda: old.running.role is not Role.LEADER and not driver_of(old).core.is_disk_ok,
                 limit=20,
                 what="its end as a leader",
             )
