@@ -17,7 +17,18 @@ from broker.consume.subscribers import Subscribers
 from broker.consume.task_reads import TaskReads
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
-from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, Done, ErrorCode, Failure, is_backpressure
+from broker.peer_versions import UNSEEN_RESETS_SINCE
+from broker.service import (
+    BUSY,
+    LOG_UNAVAILABLE,
+    Callback,
+    Caller,
+    Done,
+    ErrorCode,
+    Failure,
+    ignore_result,
+    is_backpressure,
+)
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
@@ -65,8 +76,7 @@ class Reset(NamedTuple):
 class PendingResets:
     """Holds the offset resets that running consumers have not seen yet.
 
-    The next pull from a reset queue is redirected to the new offset. Pending resets exist only in the leader's memory,
-    so if the leader changes before that pull, the consumer continues from its old offset.
+    The next pull from a reset queue is redirected to the new offset. A new leader takes over from `UnseenResets`.
     """
 
     def __init__(self) -> None:
@@ -174,6 +184,20 @@ class OffsetService:
                 self.resets.forget(group=name)
                 for key in [key for key in self.pulled if key[0] == name]:
                     del self.pulled[key]
+
+    def resume_resets(self) -> None:
+        """Take over the resets that no consumer has seen. Call this when the node becomes the leader."""
+        for key in self._state.tables.unseen_resets.rows:
+            if (offset := self._state.offsets.query(*key)) is not None:
+                self.resets.put(*key, offset)
+
+    def redirect(self, key: QueueKey, peer: str, offset: int, *, has_waited: bool) -> int | None:
+        """Like `PendingResets.redirect`, but keep later leaders from repeating a reset that has been seen."""
+        was_pending = self.resets.get(*key) is not None
+        reset = self.resets.redirect(key, peer, offset, has_waited=has_waited)
+        if was_pending and reset is None and not self._state.raft.older_members(UNSEEN_RESETS_SINCE):
+            self._state.proposer.propose_op(("resets_seen", [list(key)]), ignore_result)
+        return reset
 
     def evict(self) -> None:
         """Forget the groups' latest pull offsets if they are too many. Call this periodically."""
@@ -507,7 +531,9 @@ class OffsetService:
 
     def _log_moves(self, rows: list[OffsetRow], done: Done, *, is_clone: bool = False) -> None:
         skips = [op for row in rows for op in self.tasks.skipping(tuple(row[:3]), row[3], is_clone=is_clone)]
-        self._state.proposer.propose_ops([*skips, ("offsets", rows)], done)
+        is_told = not is_clone and not self._state.raft.older_members(UNSEEN_RESETS_SINCE)
+        unseen = [("resets_unseen", [row[:3] for row in rows])] if is_told else []
+        self._state.proposer.propose_ops([*skips, ("offsets", rows), *unseen], done)
 
     def _changes(self, group: str, topic: str, wanted: dict[int, int]) -> tuple[dict[int, int], list[OffsetRow]]:
         """Return the offsets that a reset or clone sets instead of `wanted`, and the rows to log for them.

@@ -456,7 +456,7 @@ class PullService:
         group, topic, queue_id, offset = request.group, request.topic, request.queue_id, request.offset
         low, high = pull.low, pull.high = self._queues.offsets_of(topic, queue_id)
         if offsets.resets and self._raft.is_ready_leader:
-            reset = offsets.resets.redirect((group, topic, queue_id), pull.caller.peer_text, offset, has_waited=waited)
+            reset = offsets.redirect((group, topic, queue_id), pull.caller.peer_text, offset, has_waited=waited)
             if reset is not None:
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", reset))
                 return

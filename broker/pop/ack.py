@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from broker.consume.pop_waits import PopWaits
 from broker.pop.batcher import Closed, PopBatcher
-from broker.service import Callback, Caller, Done, ErrorCode, Failure
+from broker.service import Callback, Caller, Done, ErrorCode, Failure, ignore_result
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import NO_OFFSET, RELEASED_MS, Batch, BatchKey, QueueKey, bit_of, bits_of, offsets_of
 from broker.state.pop_leases import Lease
@@ -192,14 +192,29 @@ class AckService:
             self._batcher.log([(own, Batch(RELEASED_MS, bits), NO_OFFSET)], [(key, bits)], done)
 
     def expire(self, lease: Lease) -> None:
-        """End the invisible time of a lease's messages now, on this node only. That counts as an attempt."""
+        """End the invisible time of a lease's messages now. That counts as an attempt.
+
+        Only an owner's ordered messages need the log for that: another leader must not confirm them afterwards.
+        """
         tables, now = self._state.tables, self._clock.monotonic()
-        for key in lease.batches:
-            if lease.is_ordered:
+        for key, bits in list(lease.batches.items()):
+            if lease.is_ordered and lease.owner is not None:
+                window = tables.pop_order.get(key[:3])
+                hidden = {each.offset for each in window.messages if each.invisible_ms > 0} if window else set()
+                self.end_ordered(key, [at for at in self.offsets_in_flight(key, bits, is_ordered=True) if at in hidden])
+            elif lease.is_ordered:
                 tables.pop_order.expire(key[:3])
                 self._waits.wake(*key[:3])
             else:
                 tables.pop.reschedule(key, now)
+
+    def end_ordered(self, key: BatchKey, offsets: Sequence[int]) -> None:
+        """Log the end of the invisible time of ordered messages, unless an earlier change is not committed yet."""
+        for offset in () if self.is_changing(key[:3]) else offsets:
+            self._renew_ordered(Receipt(key, offset, True), 0, ignore_result)
+
+    def is_changing(self, queue: QueueKey) -> bool:
+        return queue in self._batcher.renewing
 
     def _renew_ordered(self, receipt: Receipt, invisible_ms: int, done: Callback[Renewal]) -> None:
         """Change the invisible time of a message from an ordered pop.

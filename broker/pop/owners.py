@@ -80,6 +80,8 @@ class OwnerPresence:
         """When another member last reported each owner, oldest first."""
         self._detached: OrderedDict[str, float] = OrderedDict()
         """When each owner lost a connection, oldest first, unless it has been seen since."""
+        self.missing_since: dict[str, float] = {}
+        """Since when this leader has had no sign of life of each owner that has messages or locks."""
         self._principals: dict[OwnerConnection, Principal] = {}
         self._counts: Counter[str] = Counter()
         """The number of attachments by user. Without access control, the user is ""."""
@@ -91,10 +93,15 @@ class OwnerPresence:
             return True
         return False if RECONNECT_S <= now - self._detached.get(token, -math.inf) < DETACHED_KEPT_S else None
 
-    def popped(self, token: str) -> None:
-        """Note a new pop of an owner. If that owner counts as gone, it is back but not yet attached."""
+    def heard_from(self, token: str) -> None:
+        """Note a pop or a confirmation, from whose start the owner counts its time.
+
+        An owner that counts as gone is back but not yet attached, which the next leader must know too.
+        """
+        self.missing_since.pop(token, None)
         if self.is_present(token, self._clock.monotonic()) is False:
             del self._detached[token]
+            self._broadcast(OWNERS_ATTACHED, [token])
 
     def _is_attached(self, token: str, now: float) -> bool:
         return any(now < until for until in self._attached.get(token, {}).values())
@@ -202,16 +209,18 @@ class OwnerService:
         self._acks = acks
         self._leases = state.tables.pop_leases
         self._locks = state.locks
-        self._missing_since: dict[str, float] = {}
-        """Since when this leader has had no sign of life of each owner that has messages or locks."""
+        self._interrupted: dict[str, dict[BatchKey, Owner]] = {}
+        """By owner, the ordered pops that a reset has discarded, as of the current scan."""
 
     def confirm(self, group: str, confirmation: Confirmation) -> Offsets:
         """Release the owner's messages that it does not list, and return the listed ones that are no longer its own.
 
         The caller must first confirm that this node is still the leader.
         """
-        self._missing_since.pop(confirmation.owner, None)
+        self._presence.heard_from(confirmation.owner)
         pending, unreadable = set(confirmation.pending_pops), set(confirmation.unreadable_pops)
+        # An ordered queue stays while the owner lists any message of it: that call may be from before a reset.
+        in_use = {(topic, queue_id) for topic, queue_id, _offsets in confirmation.messages if 0 <= queue_id < 1 << 31}
         owned: list[tuple[BatchKey, bool, list[int]]] = []
         # Only the broker's own offsets become keys. A client could choose numbers whose hashes collide.
         is_listed: dict[tuple[str, int, int], bool] = {}
@@ -220,7 +229,7 @@ class OwnerService:
             serial = lease.owner.serial
             if lease.receiver.group != group or serial >= confirmation.next_pop or serial in pending:
                 continue
-            if serial in unreadable:
+            if serial in unreadable and not any(lease.is_ordered and key[1:3] in in_use for key in lease.batches):
                 self._acks.expire(lease)
                 continue
             for key, bits in lease.batches.items():
@@ -234,6 +243,8 @@ class OwnerService:
             if gone := [place[2] for place in places if place not in is_listed or self._is_lost(group, *place)]:
                 lost.append((topic, queue_id, gone))
         for key, is_ordered, offsets in owned:
+            if is_ordered and key[1:3] in in_use:
+                continue
             if released := [at for at in offsets if not is_listed[key.topic, key.queue_id, at]]:
                 self._acks.release(key, bits_of(key.start, released), ignore_result, is_ordered=is_ordered)
         return lost
@@ -241,7 +252,8 @@ class OwnerService:
     def _is_lost(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Return whether a leased message was purged, or its ordered queue has expired and is open to any pop."""
         window = self._state.tables.pop_order.get((group, topic, queue_id))
-        is_open = window is not None and window.visible_at <= self._clock.monotonic()
+        is_ending = self._acks.is_changing((group, topic, queue_id))
+        is_open = window is not None and (is_ending or window.visible_at <= self._clock.monotonic())
         return is_open or self._state.queues.is_hidden(topic, queue_id, offset)
 
     async def run(self) -> None:
@@ -249,12 +261,16 @@ class OwnerService:
         state = self._state
         idle = IdleWait(state.changes, self._clock)
         while True:
-            if not self._leases.owners() and not self._locks.owned:
+            if not self._leases.owners() and not self._locks.owned and not state.tables.interrupted_pops.rows:
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, SCAN_INTERVAL_S))
-            now, tokens = self._clock.monotonic(), [*self._leases.owners(), *self._locks.owned]
+            self._interrupted = {}
+            for queue, (pop_ms, owner) in state.tables.interrupted_pops.rows.items():
+                self._interrupted.setdefault(owner.token, {})[BatchKey(*queue, 0, pop_ms)] = owner
+            now = self._clock.monotonic()
+            tokens = list(dict.fromkeys([*self._leases.owners(), *self._locks.owned, *self._interrupted]))
             self._presence.report(tokens, now)
-            missing, self._missing_since = self._missing_since, {}
+            missing, self._presence.missing_since = self._presence.missing_since, {}
             if self._checked_for != (latest := (state.term, self._access.control.version)) and state.is_ready_leader:
                 self._checked_for, self._recheck_until = latest, now + RECHECK_S
             for token in tokens if state.is_ready_leader else ():
@@ -274,6 +290,9 @@ class OwnerService:
             if lease.owner is not None and self._is_denied(lease.owner, *lease.receiver[:2]):
                 for key, bits in list(lease.batches.items()):
                     self._acks.release(key, bits, ignore_result, is_ordered=lease.is_ordered)
+        for key, owner in self._interrupted.get(token, {}).items():
+            if self._is_denied(owner, key.group, key.topic):
+                self._acks.end_ordered(key, [key.start])
         if any(self._is_denied(holder, *key[:2]) for key, holder in self._locks.owned.get(token, {}).items()):
             self._locks.release_expired(token)
 
@@ -284,11 +303,15 @@ class OwnerService:
 
     def _check(self, token: str, missing_since: float, now: float) -> None:
         leases = self._leases.of_owner(token)
-        first = leases[0].owner if leases else next(iter(self._locks.owned.get(token, {}).values()), None)
-        self._missing_since[token] = missing_since
+        interrupted = self._interrupted.get(token, {})
+        others: Iterable[Owner | Holder] = interrupted.values() or self._locks.owned.get(token, {}).values()
+        first = leases[0].owner if leases else next(iter(others), None)
+        self._presence.missing_since[token] = missing_since
         if first is not None and now >= missing_since + max(REPORT_VALID_S, first.invisible_ms / 1000):
             for lease in leases:
                 self._acks.expire(lease)
+            for key in interrupted:
+                self._acks.end_ordered(key, [key.start])
             self._locks.release_expired(token)
             if leases:
-                del self._missing_since[token]  # its later pops get the whole time again
+                del self._presence.missing_since[token]  # its later pops get the whole time again

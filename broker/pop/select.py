@@ -419,9 +419,11 @@ class OrderedSelector:
         rows = {
             offset: [offset, selection.times[offset], invisible_ms, False] for offset, *_place in selection.messages
         }
+        is_again = window is not None and _is_of(window, attempt_id)
         for message in window.messages if window is not None else ():
             if message.offset > selection.start and message.offset not in rows:
-                wait_ms = message.invisible_ms if message.is_acknowledged else min(0, message.invisible_ms)
+                untaken_ms = RELEASED_MS if is_again and message.invisible_ms > 0 else 0  # it never arrived
+                wait_ms = message.invisible_ms if message.is_acknowledged else min(untaken_ms, message.invisible_ms)
                 rows[message.offset] = [message.offset, message.times, wait_ms, message.is_acknowledged]
         return ("pop_ordered", *key, selection.start, pop_ms, attempt_id, [rows[offset] for offset in sorted(rows)])
 

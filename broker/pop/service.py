@@ -413,12 +413,8 @@ class PopService:
 
     def _is_kept_for_another(self, request: PopRequest, queue: QueueKey) -> bool:
         """Return whether another member may still run a call from before a reset. It must pop the queue first."""
-        client_id = self._state.tables.pop_order.interrupted.get(queue)
-        if client_id is None or (request.receiver and request.receiver.client_id == client_id):
-            return False
-        self._waits.wake_at(self._clock.monotonic() + 1.0, *queue)
-        group = self._groups.clients.consumer_group(request.group)
-        return group is not None and any(member.client_id == client_id for member in group.members.values())
+        row = self._state.tables.interrupted_pops.rows.get(queue)
+        return row is not None and (request.owner is None or request.owner.token != row[1].token)
 
     def _is_overtaken(self, request: PopRequest) -> bool:
         """Return whether a retry of this ordered pop has arrived first. Its receipts must not be replaced."""

@@ -73,7 +73,7 @@ class PopProcessor:
             owner=Owner(token, require(ext, "popSerial", int), invisible_ms) if token else None,
         )
         if token:
-            self._presence.popped(token)
+            self._presence.heard_from(token)
         revive_queue = ORDERED if pop.is_ordered else self._unordered_pops % REVIVE_QUEUES
         self._unordered_pops += not pop.is_ordered
         respond = partial(self._respond, _envelope(request), conn, pop, revive_queue)

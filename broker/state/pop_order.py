@@ -14,6 +14,7 @@ from attrs import define
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import PopLeases
+from broker.state.resets import InterruptedPops
 from broker.state.table import Operation
 
 _NEXT: Final = 3
@@ -65,8 +66,7 @@ class PopOrder:
 
     def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: PopLeases) -> None:
         self._leases = leases
-        self.interrupted: dict[QueueKey, str] = {}
-        """By queue, the client whose owned pop a reset has discarded, until the next pop. Checkpoints omit it."""
+        self.interrupted = InterruptedPops()
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: dict[QueueKey, Window] = {}
@@ -119,7 +119,6 @@ class PopOrder:
     ) -> None:
         self._offsets.move(group, topic, queue_id, next_offset)
         self._drop((group, topic, queue_id))
-        self.interrupted.pop((group, topic, queue_id), None)
         self._windows[group, topic, queue_id] = self._window(pop_ms, attempt_id, rows)
 
     def _window(self, pop_ms: int, attempt_id: str, rows: list[list[Any]]) -> Window:
@@ -175,12 +174,12 @@ class PopOrder:
             for key in filter(self._windows.__contains__, map(tuple, keys)):
                 window = self._windows[key]
                 lease = self._leases.of_batch(BatchKey._make((*key, window.messages[0].offset, window.pop_ms)))
-                if lease is not None and lease.owner is not None and window.visible_at > self._monotonic():
-                    self.interrupted[key] = lease.receiver.client_id
+                is_kept = any(each.invisible_ms > 0 and not each.is_acknowledged for each in window.messages)
+                if lease is not None and lease.owner is not None and is_kept:
+                    self.interrupted.rows[key] = window.pop_ms, lease.owner
                 self._drop(key)
 
     def _remove(self, part: int, name: str) -> None:
-        self.interrupted = {key: client for key, client in self.interrupted.items() if key[part] != name}
         for key in [key for key in self._windows if key[part] == name]:
             self._drop(key)
 

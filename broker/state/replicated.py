@@ -30,6 +30,7 @@ from broker.state.pop_batches import PopTable
 from broker.state.pop_leases import PopLeases
 from broker.state.pop_order import PopOrder
 from broker.state.request_modes import RequestModes
+from broker.state.resets import UnseenResets
 from broker.state.retry_limits import PopRetryLimits
 from broker.state.table import Operation, ReplicatedTable, materialized, nothing
 from broker.state.task_readers import TaskReaders
@@ -121,6 +122,8 @@ class ReplicatedTables:
         )
         self.raft_groups = self.add("raft_groups", KnownRaftGroups())
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before"))
+        self.unseen_resets = self.add("unseen_resets", UnseenResets())
+        self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

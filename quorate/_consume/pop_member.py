@@ -86,6 +86,8 @@ class PopPoller:
         self.topic = topic
         self.broker_name = broker_name
         self.subscription = subscription
+        self.waited_s = 0.0
+        """How long the last pop with messages took. That much of their invisible time may have passed."""
         self.is_stopped = False
         self._client = client
         self._group = group
@@ -134,8 +136,9 @@ class PopPoller:
         if not members:
             return client.retry_pause()
         address = members[self._misses % len(members)]
-        if self._orderly and self._attempt_id is None:
-            self._attempt_id = client.next_unique_key()
+        if self._orderly:
+            self._attempt_id = self._attempt_id or client.next_unique_key()
+            suspend_s = min(suspend_s, self._invisible_ms / 4000)  # the wait counts against the messages' time
         asked_at = clock.monotonic()
         try:
             with self._owner.popping(self.broker_name, self.topic) as owner:
@@ -170,6 +173,7 @@ class PopPoller:
             self._is_paused = False
             self._report_pause(False)
         if found:
+            self.waited_s = clock.monotonic() - asked_at
             self._take(self, found)
             return 0.0
         return client.retry_pause() if clock.monotonic() < asked_at + IMMEDIATE_S else 0.0
@@ -387,7 +391,7 @@ class PopMember(Member):
         batch.give_back(ticket)
 
     def _take(self, poller: PopPoller, found: Sequence[PoppedMessage]) -> None:
-        ends_at = self._deadline(self._invisible_s)
+        ends_at = self._deadline(self._invisible_s - (poller.waited_s if self.orderly else 0.0))
         by_queue: dict[MessageQueue, list[Lease]] = {}
         for popped in found:
             by_queue.setdefault(popped.queue, []).append(Lease(popped, ends_at))
@@ -397,6 +401,8 @@ class PopMember(Member):
             if (batch := self._batches.get(key)) is None:
                 batch = self._batches[key] = PopBatch(self, self._dispatcher, *key)
             batch.add(leases)
+            if not batch.may_start(leases[0].popped.message, self._clock.monotonic()):
+                self.owner.confirm_soon()
             for lease in leases:
                 # A retry has matched the group's filter before, which may have changed since.
                 if batch.queue.topic == poller.topic and not self._wants(lease.popped.message, poller.subscription):
@@ -421,7 +427,7 @@ class PopMember(Member):
         nothing is acknowledged.
         """
         self.demand.finished()
-        if lease is None or self._has_left:
+        if lease is None or self._has_left or not self._client.is_running:
             return
         if lease.changed is None:
             self._ack_soon(batch, lease)

@@ -1,0 +1,74 @@
+"""What an offset reset leaves to be done, which a new leader must know too. Each table has at most a row per offset."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from broker.state.pop_batches import QueueKey
+from broker.state.pop_leases import Owner
+from broker.state.table import Operation
+
+
+class _ByQueue:
+    """Rows by (group, topic, queue id), which end with the queue's next pop at the latest."""
+
+    def __init__(self) -> None:
+        self.rows: dict[QueueKey, Any] = {}
+
+    def operations(self) -> dict[str, Operation]:
+        return {
+            "pop": Operation(apply=self._forget),
+            "pop_ordered": Operation(apply=lambda term, *row: self._forget(term, [row])),
+            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
+            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(0, name)),
+        }
+
+    def _forget(self, _term: int, rows: Iterable[Sequence[Any]]) -> None:
+        for group, topic, queue_id, *_rest in rows if self.rows else ():
+            self.rows.pop((group, topic, queue_id), None)
+
+    def _remove(self, part: int, name: str) -> None:
+        self.rows = {key: row for key, row in self.rows.items() if key[part] != name}
+
+
+class UnseenResets(_ByQueue):
+    """The queues whose stored offset was reset, and whose consumers may still be at the former one."""
+
+    def operations(self) -> dict[str, Operation]:
+        """["resets_unseen", queues] follows the "offsets" of a reset, and ["resets_seen", queues] a redirected pull."""
+        return super().operations() | {
+            "resets_unseen": Operation(apply=lambda _term, queues: self._add(queues)),
+            "resets_seen": Operation(apply=self._forget),
+            "offsets": Operation(apply=self._forget),
+        }
+
+    def _add(self, queues: list[list[Any]]) -> None:
+        self.rows |= dict.fromkeys(map(tuple, queues))
+
+    def snapshot(self) -> list[list[Any]]:
+        return list(map(list, self.rows))
+
+    def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self.rows = {}
+        self._add(snapshot or [])
+
+
+class InterruptedPops(_ByQueue):
+    """The time and the owner of each ordered pop that a reset has discarded. The owner's call may still be running."""
+
+    rows: dict[QueueKey, tuple[int, Owner]]
+
+    def operations(self) -> dict[str, Operation]:
+        """A row also ends when the invisible time of its pop is ended."""
+        return super().operations() | {"pop_ordered_later": Operation(apply=self._end)}
+
+    def _end(self, _term: int, group: str, topic: str, queue_id: int, pop_ms: int, *_change: int) -> None:
+        if (key := (group, topic, queue_id)) in self.rows and self.rows[key][0] == pop_ms:
+            del self.rows[key]
+
+    def snapshot(self) -> list[list[Any]]:
+        return [[*key, pop_ms, *owner] for key, (pop_ms, owner) in self.rows.items()]
+
+    def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self.rows = {(row[0], row[1], row[2]): (row[3], Owner(*row[4:])) for row in snapshot or ()}
