@@ -240,6 +240,9 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     def __init__(self, subscription: Subscription, portal: AsyncioPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, AsyncioPrefetchBuffer)
 
+    def has_ended(self, task: Any) -> bool:
+        return task is None or bool(task.done())
+
     def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> Awaitable[R]:
         return self.portal.call(function, *arguments)
 

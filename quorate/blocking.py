@@ -55,7 +55,7 @@ from quorate._bridge.proxies import (
     TransactionProducerProxy,
 )
 from quorate._bridge.sends import SendQueue
-from quorate._bridge.thread_side import ThreadContextProxy, ThreadPortal, ThreadPrefetchBuffer, this_thread
+from quorate._bridge.thread_side import ThreadContextProxy, ThreadPortal, ThreadPrefetchBuffer, is_running, this_thread
 from quorate._consume.core import Ticket
 from quorate._consume.handlers import Handlers, OrderBy, timed_out
 from quorate._consume.iteration import BlockingIterator as _Iterator
@@ -233,6 +233,9 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     def __init__(self, subscription: Subscription, portal: ThreadPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, ThreadPrefetchBuffer)
         self.lock = self.prefetch.lock
+
+    def has_ended(self, task: Any) -> bool:
+        return not is_running(task)
 
     async def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> R:
         return self.portal.call(function, *arguments)

@@ -11,6 +11,7 @@ The implementation is in private packages:
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -134,6 +135,7 @@ class Client:
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Maintain connections, routes, heartbeats and the send buffer until cancelled. `connect` calls this."""
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             await nursery.start(self._instance.run)
             nursery.start_soon(self._heartbeats.run)
             await nursery.start(self.buffer.run)
@@ -441,6 +443,8 @@ class Client:
     ) -> AsyncIterator[None]:
         from quorate.runtime.system.signals import stopping_on_signals
 
+        if (former := self.inboxes.get(inbox.group)) is not None and former._subscription.exit_at < math.inf:
+            await former._subscription.wait_ended()
         self._check_not_joined(inbox.group)
         if not self._instance.is_running:
             raise RuntimeError("the client is closed")
@@ -457,27 +461,29 @@ class Client:
     @asynccontextmanager
     async def _joined(self, inbox: Inbox) -> AsyncIterator[None]:
         self._check_not_joined(inbox.group)  # another task may have joined while a broker checked the subscription
-        self.inboxes[inbox.group] = inbox
+        self.inboxes[inbox.group], subscription = inbox, inbox._subscription
         self._instance.shutdown.restart()
         failure: BaseException | None = None
-        try:
-            async with _served_by(inbox.run):
+        with trio.CancelScope(shield=True):  # in the client's nursery, because a running loop can outlast the block
+            await self._nursery.start(subscription.run_until_left, partial(self.inboxes.pop, inbox.group))
+        async with background_nursery() as nursery:
+            nursery.start_soon(subscription.wait_ended)
+            try:
+                await subscription.member.wait_ready()
                 try:
-                    await inbox._membership.wait_ready()
                     yield
-                except Exception as error:  # any error in the block sends the unacknowledged messages back
-                    failure = error
-                    await inbox._subscription.end_loops()
-                    raise
-                else:
-                    await inbox._subscription.end_workers(cancels=not inbox.is_stopped)
-                    await inbox._subscription.end_loops()
-                    with self._instance.shutdown.step():
-                        await inbox.finish_open_messages()
                 finally:
-                    await inbox.leave(failure)
-        finally:
-            self.inboxes.pop(inbox.group, None)
+                    inbox._adapter.leave_loops()
+            except Exception as error:  # any error in the block sends the unacknowledged messages back
+                failure = error
+                raise
+            else:
+                await subscription.end_workers(cancels=not inbox.is_stopped)
+                await subscription.end_loops()
+                with self._instance.shutdown.step():
+                    await inbox.finish_open_messages()
+            finally:
+                await subscription.exit(failure)
 
     def transaction_producer(
         self, group: str, listener: Callable[[MessageExt], Awaitable[bool | None] | bool | None]

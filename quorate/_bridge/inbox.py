@@ -197,6 +197,7 @@ class InboxHost(Generic[M]):
     def close(self) -> None:
         """Record that the `subscribe` block is exiting."""
         self.adapter.has_exited = True
+        self.adapter.leave_loops()
         if not self.is_stopped:
             self.adapter.subscription.dispatcher.stop(-math.inf)
         self.adapter.prefetch.close()

@@ -274,5 +274,9 @@ def _is_called_by_client() -> bool:
     return False
 
 
+def is_running(thread: threading.Thread) -> bool:
+    return thread in threading.enumerate()  # `is_alive` can raise for a greenlet or a foreign thread
+
+
 def this_thread() -> threading.Thread:
     return threading.current_thread()

@@ -64,6 +64,10 @@ class Adapter(Generic[M]):
     def current_task(self) -> object:
         return trio.lowlevel.current_task()
 
+    def has_ended(self, task: Any) -> bool:
+        """Return whether a result of `current_task` has ended. Any thread may call this."""
+        return task.coro.cr_frame is None
+
     def is_cancelled(self) -> bool:
         """Return whether the task is being cancelled in a way that `how_left` does not see."""
         return False
@@ -94,6 +98,7 @@ class Adapter(Generic[M]):
     async def receive(self, max_messages: int, timeout: float | None) -> list[M]:
         """Return up to `max_messages` messages, or none on timeout or stop. Raises RuntimeError after the block."""
         self.subscription.is_unattended = False
+        self.leave_loops(only_bodies=True)
         if self.is_closed or (first := await self.next(timeout, self.claim)) is None:
             if self.is_closed:
                 raise RuntimeError("the inbox is closed")
@@ -109,7 +114,10 @@ class Adapter(Generic[M]):
         """Report the end of `run_handler` or `run_batches`, which goes unnoticed in a task that nobody awaits."""
         subscription = self.subscription
         subscription.runs.add(run := object())
-        subscription.is_unattended = False
+        self.leave_loops(only_bodies=True)
+        for ticket in self.begin_loop(self.current_task()):
+            if not self.succeed(ticket, continues=False):
+                self.abandon(ticket, "failed")
         try:
             yield
         except Exception as error:
@@ -159,12 +167,17 @@ class Adapter(Generic[M]):
             ticket.how_left = how
             self.subscription.abandoned.append(ticket)
 
-    def delay_exit(self) -> Callable[[], None] | None:
-        """Have an ordered subscription's block wait for a loop, and return the function that reports the loop's end."""
-        if not self.subscription.is_ordered:
-            return None
-        self.subscription.loops.add(loop := object())
-        return lambda: self.post(self.subscription.loop_ended, loop)
+    def end_call(self, ticket: Ticket) -> None:
+        ticket.is_in_call = False
+        if ticket.is_decided:
+            self.post(ticket.end_call)
+
+    def leave_loops(self, *, task: object = None, only_bodies: bool = False) -> None:
+        """Keep this task from waiting for its own loops, when it asks for another message or exits the block."""
+        task = task or self.current_task()
+        for loop in self.subscription.loops.copy().values():
+            if loop.task is task:
+                (loop.end_body if only_bodies else loop.leave)()
 
     def begin_loop(self, task: object) -> Sequence[Ticket]:
         """Return the messages that the earlier loops of a task or thread have left to be finished."""

@@ -92,7 +92,7 @@ class Ticket:
         self.following: Ticket | None = None
         """The lane's next ticket, if it was reserved ahead. Whoever finishes this one successfully may take it."""
         self.is_in_call = False
-        """Whether a handler is running. It keeps the lane in use, even if it finishes its message early."""
+        """Whether a handler or an ordered loop's body is running. It keeps the lane, even after an early `ack`."""
         self.is_retried = False
         self.keeps_lane = False
 

@@ -200,9 +200,7 @@ class Handlers(Generic[M]):
             return True
         finally:
             for ticket in tickets:
-                ticket.is_in_call = False
-                if ticket.is_decided:
-                    self._adapter.post(ticket.end_call)
+                self._adapter.end_call(ticket)
         return False
 
     async def _call_and_log(self, argument: M | list[M]) -> None:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import dis
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache
-from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from itertools import takewhile
 from sys import _getframe
 from types import CodeType, FrameType
@@ -56,13 +55,23 @@ def is_loop() -> bool:
     return _instruction(caller.f_code, caller.f_lasti) in _LOOP_BEGINS
 
 
-def _ends_by_itself(code: CodeType, created_at: int) -> bool:
-    """Return whether an iterator belongs to a plain `for` statement. A generator or a wrapper may never be resumed."""
-    return (
-        not code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR)
-        and _instruction(code, created_at) in _LOOP_BEGINS
-        and _instruction(code, created_at + 2) in {*_LOOP_STEPS, "EXTENDED_ARG"}
-    )
+@lru_cache(maxsize=256)
+def _lines_of_loop(code: CodeType, asked_at: int) -> range:
+    """Return the lines of a `for` statement, which only the jumps out of it and back to it reveal."""
+    steps = list(dis.get_instructions(code))
+    head = next(each for each in steps if each.offset == asked_at)
+    ends = [each for each in steps if "BACKWARD" in each.opname and 0 <= asked_at - each.argval <= 2]
+    ends += [each for each in steps if asked_at <= each.offset < (head.argval or 0)]
+    return range(_span(head)[0][0], max(_span(each)[1][0] for each in (head, *ends)) + 1)
+
+
+def _has_left_loop(frame: FrameType | None, code: CodeType, asked_at: int) -> bool:
+    """Return whether an instruction is a `for` statement, and no longer on the stack that ends in `frame`."""
+    if _instruction(code, asked_at) not in _LOOP_STEPS:
+        return False
+    while frame is not None and not (frame.f_code is code and frame.f_lineno in _lines_of_loop(code, asked_at)):
+        frame = frame.f_back
+    return frame is None
 
 
 def how_left() -> Left:
@@ -99,47 +108,77 @@ def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
     return (line, column), (end_line, end_column)
 
 
-class _Loop(Generic[M]):
+class Loop(Generic[M]):
     """The state of an iterator. A pending step refers only to this, so that it does not keep the iterator alive."""
 
     def __init__(self, adapter: Adapter[M]) -> None:
-        self._adapter = adapter
+        self.adapter = adapter
         self._owner = adapter.current_task()
         self._ticket: Ticket | None = None
         self.message: M | None = None
         self.is_dropped = False
+        self.task = self._owner
+        """The task or thread that has asked last, if the subscription is ordered."""
+        self._token: object = None
 
     async def step(self) -> M:
         """Finish the previous message, and wait for the next one. Cancel-safe."""
-        adapter, done = self._adapter, self._ticket
-        for each in adapter.begin_loop(self._owner) if done is None else (done,):
-            if not adapter.succeed(each, continues=True):
-                await adapter.send_back(each, each.level or 0)
-        if (ticket := adapter.claim_buffered() or await adapter.next(None, adapter.claim)) is None:
-            raise StopAsyncIteration
-        self._ticket = ticket
+        adapter, done = self.adapter, self._ticket
+        if adapter.subscription.is_ordered:
+            if self._token is None:
+                self._token = token = object()
+                adapter.subscription.loops[token] = self
+            adapter.leave_loops(task=self.task, only_bodies=True)
+        try:
+            for each in adapter.begin_loop(self._owner) if done is None else (done,):
+                if not adapter.succeed(each, continues=True):
+                    await adapter.send_back(each, each.level or 0)
+            if (ticket := adapter.claim_buffered() or await adapter.next(None, adapter.claim)) is None:
+                raise StopAsyncIteration
+        except BaseException:
+            self.leave()
+            raise
+        self._ticket, ticket.is_in_call = ticket, self._token is not None
         message = self.message = adapter.deliver(ticket)
         if self.is_dropped:  # as by `anext(aiter(inbox))`
             self.end("done")
+            self.leave()
         return message
 
+    def end_body(self) -> None:
+        if (ticket := self._ticket) is not None and ticket.is_in_call:
+            self.adapter.end_call(ticket)
+
+    def leave(self) -> None:
+        """Keep neither a lane nor the subscription's queues until the next step."""
+        self.end_body()
+        token, self._token = self._token, None
+        if token is not None:
+            self.adapter.post(self.adapter.subscription.loop_ended, token)
+
     def end(self, how: Left) -> None:
+        self.end_body()
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
-            self._adapter.end_loop(self._owner, ticket, how)
+            self.adapter.end_loop(self._owner, ticket, how)
 
 
 class InboxIterator(Generic[M]):
     """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
 
-    _release: Callable[[], None] | None = None
-
     def __init__(self, adapter: Adapter[M]) -> None:
-        self._adapter, self._loop = adapter, _Loop(adapter)
+        self._adapter, self._loop = adapter, Loop(adapter)
         caller = _getframe(2)
         self._created = self._asked = caller.f_code, caller.f_lasti
-        if _ends_by_itself(*self._created):
-            self._release = adapter.delay_exit()
+
+    def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
+        """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
+        before, self._asked = self._asked, (caller.f_code, caller.f_lasti)
+        if before != self._asked and _has_left_loop(caller, *before):
+            self._loop.end("unknown")
+        if self._adapter.subscription.is_ordered:
+            self._loop.task = self._adapter.current_task()
+        return self._loop.step()
 
     def _resumed(self, how: Left) -> Self:
         """Treat a second loop over this iterator as a sign that the first one may have failed."""
@@ -152,8 +191,7 @@ class InboxIterator(Generic[M]):
         if self._loop.message is not None:
             how, caller = how_left(), _getframe().f_back
             self._loop.end(how if how == "cancelled" or caller is None else self._judge(caller, how))
-        if self._release is not None:
-            self._release()
+        self._loop.leave()
 
     def _judge(self, caller: FrameType, how: Left) -> Left:
         """Correct the verdict `how` for a loop that may not be a plain one."""
@@ -177,9 +215,7 @@ class AsyncIterator(InboxIterator[M]):
         return self._resumed("failed" if is_loop() else "unknown")
 
     def __anext__(self) -> Coroutine[Any, Any, M]:
-        caller = _getframe(1)
-        self._asked = caller.f_code, caller.f_lasti
-        return self._loop.step()
+        return self._step(_getframe(1))
 
 
 class BlockingIterator(InboxIterator[M]):
@@ -187,10 +223,8 @@ class BlockingIterator(InboxIterator[M]):
         return self._resumed("failed" if is_loop() else "unknown")
 
     def __next__(self) -> M:
-        caller = _getframe(1)
-        self._asked = caller.f_code, caller.f_lasti
         try:
-            return run_blocking(self._loop.step())
+            return run_blocking(self._step(_getframe(1)))
         except StopAsyncIteration:
             raise StopIteration from None
         except KeyboardInterrupt:  # this thread may have taken a ticket from the buffer

@@ -27,6 +27,7 @@ LOOK_S = 0.001
 INTERRUPTED = 1
 """RocketMQ's shortest delay level. Used to redeliver a message whose handling was interrupted by shutdown."""
 INTERRUPTED_S = 1.0
+LOOP_CHECK_S = 0.1
 STUCK_S = 30.0
 """A warning names a message that user code has had for this long, if other messages have to wait for it."""
 
@@ -69,9 +70,12 @@ class Subscription:
         self.is_unattended = False
         """Whether the last of the `runs` of a handler has ended, and nothing has asked for a message since."""
         self._workers: dict[trio.CancelScope, trio.Event] = {}
-        self.loops: set[object] = set()
-        """The running loops that `end_loops` waits for. Any thread may add to this."""
+        self.loops: dict[object, Any] = {}
+        """Each running `iteration.Loop` of an ordered subscription. Any thread may add to this."""
         self._exiting = trio.lowlevel.ParkingLot()
+        self.exit_at = math.inf
+        self._serving, self._ended = trio.CancelScope(), trio.Event()
+        self._errors: list[Exception] = []
         self.failed = 0
 
     # --------------------------------------------------------------------------------------------------------- delivery
@@ -167,6 +171,7 @@ class Subscription:
         named: set[Ticket] = set()
         while True:
             await self._clock.sleep(STUCK_S / 6)
+            self._sweep_loops()
             if not self.is_stopped and all(each.how_left != "unknown" for each in self.abandoned):  # it may be in use
                 self.settle_abandoned()
             now, oldest = self._now(), {ticket.lane: ticket for ticket in reversed(self._running())}
@@ -282,6 +287,22 @@ class Subscription:
             finally:
                 self._nursery = None
 
+    async def run_until_left(self, on_end: Callable[[], object], task_status: Any) -> None:
+        """Like `run`, but end once the member has left, and leave an error to `wait_ended`."""
+        try:
+            with self._serving:
+                await self.run(task_status)
+        except Exception as error:
+            self._errors.append(error)
+        finally:
+            on_end()
+            self._ended.set()
+
+    async def wait_ended(self) -> None:
+        await self._ended.wait()
+        if self._errors:
+            raise self._errors.pop()
+
     async def work(self, worker: Callable[[], Awaitable[object]], concurrency: int) -> None:
         """Run concurrent calls of `worker`. The member does not leave its group until they have ended."""
         count, scope = concurrency_of(concurrency), trio.CancelScope()
@@ -301,18 +322,56 @@ class Subscription:
             for ended in list(self._workers.values()):
                 await ended.wait()
 
-    def loop_ended(self, loop: object) -> None:
-        self.loops.remove(loop)
+    def loop_ended(self, token: object) -> None:
+        self.loops.pop(token, None)
         self._exiting.unpark_all()
 
-    async def end_loops(self) -> None:
-        """Keep the queues until the loops of other tasks have ended. One may wait for this exit, hence the limit."""
-        with self._clock.move_on_after(STUCK_S):
-            while self.loops:
-                self.stop()
+    def _sweep_loops(self) -> bool:
+        for loop in self.loops.copy().values():
+            if loop.adapter.has_ended(loop.task):
+                loop.leave()
+        return bool(self.loops)
+
+    async def _wait_for_loops(self) -> None:
+        while self._sweep_loops():
+            self.stop()
+            with self._clock.move_on_after(LOOP_CHECK_S):
                 await self._exiting.park()
-            return
-        self.client.log.warning("a loop is still running, but its queues go to other members", group=self.group)
+
+    async def end_loops(self) -> None:
+        """Wait for the loops of other tasks. One of them may be waiting for the block's exit, hence the limit."""
+        self.exit_at = min(self.exit_at, self._now() + STUCK_S)
+        with self._clock.move_on_at(self.exit_at):
+            await self._wait_for_loops()
+
+    async def exit(self, failure: BaseException | None) -> None:
+        """Leave the group after the last call and the last loop, in the background if a loop takes too long."""
+
+        async def leave() -> None:
+            try:
+                if self._nursery is not None:
+                    await self._wait_for_loops()
+                await self.leave(failure)
+            finally:
+                self._serving.cancel()
+
+        with trio.CancelScope(shield=True):
+            try:
+                await self._cancel_calls()
+                await self.end_loops()
+            finally:  # also after Ctrl-C
+                if self.loops and self._nursery is not None:
+                    text = "a loop is still running, and keeps its queues until it ends or the client closes"
+                    self.client.log.warning(text, group=self.group)
+                    self._nursery.start_soon(leave)
+                else:
+                    await leave()
+                    await self.wait_ended()
+
+    async def _cancel_calls(self) -> None:
+        self.stop()
+        self.dispatcher.stop(-math.inf)
+        await self.end_workers(cancels=True)
 
     def stop(self) -> None:
         if not self.is_stopped:
@@ -333,9 +392,7 @@ class Subscription:
 
     async def leave(self, failure: BaseException | None) -> None:
         """See `Inbox.leave`."""
-        self.stop()
-        self.dispatcher.stop(-math.inf)
-        await self.end_workers(cancels=True)
+        await self._cancel_calls()
         self.is_leaving = True
         shutdown = self.client.shutdown
         with trio.CancelScope(shield=True), shutdown.step():

@@ -30,6 +30,7 @@ WIDE_ON_PURPOSE = {
     "run_loop": "raises it later, in the threads that wait for the loop",
     "serve_call": "raises it in the thread of the caller",
     "run_trio": "re-raises it in the calling thread",
+    "run_until_left": "raises it in the task of the `subscribe` block",
     "watch": "reports whatever a wrong program does to the simulator",
     "work_in_thread": "raises it later, in the thread that runs the handlers",
 }

@@ -447,11 +447,12 @@ async def test_no_thread_can_acknowledge_a_message_before_the_previous_one_of_it
     assert finished == list(range(overtaking[0].queue_offset + 1))
 
 
-async def test_an_ordered_block_waits_for_the_loop_of_another_thread() -> None:
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_an_ordered_block_waits_for_the_loop_of_another_thread(is_wrapped: bool) -> None:
     has_begun, has_exited = threading.Event(), threading.Event()
 
     def loop(inbox: blocking.Inbox) -> None:
-        for _message in inbox:
+        for _message in enumerate(inbox) if is_wrapped else inbox:
             has_begun.set()
             has_exited.wait(0.5)
 

@@ -808,3 +808,142 @@ async def test_an_orderly_pop_worker_that_loses_only_its_idle_connection_overlap
                 pool.close(cluster.address("n0"))
                 await wait_until(lambda: seen.count == 30, limit=60, every=0.1)
     seen.check(30, may_repeat=True)
+
+
+@pytest.mark.parametrize("mode", [{}, {"order_by": "key"}, *ORDERLY.values()], ids=["plain", "by key", *ORDERLY])
+async def test_a_reset_takes_effect_once_through_elections(tmp_path, mode):
+    seen = Seen()
+
+    async def elect():
+        await cluster.nodes[await cluster.leader()].group.transfer_and_wait()
+
+    async def handle(message):
+        await seen.handle(message, 8 if message.body == b"a0" and seen.calls else 0.5)
+
+    backlog = {} if "pop" in mode else {"max_buffered_bytes": 4}  # so that no pull waits
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 8)
+        async with worker(namesrv, handle, PULL | mode | backlog, concurrency=1) as (_, inbox):
+            await wait_until(lambda: seen.count == 3)
+            await inbox.persist_now()
+            await trio.sleep(0.1)
+            await mq.admin.reset_offsets("g", "events", "earliest")
+            await elect()
+            await wait_until(lambda: seen.calls.count("a0") == 2, limit=20, every=0.1)
+            await trio.sleep(0.1)
+            await elect()
+            await wait_until(lambda: seen.count == 8, limit=30, every=0.1)
+    assert seen.calls.count("a0") == 2, seen.calls
+
+
+ordered_modes = pytest.mark.parametrize("mode", [{"order_by": "key"}, *ORDERLY.values()], ids=["by key", *ORDERLY])
+
+
+async def passed_on(inbox):
+    async for message in inbox:
+        yield message
+
+
+@ordered_modes
+async def test_a_loop_that_acknowledges_early_keeps_its_key_until_its_body_ends(tmp_path, mode):
+    seen = Seen()
+
+    async def loop():
+        async for message in inbox:
+            message.ack()
+            await seen.handle(message, 1)
+            if message.body == b"a1":
+                break
+
+    async with whole_cluster(tmp_path) as (mq, _, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 4)
+        async with mq.subscribe("events", **PULL, **mode) as inbox:
+            nursery.start_soon(loop)
+            nursery.start_soon(loop)
+            await wait_until(lambda: seen.count == 4)
+    seen.check(4)
+
+
+@ordered_modes
+async def test_a_task_never_waits_for_its_own_loop_or_for_that_of_an_ended_task(tmp_path, mode):
+    async def take(messages):
+        (await anext(messages)).ack()
+
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 6)
+        with trio.fail_after(10):
+            async with mq.subscribe("events", **PULL, **mode) as inbox:
+                first, second, third = (aiter(inbox) for _ in range(3))
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(take, third)
+                await take(first)
+                await take(second)
+                (await inbox.receive()).ack()
+                await take(first)
+        async with mq.subscribe("events", **PULL, **mode) as inbox:
+            assert (await inbox.receive(timeout=5)).body == b"a5"
+
+
+@ordered_modes
+async def test_a_handler_continues_after_the_message_at_which_a_loop_was_left(tmp_path, mode):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 3)
+        async with mq.subscribe("events", **PULL, **mode) as inbox:
+            async for _ in inbox:
+                break
+            with trio.move_on_after(3):
+                await inbox.run_handler(seen.handle)
+    assert seen.calls == ["a1", "a2"]
+
+
+@ordered_modes
+@pytest.mark.parametrize("case", ["wrapped", "slow", "cancelled"])
+async def test_no_exit_gives_away_the_queue_of_a_running_loop(tmp_path, mode, case):
+    seen = Seen()
+
+    async def loop(inbox):
+        async for message in passed_on(inbox) if case == "wrapped" else inbox:
+            await seen.handle(message, 120 if case == "slow" else 10)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 3)
+        with trio.CancelScope() as scope:
+            async with mq.subscribe("events", **PULL, **mode) as inbox:
+                nursery.start_soon(loop, inbox)
+                await wait_until(lambda: seen.calls)
+                if case == "cancelled":
+                    scope.cancel()
+                    await trio.sleep_forever()
+        async with worker(namesrv, seen.handle, PULL | mode):
+            async with mq.subscribe("events", **PULL, **mode):
+                pass
+            await wait_until(lambda: seen.count == 3, limit=120, every=0.1)
+    seen.check(3)
+
+
+async def test_a_handler_that_returns_while_its_run_is_cancelled_has_finished_its_message(tmp_path):
+    async def handle(_message):
+        scope.cancel()
+        with suppress(trio.Cancelled):
+            await trio.sleep_forever()
+
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 2)
+        async with mq.subscribe("events", **PULL, orderly=True) as inbox:
+            with trio.CancelScope() as scope:
+                await inbox.run_handler(handle)
+            assert (await inbox.receive(timeout=5)).body == b"a1"
+
+
+async def test_an_error_in_the_background_ends_the_block_and_not_the_client(tmp_path, monkeypatch):
+    async def fail(_member):
+        raise KeyError
+
+    monkeypatch.setattr("quorate._consume.rebalancing.PullMember._rebalance", fail)
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 1)
+        with pytest.raises(ExceptionGroup) as raised:
+            async with mq.subscribe("events", **PULL):
+                await trio.sleep(60)
+        assert raised.group_contains(KeyError) and await mq.is_ready("events")

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from itertools import islice, takewhile
 from textwrap import indent
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,7 +21,8 @@ from tests.support.client.messages import fill, offsets, take
 class Numbers:
     """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
-    claim = current_task = claim_buffered = delay_exit = staticmethod(lambda: None)
+    claim = current_task = claim_buffered = staticmethod(lambda: None)
+    subscription = SimpleNamespace(is_ordered=False)
 
     def __init__(self):
         self.said = []
@@ -32,7 +34,7 @@ class Numbers:
         return BlockingIterator(self)
 
     async def next(self, _timeout, _admit):
-        return object()
+        return SimpleNamespace()
 
     def deliver(self, ticket):
         return ticket
@@ -152,6 +154,18 @@ PROGRAMS = {
     "list(islice(inbox, 2))": "next done",
     "it = iter(inbox)\nbad(next(it))": "failed",
     "it = iter(inbox)\nwith suppress(TypeError):\n    for m in it: bad(m)\nfor m in it: bad(m)": "failed failed",
+    **{
+        f"it = {each}\nwith suppress(TypeError):\n    for m in it: bad(m)\n{then}": "failed failed"
+        for each in WRAPPERS[1:]
+        for then in ("for m in it: bad(m)", "bad(next(it))")
+    },
+    "it = islice(inbox, 4)\nfor m in it:\n    if m:\n        next(it)": "next next next failed",
+    "it = aiter(inbox)\nwith suppress(TypeError):\n    async for m in it: bad(m)\nawait anext(it)": "failed failed",
+    "it = aiter(inbox)\nasync for m in it:\n    bad(await anext(it))": "next failed",
+    "it = iter(inbox)\nfor m in it:\n    next(it)\n    break": "next failed",
+    "it = enumerate(inbox)\nwith suppress(TypeError):\n    for m in it:\n        bad(m)\n        break\nnext(it)": (
+        "failed failed"
+    ),
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
