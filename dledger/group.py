@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 from attrs import evolve
@@ -56,6 +56,7 @@ SUCCESSOR_POLL_SECONDS = 0.01
 """Polling interval while waiting for the new leader's first message after a leadership transfer."""
 CHECKPOINT_POLL_SECONDS = 0.01
 LATE = "late"
+T = TypeVar("T")
 
 
 class RaftGroup:
@@ -162,6 +163,12 @@ class RaftGroup:
         to date. False during a leadership transfer."""
         driver = self._driver
         return driver is not None and driver.is_ready and driver.batch.leading
+
+    @property
+    def takes_requests(self) -> bool:
+        """Like `is_ready_leader`, but False as soon as a leadership transfer waits for a `before_transfer`."""
+        driver = self._driver
+        return driver is not None and driver.is_ready and driver.batch.leading and not driver.leadership.delayed_until
 
     @property
     def is_serving(self) -> bool:
@@ -472,6 +479,10 @@ class RaftGroup:
         """Transfer leadership to `target`, or to the most up-to-date peer if None. Does nothing on a follower."""
         if self._driver is not None and self._driver.role is Role.LEADER:
             self._driver.leadership.transfer(target)
+
+    def before_transfer(self, callback: Callable[[T], None]) -> Callable[[T], None]:
+        """Wrap the callback with which a request goes on, so that a leadership transfer waits briefly for its call."""
+        return callback if self._driver is None else self._driver.leadership.before_transfer(callback)
 
     def is_slow(self, name: str) -> bool:
         """Return whether a member is much slower than another voter (`dledger.health`)."""

@@ -180,7 +180,7 @@ class ForwardServer:
         operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
         if self._held:
             self.release_held(self._clock.monotonic())
-        if raft.is_ready_leader:
+        if raft.takes_requests:
             self.execute(conn, operation)
         elif len(self._held) >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
             conn.bounce()
@@ -211,10 +211,10 @@ class ForwardServer:
     def release_held(self, now: float) -> None:
         """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
         raft, held = self._raft, self._held
-        while held and (raft.is_ready_leader or raft.leader_id != raft.node_id or held[0].until <= now):
+        while held and (raft.takes_requests or raft.leader_id != raft.node_id or held[0].until <= now):
             conn, payload, nbytes, until = held.popleft()
             self._held_bytes -= nbytes
-            if raft.is_ready_leader and now < until:
+            if raft.takes_requests and now < until:
                 self.execute(conn, payload)
             else:
                 conn.bounce()

@@ -322,7 +322,7 @@ class Forwarder:
         """The node that takes requests, which may be this one, or None if they must wait. See `_follow_leader`."""
         raft = self._raft
         leader = raft.leader_id
-        if self._route != (leader, raft.term) or (leader == raft.node_id and not raft.is_ready_leader):
+        if self._route != (leader, raft.term) or (leader == raft.node_id and not raft.takes_requests):
             return None
         return leader
 

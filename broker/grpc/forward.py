@@ -260,7 +260,7 @@ class LeaderForwarder:
         self._is_paused = False
         if route != self._route or route is None:
             # Until there is another leader, a call that cannot be retried may as well wait for the old one.
-            is_replaced = route is not None or raft.is_ready_leader
+            is_replaced = route is not None or raft.takes_requests
             for pending in list(backlog.in_flight.values()):
                 if is_replaced or backlog.may_retry(pending):
                     backlog.lost(pending)
@@ -274,7 +274,7 @@ class LeaderForwarder:
                 if isinstance(rpc, PeerRpc):
                     rpc.follower.give_back(rpc, _BOUNCED)
         backlog.expire(self._clock.monotonic(), self._why_queued)
-        if raft.is_ready_leader:
+        if raft.takes_requests:
             for pending in backlog.in_order():
                 if not pending.rpc.is_closed:
                     self._serve(backlog.remove(pending))

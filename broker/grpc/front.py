@@ -210,7 +210,7 @@ class Front:
             for listener in self.handlers.on_call:
                 listener(rpc)
         # Calls that are still queued go first, to keep the order.
-        if method.node is ANY or (self._raft.is_ready_leader and not self._queued):
+        if method.node is ANY or (self._raft.takes_requests and not self._queued):
             self._serve(rpc, request)
         else:
             self.forwarder.submit(rpc)

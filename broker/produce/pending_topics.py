@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.request import IncomingSend, RestartSend, SendRequest
@@ -71,15 +72,11 @@ class ParkedSends:
             parked.append(send)
             return True
         self._parked[name] = deque([send])
-        since_s = state.env.clock.monotonic()
-
-        def ready(failure: Failure | None) -> None:
-            self._release(name, since_s, failure)
-
+        ready = partial(self._release, name, state.env.clock.monotonic())
         if config is not None:
             state.proposer.ensure_topic(config, ready)
         else:
-            state.proposer.after_in_flight(ready)
+            state.proposer.after_in_flight(state.raft.before_transfer(ready))
         return True
 
     @staticmethod
@@ -128,7 +125,7 @@ class ParkedSends:
             if not parked:
                 del self._parked[name]
         if parked:
-            state.proposer.after_in_flight(lambda failure: self._release(name, since_s, failure))
+            state.proposer.after_in_flight(state.raft.before_transfer(partial(self._release, name, since_s)))
 
     def _take(self, parked: deque[IncomingSend]) -> Iterator[IncomingSend]:
         """Remove and yield the oldest waiting sends, up to a limit on their number and total size."""

@@ -158,7 +158,7 @@ class Router:
 
     def take_unparsed(self, reads: list[Unparsed]) -> list[Unparsed]:
         """Store the sends at the start of each socket read on the fast path. See `TakeUnparsed`."""
-        if not self._raft.is_ready_leader or not self._forwarder.is_caught_up() or self._is_overloaded():
+        if not self._raft.takes_requests or not self._forwarder.is_caught_up() or self._is_overloaded():
             return reads
         self._raft.defer_iteration()
         stored = self._send.store_reads(reads)
@@ -178,7 +178,7 @@ class Router:
 
         With `can_pause`, frames wait once the read has used up its time, so that other clients get a turn.
         """
-        is_leader = self._raft.is_ready_leader
+        is_leader = self._raft.takes_requests
         until = self._monotonic() + SOFT_LIMIT_S
         at = 0
         while at < len(frames):

@@ -187,7 +187,7 @@ class Proposer:
         If the topic already exists and has no uncommitted changes, `done` is called at once. For a new topic, `done` is
         delayed until the name servers know it. As with RocketMQ, the client can then find the route immediately.
         """
-        name = config.topic_name
+        name, done = config.topic_name, self._raft.before_transfer(done)
         if self._topics.get(name) is None:
             done = partial(self._after_registration, done)
         waiting = self._topic_waiters.get(name)

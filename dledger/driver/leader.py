@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from dledger.config import SPARE_PAUSE_SECONDS, GroupConfig
 from dledger.core import effects as fx
@@ -43,6 +44,9 @@ COMMIT_UPDATE_SECONDS = SPARE_PAUSE_SECONDS
 
 Such a message and its reply cost as much as an entry, so a shorter wait would double the cost of a moderate load.
 """
+T = TypeVar("T")
+TRANSFER_DELAY_SECONDS_MAX = 1.25
+"""Longer than a send that creates its topic waits for the name servers."""
 COLLECTED_BYTES_MAX = 128 * 1024
 """Proposals below this size may wait for the commit of the entry in flight (see `Leadership.is_collecting`)."""
 QUICK_COMMIT_VALID_SECONDS = 0.1
@@ -114,6 +118,9 @@ class Leadership:
         self._end_iteration = end_iteration
         self._control = ControlEntries(store, core, segment_bytes)
         self._transfers = Transfers()
+        self._unfinished = 0
+        self.delayed_until = 0.0
+        """When a transfer that waits for unfinished requests begins at the latest, or 0."""
         self._round_trips = RoundTrips(metrics.replicate)
         self.pacer = Pacer(env, schedule_iteration)
         self._throttle = Throttle()
@@ -144,6 +151,18 @@ class Leadership:
             return
         self._transfers.ask(target, done)
         self._schedule_iteration()
+
+    def before_transfer(self, callback: Callable[[T], None]) -> Callable[[T], None]:
+        def call(result: T) -> None:
+            try:
+                callback(result)
+            finally:
+                self._unfinished -= 1
+                if self.delayed_until:
+                    self._schedule_iteration()
+
+        self._unfinished += 1
+        return call
 
     def change_members(self, change: Change, done: Done) -> None:
         """Propose a membership change, and call `done` when it is committed. Only one change can be in progress."""
@@ -420,6 +439,10 @@ class Leadership:
         if self._core.is_transferring:
             self._transfers.refuse(TRANSFER_IN_PROGRESS)
             return
+        self.delayed_until = self.delayed_until or now + TRANSFER_DELAY_SECONDS_MAX
+        if self._unfinished and now < self.delayed_until:
+            return
+        self.delayed_until = 0.0
         self._batch.leading = False
         self._batch.leader_id = None
         self._perform(self._core.step(Transfer(now, self._transfers.begin())))
@@ -427,6 +450,7 @@ class Leadership:
     def _refuse_asked(self) -> None:
         """Reject the queued membership changes, log trims and leadership transfers, if this node is not the leader or
         is already transferring leadership."""
+        self.delayed_until = 0.0
         if not self._core.is_leader:
             reason = str(NotLeader(self._batch.leader_id))
             self._control.refuse(reason)

@@ -176,6 +176,13 @@ class MemoryGroup:
             staged, self._staged = self._staged, None
             self._append(count, b"".join(parts), staged)
 
+    @property
+    def takes_requests(self):
+        return self.is_ready_leader
+
+    def before_transfer(self, callback):
+        return callback
+
     def position_for(self, total_bytes: int) -> int:
         self.seal()
         self._check(total_bytes)
