@@ -123,7 +123,7 @@ class Task:
     """As in a call, without the parentheses. None if they are not JSON, or the message is too large to be read."""
     eta_ms: int | None = None
     attempt: int | None = None
-    """1, plus the number of Celery's own retries."""
+    """1, plus the number of Celery's own retries. None if that exceeds 62 bits, which only the message's body shows."""
 
     @property
     def call(self) -> str:
@@ -177,7 +177,8 @@ def decode_task(stored: bytes) -> Task | None:
     if not fields.task or fields.id is None:
         return None
     arguments = None if parts == [None, None] else _cut(", ".join(filter(None, map(_unwrapped, parts))))
-    return Task(_cut(str(fields.id)), _cut(fields.task), arguments, _eta_ms(fields.eta), (fields.retries or 0) + 1)
+    attempt = (fields.retries or 0) + 1 if (fields.retries or 0).bit_length() < 63 else None
+    return Task(_cut(str(fields.id)), _cut(fields.task), arguments, _eta_ms(fields.eta), attempt)
 
 
 def _text(raw: msgspec.Raw) -> str | None:

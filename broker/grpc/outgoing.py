@@ -27,6 +27,7 @@ from quorate.remoting.message import (
     offset_msg_id,
     string_to_properties,
 )
+from quorate.remoting.message_codec import RECONSUME_TIMES_MAX
 
 INFLATED_BYTES_MAX: Final = MESSAGE_BYTES
 """A body that would be larger after decompression is delivered compressed. Stock producers send none so large."""
@@ -82,7 +83,7 @@ class MessageEncoder:
         message_id = properties.pop(PROPERTY_UNIQ_KEY, None) or _offset_id(record, properties)
         keys = properties.pop(PROPERTY_KEYS, None)
         body, encoding = _body_of(record) if record.sys_flag & SYSFLAG_COMPRESSED else (record.body, _IDENTITY)
-        attempt = max(record.reconsume_times, 0) + redeliveries + 1
+        attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, RECONSUME_TIMES_MAX)
         shared = properties, record.born_host, record.store_host, record.queue_id, attempt, encoding, keys is None
         if shared != self._shared or record.topic.startswith(_DEAD_LETTERS):
             self._shared = shared

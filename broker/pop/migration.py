@@ -89,9 +89,10 @@ class RetryMigration:
                 if offset != self._next_offset(queue):
                     since = now
                 if now >= since + stalled_s:
-                    for _ in range(ENTRIES_PER_SCAN):
-                        if not await self._move(queue):
-                            break
+                    with self._state.failures.item("move of retries", queue):
+                        for _ in range(ENTRIES_PER_SCAN):
+                            if not await self._move(queue):
+                                break
                 self._stalled[queue] = self._next_offset(queue), since
 
     def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float]]:

@@ -97,16 +97,17 @@ class PopReviver:
                     data = await self._state.reader.read_queued(self._state.queues, key.topic, key.queue_id, offset)
                     if data is None:
                         continue
-                    redelivery = self._redelivery_of(key, bit, data) if data else None
-                    if redelivery is None:
-                        gone.append((key, bit))
-                        continue
-                    size = redelivery.message.size(self._state)
-                    if redeliveries and nbytes + size > bytes_per_entry(self._state):
-                        self._log(redeliveries)
-                        redeliveries, nbytes = [], 0
-                    redeliveries.append(redelivery)
-                    nbytes += size
+                    with self._state.failures.item("redelivery", key):
+                        redelivery = self._redelivery_of(key, bit, data) if data else None
+                        if redelivery is None:
+                            gone.append((key, bit))
+                            continue
+                        size = redelivery.message.size(self._state)
+                        if redeliveries and nbytes + size > bytes_per_entry(self._state):
+                            self._log(redeliveries)
+                            redeliveries, nbytes = [], 0
+                        redeliveries.append(redelivery)
+                        nbytes += size
             if redeliveries:
                 self._log(redeliveries)
             if gone:
@@ -136,6 +137,15 @@ class PopReviver:
         return _Redelivery(key, bit, message, is_dead)
 
     def _log(self, redeliveries: list[_Redelivery]) -> None:
+        """Propose the redeliveries, except for any that raises an exception. That one stays in flight."""
+        with self._state.failures.item("redelivery", redeliveries[0].key):
+            self._propose(redeliveries)
+            return
+        if half := len(redeliveries) // 2:
+            self._log(redeliveries[:half])
+            self._log(redeliveries[half:])
+
+    def _propose(self, redeliveries: list[_Redelivery]) -> None:
         """Propose one log entry that copies messages to their retry or dead-letter topics, and marks the originals as
         finished."""
         state = self._state

@@ -11,12 +11,20 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from broker.delay_levels import MAX_LEVEL
 from broker.produce.spent_properties import with_spent_delay
 from broker.service import Done
-from broker.storage.records import SYS_TRANSACTION_MASK, Record, decode_record, find_property
+from broker.storage.records import (
+    SYS_TRANSACTION_MASK,
+    Record,
+    decode_record,
+    find_property,
+    join_properties,
+    properties_dict,
+)
 from quorate._native import hot
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
-from quorate.remoting.message_codec import encode_record, record_size
+from quorate.remoting.message_codec import RECONSUME_TIMES_MAX, encode_record, record_size
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
@@ -63,7 +71,7 @@ class Reappend(NamedTuple):
             record.born_host,
             store_ms,
             store_host,
-            record.reconsume_times + self.extra_reconsumes,
+            min(record.reconsume_times + self.extra_reconsumes, RECONSUME_TIMES_MAX),
             self.prepared_offset,
             record.body,
             self.topic,
@@ -169,9 +177,20 @@ def _origin(data: bytes | None, is_half: bool) -> int:
 
 
 def release_due(state: BrokerState, records: Sequence[bytes]) -> list[Draft]:
-    """Copy due delayed messages for their destination topics, except for those whose topic was deleted."""
-    drafts = release(state, records, lambda number: due_message(state, records[number]), is_commit=False)
-    return list(filter(None, drafts))
+    """Copy due delayed messages for their destination topics, except for those whose topic was deleted.
+
+    One that raises an exception is delayed again by the highest level, so that it holds up no other.
+    """
+    with state.failures.item("delayed delivery"):
+        drafts = release(state, records, lambda number: due_message(state, records[number]), is_commit=False)
+        return list(filter(None, drafts))
+    if half := len(records) // 2:
+        return release_due(state, records[:half]) + release_due(state, records[half:])
+    record = decode_record(records[0])
+    state.log.error("a due message cannot be delivered, and is delayed again", position=record.physical_offset)
+    properties = join_properties(properties_dict(record.properties) | {b"DELAY": b"%d" % MAX_LEVEL})
+    copy = as_sent(record, SCHEDULE_TOPIC.encode(), MAX_LEVEL - 1)._replace(properties=properties)
+    return [copy.draft(state.staging.next_store_ms(), state.store_host)]
 
 
 def propose_reappends(

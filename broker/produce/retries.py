@@ -33,6 +33,7 @@ from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_WRITE
 from quorate.remoting.message import offset_msg_id
+from quorate.remoting.message_codec import RECONSUME_TIMES_MAX
 from quorate.remoting.pop_info import normal_topic
 
 if TYPE_CHECKING:
@@ -277,7 +278,7 @@ class SendBackService:
             done(denied)
             return
         self._stats.count_send_back(request.origin_topic, name)
-        record = record._replace(reconsume_times=max(record.reconsume_times, request.local_retries))
+        record = record._replace(reconsume_times=max(0, record.reconsume_times, request.local_retries))
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times
         dead = record.reconsume_times >= limit or request.delay_level < 0 or group.retry_queue_nums <= 0
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)
@@ -379,7 +380,7 @@ class SendBackService:
                 record.sys_flag & ~SYS_TRANSACTION_MASK,
                 record.born_timestamp,
                 record.born_host,
-                record.reconsume_times + 1,
+                min(record.reconsume_times + 1, RECONSUME_TIMES_MAX),
                 record.body,
                 target.properties,
                 is_copy=True,

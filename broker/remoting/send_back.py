@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from broker.access.service import USE_UNQUEUED
 from broker.produce.retries import MESSAGE_GONE, SendBack, SendBackService
@@ -16,9 +16,6 @@ from quorate.remoting.headers import optional, require
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
-
-RETRIES_MAX: Final = (1 << 31) - 2
-"""A record counts its deliveries in 32 bits."""
 
 
 class SendBackProcessor:
@@ -73,7 +70,7 @@ def _decode(request: Command) -> SendBack:
         failed_ms=optional(ext, "failedMs", int, None),
         origin_topic=ext.get("originTopic") or "",
         client_version=request.version,
-        local_retries=min(optional(ext, "reconsumeTimes", int, 0), RETRIES_MAX),
+        local_retries=optional(ext, "reconsumeTimes", int, 0),
         error_type=ext.get("errorType") or "",
         error_text=ext.get("errorText") or "",
     )

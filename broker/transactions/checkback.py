@@ -213,7 +213,9 @@ class CheckBackScheduler:
                 break
             nbytes += half.size
             times = self._table.times_checked(transaction)
-            if self._is_due(transaction, half):
+            with self._state.failures.item("check-back", transaction):
+                if not self._is_due(transaction, half):
+                    continue
                 if times >= self._times_max and transaction in self._asked_last:
                     await self._give_up(transaction)
                     continue
@@ -266,7 +268,8 @@ class CheckBackScheduler:
         elsewhere: list[CheckBack] = []
         for check, half in due:
             if self._table.is_open(check[0]):
-                (sent if self._sender.send(*check, half) else elsewhere).append(check)
+                with self._state.failures.item("check-back", check[0]):
+                    (sent if self._sender.send(*check, half) else elsewhere).append(check)
         if elsewhere:
             self._sender.relay(elsewhere)
         return sent

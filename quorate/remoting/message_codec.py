@@ -38,6 +38,8 @@ TOPIC_LIMIT_V1: Final = 127
 _ANY_V6: Final = SYSFLAG_BORN_HOST_V6 | SYSFLAG_STORE_HOST_V6
 
 _HEAD = struct.Struct(">iiiiiqqiq")
+RECONSUME_TIMES_MAX: Final = (1 << 31) - 1
+"""A count of deliveries stays here, because a producer may begin with any value."""
 _TAIL = struct.Struct(">iqi")
 _LONG = struct.Struct(">q")
 _SHORT = struct.Struct(">h")

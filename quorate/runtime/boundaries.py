@@ -4,6 +4,7 @@
 |----------------------------------------------------------|-------------------------------------|
 | a request's handler, or the encoding of its response     | that request, with an error         |
 | reading, parsing or a handshake                          | that connection                     |
+| a background task's work on one item                     | that item, which waits for a retry  |
 | a non-essential background task                          | that run of the task                |
 | the log, the state machine or a change to pending state  | the process: these raise `FailStop` |
 
@@ -95,6 +96,15 @@ class Boundary:
         return True
 
 
+class _ItemBoundary(Boundary):
+    """Leaves an OSError to the task, because a failing disk is no fault of the item."""
+
+    __slots__ = ()
+
+    def __exit__(self, _type: object, error: BaseException | None, _trace: TracebackType | None) -> bool:
+        return not isinstance(error, OSError) and super().__exit__(_type, error, _trace)
+
+
 class Boundaries:
     """Creates the failure boundaries of one node, and counts and logs the exceptions that they contain."""
 
@@ -120,6 +130,10 @@ class Boundaries:
     def task(self, name: str) -> Boundary:
         """Return the boundary of one run of a non-essential task."""
         return Boundary(self, TASK, name, "-", None)
+
+    def item(self, name: str, item: object = "-") -> Boundary:
+        """Return the boundary of a task's work on one item, which the log names in place of a peer."""
+        return _ItemBoundary(self, TASK, name, str(item), None)
 
     async def keep_running(self, name: str, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
         """Run a non-essential background task until it returns, and restart it after each exception."""

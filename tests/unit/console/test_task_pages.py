@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
+from quorate._celery_format import decode_task
+from quorate.cli.dlq import _task_cells
 from quorate.console.page import url
-from tests.support.celery_tasks import declare_queue, send_task
+from tests.support.celery_tasks import declare_queue, envelope, send_task, stored
 from tests.support.client.jobs import receive
 from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 from tests.support.console.web import console_of
@@ -130,3 +133,13 @@ async def test_a_viewer_sees_only_the_tasks_that_the_rules_allow(tmp_path: Path)
             await mq.admin.access.grant("ann", f"Topic:{topic}", ["Get"])
             await trio.sleep(5)
         assert states_of((await web.json("/messages?q=now"))["messages"]) == [("now", "waiting")]
+
+
+@pytest.mark.parametrize("digits", [400, 4300])
+async def test_a_task_with_a_huge_retry_count_is_listed(tmp_path, digits):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), console_of(mq.env, namesrv) as web:
+        topic = await declare_queue(mq)
+        body = stored(envelope([[], {}], {"task": "add", "id": "odd-task", "retries": int("9" * digits)}))
+        await mq.send(topic, body)
+        assert "odd-task" in (await web.get(url("/tasks", name=topic))).text
+        assert _task_cells(decode_task(body))[2] == "add()"
