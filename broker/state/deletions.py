@@ -90,7 +90,7 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     if not state.raft.older_members(TASK_READERS_SINCE):
         ops[:0] = [("tasks_begin", each) for each in work_queues if not state.tables.task_readers.has_begun(each)]
     for topic in (retry_topic(name), dlq_topic(name)) if state.groups.get_pending(name) else ():
-        is_held = topic in kept or topic in state.holds
+        is_held = topic in state.holds.claimed(name) or topic in state.holds
         if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):
             ops.insert(0, ("topic_purge", topic, 0))  # only a later purge gives the retries up
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []

@@ -9,7 +9,7 @@ from broker.state.claims import ANY_TOPIC, CLAIMS_PER_GROUP
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import after_scans
 from tests.support.broker.trims import SHORT, pass_traffic, store
-from tests.support.client.jobs import WORK, declare, finish_all, send_retry
+from tests.support.client.jobs import WORK, declare, finish_all, reject, send_retry
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 
 
@@ -142,7 +142,8 @@ async def test_a_deleted_groups_dead_letter_stays_if_only_this_raft_group_delete
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv, group=SHORT) as second:
         await declare(mq, 0, WORK, "g")
         await trio.sleep(3 * POLL_S)
-        await give_up(mq, second)
+        await mq.send("jobs", "task", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+        await reject(mq, "g")
         await mq.admin.delete_group("g")
         await mq.admin.call(second.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
         await trio.sleep(2 * JUST_DELETED_S)

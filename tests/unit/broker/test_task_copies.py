@@ -371,3 +371,13 @@ async def test_a_retry_from_a_raft_group_without_the_work_queue_reaches_a_group_
             await send_retry(mq, second)
             async with mq.subscribe("jobs", group="g", pop=True) as inbox:
                 await receive(inbox, within_s=100)
+
+
+async def test_a_purged_retry_does_not_return_to_its_queue_when_its_group_is_deleted(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await send_retry(mq, cluster, level=2)
+        await mq.admin.purge_topic("%RETRY%g")
+        await mq.admin.delete_group("g")
+        await trio.sleep(10)
+        assert await finish_all(mq, "new") == []

@@ -112,6 +112,8 @@ def draw_uneven(seed):
     }
     names = ["send", "fail", "fail", "consume", "change_topic", "delete_in", *rng.choices([*arguments], k=7)]
     names = ["change_topic", "create_in", "send", *rng.choices(names, k=rng.randint(6, 18)), "wait", "press"]
+    if seed % 4 == 2:  # tasks fail before the first change, which no poll may then make up for
+        names[:0] = ["send", "consume", "partition"]
     return [*((name, *arguments[name]()) for name in names), ("drain", pick(["pull", "pop"]), "all")]
 
 
@@ -319,6 +321,15 @@ class UnevenModel(Model):
         self.holding = set(self.clusters)
         self.copied = set()
         """The tasks that a plain send has stored again, and that therefore no longer depend on their queue."""
+        self.dead = set()
+
+    async def consume(self, *reader):
+        await super().consume(*reader)
+        self.dead |= await self._dead_letters()
+
+    async def resend(self, group):
+        self.dead.clear()
+        await super().resend(group)
 
     async def send(self, where):
         for (name, state), _ in product((await self._states(where)).items(), range(3)):
@@ -362,7 +373,7 @@ class UnevenModel(Model):
         for name, state in (await self._states(where)).items():
             if kind != "work":
                 of_pops = [f"%RETRY%{group}+jobs" for group in GROUPS if kind == "deleted"]
-                self.given_up |= await self._in_queue(state, "jobs", *of_pops)
+                self.given_up |= await self._in_queue(state, "jobs", *of_pops) - self.dead
             if kind == "held":  # the retries of its own messages now belong to their group
                 self.given_up |= {task for task in self.sent - self.copied if task[0] == name[-1]}
             if kind == "deleted":
@@ -453,6 +464,6 @@ async def test_each_task_is_accounted_for_after_random_steps(tmp_path, seed):
     await check(tmp_path, draw(seed), *LAYOUTS[seed % len(LAYOUTS)])
 
 
-@pytest.mark.parametrize("seed", seeds(300))
+@pytest.mark.parametrize("seed", seeds(300, 3, 13, 34, 45))
 async def test_each_task_is_accounted_for_when_two_raft_groups_differ(tmp_path, seed):
     await check(tmp_path, draw_uneven(seed), 3 if seed % 8 == 7 else 1, True, UnevenModel, group=SHORT)
