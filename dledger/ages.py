@@ -6,7 +6,8 @@ Message timestamps come from the wall clock, which can be set to any time. Five 
   earlier than a majority of peers allows. One wrong clock of three therefore expires nothing early.
 - If the clock jumps ahead while this process runs, the jump is subtracted until the clock is set back.
 - While a voter is absent, a leader may stamp with the slowest clock, so that one counts for one retention time. So
-  does the majority's former time, if it jumps ahead because peers have restarted.
+  does the majority's former time, if it jumps ahead because peers have restarted. Any member may lead later, so they
+  share and store that time.
 - If a full segment has timestamps in the future, its age counts from the moment when this node first saw it full.
 - A clock that was set ahead before a start looks like downtime. So for an hour, the time between the newest message and
   the start does not count. If even that message appears expired, nothing is deleted by age in that hour.
@@ -34,6 +35,10 @@ START_GAP_FILE = "start-gap"
 _START_GAP = struct.Struct("<qq")
 """The wall-clock time of a start, and the apparent age of the newest message then. Or 0, and a jump of the clock."""
 
+SLOW_CLOCK_FILE = "slow-clock"
+_SLOW_CLOCK = struct.Struct("<qqq")
+"""The fields of `LogAges.report`."""
+
 
 class LogAges:
     """Tracks the members' wall clocks and the ages of log segments. Call `now_ms` periodically, so that jumps of this
@@ -50,7 +55,7 @@ class LogAges:
         """The time that a majority of the voters has reached without this node, minus this node's monotonic time."""
         self._now_ms = 0
         self._heard_s: dict[str, float] = {}
-        self._slowest = (inf, -inf)
+        self._slowest = self._saved_slowest = (inf, -inf)
         """The offset of the slowest clock that may not have been outvoted, and when one was last seen."""
         self._majority_offset_ms = inf
         self._start_gap_ms = 0
@@ -64,8 +69,26 @@ class LogAges:
         """The store time of the newest message at startup, and the monotonic time of that moment."""
         self._has_warned = False
 
-    def heard(self, peer: str, time_ms: int) -> None:
-        """Record a peer's `own_ms`."""
+    def report(self) -> tuple[int, ...]:
+        """Return `own_ms`. If a slow clock may not have been outvoted, add its time and how many ms ago it was seen."""
+        own_ms, (offset_ms, seen_s) = self.own_ms(), self._slowest
+        if offset_ms == inf:
+            return (own_ms,)
+        return own_ms, max(0, round(self._monotonic * 1000 + offset_ms)), round((self._monotonic - seen_s) * 1000)
+
+    def _learn_slowest(self, time_ms: int, ago_ms: int) -> None:
+        # Small differences are delays, which would add up as the members repeat each other's reports.
+        now_s, (known_ms, known_s) = self._clock.monotonic(), self._slowest
+        offset_ms, seen_s = time_ms - now_s * 1000, now_s - ago_ms / 1000
+        self._slowest = (
+            offset_ms if offset_ms < known_ms - ABSENT_SECONDS * 1000 else known_ms,
+            seen_s if seen_s > known_s + ABSENT_SECONDS else known_s,
+        )
+
+    def heard(self, peer: str, time_ms: int, slowest_ms: int | None = None, ago_ms: int = 0) -> None:
+        """Record a peer's `report`."""
+        if slowest_ms is not None:
+            self._learn_slowest(slowest_ms, ago_ms)
         self._offsets_ms[peer] = time_ms - self._clock.monotonic() * 1000
         voters = self.voters()
         others = sorted(offset for name, offset in self._offsets_ms.items() if name in voters)
@@ -114,6 +137,14 @@ class LogAges:
                 await env.run_in_thread(env.files.write_atomic, f"{folder}/{START_GAP_FILE}", record)
                 self._saved_ahead_ms = ahead_ms
 
+    async def save_slowest(self, env: Env, folder: str) -> None:
+        """Record the slowest clock for `started`, since all members may restart at once."""
+        if (slowest := self._slowest) != self._saved_slowest:
+            with suppress(OSError):  # the next call tries again
+                record = _SLOW_CLOCK.pack(*self.report())
+                await env.run_in_thread(env.files.write_atomic, f"{folder}/{SLOW_CLOCK_FILE}", record)
+                self._saved_slowest = slowest
+
     def own_ms(self) -> int:
         """Return the wall-clock time in milliseconds. If the clock has been set ahead while this process runs, that
         jump is subtracted."""
@@ -154,6 +185,10 @@ class LogAges:
                 files.write_atomic(path, _START_GAP.pack(own_ms, gap_ms))
         self._start_gap_ms = max(gap_ms, earlier_ms)
         self._start = own_ms - self._start_gap_ms, self._monotonic
+        with suppress(OSError, struct.error):
+            at_ms, slowest_ms, ago_ms = _SLOW_CLOCK.unpack(files.read_bytes(f"{folder}/{SLOW_CLOCK_FILE}"))
+            if min(at_ms, slowest_ms, ago_ms) >= 0 and max(at_ms, ago_ms) <= own_ms:  # or this clock was ahead
+                self._learn_slowest(min(slowest_ms, at_ms) + own_ms - at_ms, ago_ms + own_ms - at_ms)
 
     def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
         """Return whether the wall clock can be trusted for deleting the messages older than `retention_ms`.

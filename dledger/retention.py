@@ -435,6 +435,7 @@ class Retention:
         is_manual, self._is_manual = self._is_manual, False
         wanted, self._wanted = self._wanted, {}
         await self._ages.save_jump(self._env, self._config.data_dir)
+        await self._ages.save_slowest(self._env, self._config.data_dir)
         await self._disk.refresh_usage()
         if self._disk.is_under_pressure:
             if not await self._catch_up.delete_abandoned():

@@ -364,12 +364,12 @@ class LinkReader:
             elif kind == KIND_APP:
                 events.on_app_message(peer, bytes(received.raw))
             elif kind == KIND_PING:
-                link.send_control(KIND_PONG, self._ages.own_ms())
+                link.send_control(KIND_PONG, *self._ages.report())
                 if (health := decode_ping(received)) is not None:
                     link.report = link.last_received, health
                 link.space_end = decode_space_end(received)
-            elif kind == KIND_PONG and (time_ms := decode_pong(received)) is not None:
-                self._ages.heard(peer, time_ms)
+            elif kind == KIND_PONG and (times := decode_pong(received)):
+                self._ages.heard(peer, *times)
             elif kind == KIND_TRIM_WANTED:
                 events.on_trim_wanted(peer, decoded)
             elif self._fetching is not None and kind == KIND_FETCH:

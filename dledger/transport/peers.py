@@ -596,7 +596,7 @@ class Peers:
                 with suppress(trio.BrokenResourceError):
                     await stream.send_parts(encode(KIND_REFUSED, (reason,)))
                 raise
-            await stream.send_parts(encode(KIND_PONG, (self.ages.own_ms(),)))
+            await stream.send_parts(encode(KIND_PONG, self.ages.report()))
         reader.end_handshake()
         link = Link(hello.node_id, stream, reader, self._monotonic(), version)
         link.is_for_probes = proof.raw == FOR_PROBES

@@ -22,6 +22,7 @@ Each node announces a range of protocol versions, and a connection uses the newe
   space, which version 7 ignores.
 
 In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
+Two more fields may describe a slow clock. Releases up to 0.6.0 ignore those.
 
 Versions 3 to 6 also signal that the node's state machine supports more log operations (`Peers.older_members`).
 
@@ -514,10 +515,13 @@ def decode_trim_wanted(received: Received) -> Shortage | int:
     return Shortage(*fields) if fields[1:] else int(fields[0])
 
 
-def decode_pong(received: Received) -> int | None:
-    """Return the sender's time in milliseconds, or None if the Pong has none."""
-    time_ms = received.fields[0] if received.fields else None
-    return time_ms if type(time_ms) is int and 0 <= time_ms <= TIME_MS_MAX else None
+def decode_pong(received: Received) -> Sequence[int]:
+    """Return the sender's `LogAges.report`, which is empty if the Pong has none."""
+    for count in (3, 1):
+        times = received.fields[:count]
+        if len(times) == count and all(type(each) is int and 0 <= each <= TIME_MS_MAX for each in times):
+            return times
+    return ()
 
 
 def decode_ping(received: Received) -> Health | None:

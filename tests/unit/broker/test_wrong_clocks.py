@@ -172,3 +172,27 @@ async def test_a_restart_does_not_confirm_a_clock_that_was_set_while_the_node_ra
             assert first_offsets(cluster) == {0}
             await cluster.kill("n0")
             await cluster.start("n0")
+
+
+@pytest.mark.parametrize(("restarted", "leader"), [([], "n2"), (["n1"], "n1"), (["n0", "n1", "n2"], "n2")])
+async def test_a_leader_that_has_not_seen_a_slow_clock_lead_expires_nothing_early(tmp_path, restarted, leader):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": RESERVE_S / 3600})
+        await lead(cluster, "n0")
+        await cluster.kill("n2")
+        await restart(cluster, "n1", -2 * HOUR_MS)
+        await lead(cluster, "n1")
+        await mq.send("jobs", "fresh")
+        await trio.sleep(SCAN_INTERVAL_S)
+        await cluster.start("n2")
+        await trio.sleep(SCAN_INTERVAL_S)
+        await mq.send("other", "with the right time, so that no start is in doubt")
+        for name in restarted:
+            await cluster.kill(name)
+        for name in restarted:
+            await cluster.start(name)
+        await lead(cluster, leader)
+        await trio.sleep(SCANS_S)
+        assert first_offsets(cluster) == {0}
+        await trio.sleep(RESERVE_S)
+        assert first_offsets(cluster) == {1}, "expiry continues"
