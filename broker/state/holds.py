@@ -124,10 +124,13 @@ class Holds:
         """Keep the log from `position` on, until a search that begins later has finished."""
         self._known, self.needed_since = min(self._known, position), min(self.needed_since, position)
 
+    def _is_long_lived(self, attributes: Mapping[str, str]) -> bool:
+        return RESERVE_TIME.of(attributes) > self._tables.config.group.retention_hours
+
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
             attributes = self._tables.topics.attributes_of(name)
-            if RESERVE_TIME.of(attributes) <= self._tables.config.group.retention_hours:
+            if not self._is_long_lived(attributes):
                 self.long_lived.discard(name)
             elif name not in self.long_lived:
                 self.long_lived.add(name)
@@ -474,6 +477,22 @@ class Holds:
         waiting.append((HALF_TOPIC, 0, tables.transactions.oldest_copy()))
         return [*waiting, (TIMER_TOPIC, 0, first_timer)]
 
+    def _needed_if_committed(self) -> Iterator[int | None]:
+        """Yield the positions that unapplied entries need. A leader may have acknowledged those. Raises OSError."""
+        tables, queues = self._tables, self._queues
+        for topic in filter(queues.queues_of, tables.topics.pending_keys()):
+            config = tables.topics.get_pending(topic)
+            if config is not None and (has_hold(config.attributes) or self._is_long_lived(config.attributes)):
+                yield 0
+        for group, topic, queue_id, offset in tables.offsets.pending_rewinds():
+            if topic in self.topics and not self.is_holder(group):
+                yield 0  # its retries and dead letters become held too
+            elif topic in self.topics or (topic.startswith(RETRY_TOPIC_PREFIX) and self.is_holder(group)):
+                yield queues.first_position(topic, queue_id, offset)
+        for key in tables.pop.opening_keys:
+            yield queues.first_position(key.topic, key.queue_id, key.start)
+        yield from (queues.first_position(*each) for each in tables.pop_order.opening)
+
     def floor(self) -> int:
         """Return the log position before which no message is needed, or 0 if a ConsumeQueue cannot be read now."""
         tables, queues, search = self._tables, self._queues, self._search({}, set())
@@ -481,6 +500,7 @@ class Holds:
             waiting = self._undelivered(tables.timers.oldest_offset(queues))
             positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
             positions += (each.position for each in chain(*self.popping.values()))
+            positions += (each for each in self._needed_if_committed() if each is not None)
             positions += (0 for _group, topic in self.resetting if topic in self.topics)
             for _ in range(STEPS_AT_ONCE):
                 next(search)

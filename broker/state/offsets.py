@@ -178,6 +178,12 @@ class OffsetTable:
             return self.moves.translate(topic, queue_id, proposed[-1])
         return offset
 
+    def pending_rewinds(self) -> Iterator[tuple[str, str, int, int]]:
+        """Yield the (group, topic, queue id, offset) of each uncommitted offset that is the first or a lower one."""
+        for key, offsets in self._in_flight.items():
+            before = self.query(*key)
+            yield from ((*key, each) for each in offsets if each >= 0 and (before is None or each < before))
+
     def has_offsets(self, group: str, topic: str) -> bool:
         """Return whether the group has a committed offset in any queue of the topic."""
         return _has_any(self._committed.get(group, _NO_TOPICS).get(topic, {}))

@@ -6,6 +6,7 @@ the first unacknowledged message. If the invisible time expires first, the next 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -70,6 +71,8 @@ class PopOrder:
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: dict[QueueKey, Window] = {}
+        self.opening: deque[tuple[str, int, int]] = deque()
+        """The (topic, queue id, first offset) of each pop that is not committed yet, oldest first."""
 
     def get(self, key: QueueKey) -> Window | None:
         return self._windows.get(key)
@@ -95,7 +98,11 @@ class PopOrder:
         - ["pop_ordered_later", group, topic, queue id, pop time, offset, invisible ms] changes its invisible time.
         """
         return {
-            "pop_ordered": Operation(apply=self._put),
+            "pop_ordered": Operation(
+                stage=lambda _group, topic, queue_id, offset, *_rest: self.opening.append((topic, queue_id, offset)),
+                apply=self._put,
+                discard=lambda *_arguments: self.opening.pop(),
+            ),
             "pop_ordered_ack": Operation(apply=self._acknowledge),
             "pop_ordered_later": Operation(apply=self._postpone),
             # Any other change of the group's offset discards the window.
@@ -117,6 +124,7 @@ class PopOrder:
         attempt_id: str,
         rows: list[list[Any]],
     ) -> None:
+        self.opening.popleft()
         self._offsets.move(group, topic, queue_id, next_offset)
         self._drop((group, topic, queue_id))
         self._windows[group, topic, queue_id] = self._window(pop_ms, attempt_id, rows)
@@ -200,6 +208,7 @@ class PopOrder:
         ]
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self.opening.clear()
         self._windows = {
             (group, topic, queue_id): self._window(pop_ms, attempt_id, rows)
             for group, topic, queue_id, pop_ms, attempt_id, rows in snapshot or ()

@@ -374,6 +374,8 @@ class Driver:
         LedgerError.
         """
         self._check_leads()
+        if not self.is_ready:
+            raise NotLeader(None)
         allowed = self.retention.limit(position if is_forced else min(position, self._machine.trim_floor()))
         if allowed <= self.retention.begin_position:
             raise LedgerError(f"no closed segment before {position} can be trimmed")
@@ -423,6 +425,8 @@ class Driver:
             self.peers.send_trim_wanted(self.leader_id, shortage, position)
 
     def _propose_trim(self, plan: Plan) -> None:
+        if not self.is_ready and not self.retention.lacks_messages:
+            return  # the former leader's last entries are not applied yet, and may need these segments
         body = encode_trim(plan.position, is_forced=plan.is_forced)
 
         def done(reason: str | None) -> None:

@@ -47,13 +47,15 @@ async def receive(inbox: quorate.Inbox, *, within_s: float = 10) -> quorate.Rece
     return message
 
 
-async def abandon(mq: quorate.Client, group: str, count: int, invisible_ms: int = 100) -> int:
+async def abandon(
+    mq: quorate.Client, group: str, count: int, invisible_ms: int = 100, attempt_id: str | None = None
+) -> int:
     """Pop up to `count` jobs as a worker that then dies, and return their number."""
     client = mq._instance
     await client.routes.get("jobs")
     taken = await pop(
         client, client.routes.leader_addresses()[0], group, "jobs", "broker-a", subscription_of("jobs", "*", 0),
-        max_messages=count, invisible_ms=invisible_ms, suspend_s=1, attempt_id=None,
+        max_messages=count, invisible_ms=invisible_ms, suspend_s=1, attempt_id=attempt_id,
     )  # fmt: skip
     return len(taken)
 
