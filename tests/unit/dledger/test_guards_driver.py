@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -520,7 +521,7 @@ def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int =
         get_logger("test"),
         cast(LogStore, store),
         cast(Any, SimpleNamespace(refresh_usage=look, usage=usage, is_full=False, is_under_pressure=used > 85)),
-        ages=cast(Any, None),
+        ages=AsyncMock(),
         segment_bytes=SEGMENT,
         propose=lambda plan: None,
         request_space=lambda shortage, position: None,
