@@ -484,6 +484,10 @@ class Holds:
             config = tables.topics.get_pending(topic)
             if config is not None and (has_hold(config.attributes) or self._is_long_lived(config.attributes)):
                 yield 0
+        yield from (0 for group in tables.claims.pending_keys() if tables.claims.get_pending(group))
+        for group in tables.groups.pending_keys():  # a deleted group may return to the offsets that it left
+            if tables.groups.get(group) is None and any(map(self.__contains__, tables.offsets.topics_of(group))):
+                yield 0
         for group, topic, queue_id, offset in tables.offsets.pending_rewinds():
             if topic in self.topics and not self.is_holder(group):
                 yield 0  # its retries and dead letters become held too

@@ -17,17 +17,21 @@ CHANGES = {
     "longer retention": lambda mq: mq.admin.create_topic("jobs", attributes=KEPT),
     "reset": lambda mq: mq.admin.reset_offsets("g", "jobs", "earliest"),
     "subscriber": lambda mq: mq.admin.create_group("new", topics=["jobs"]),
+    "former subscriber": lambda mq: mq.admin.create_group("former"),
     "pop": lambda mq: abandon(mq, "g", 5, invisible_ms=3_600_000),
     "ordered pop": lambda mq: abandon(mq, "g", 5, invisible_ms=3_600_000, attempt_id="a"),
 }
 
 
 async def store_unneeded_jobs(mq, leader, change):
-    is_held = change in ("reset", "subscriber")
+    is_held = change in ("reset", "subscriber", "former subscriber")
     await declare(mq, 0, HELD if is_held else {}, "g")
     await interleave(leader, 1, jobs=5)
     if is_held:
         await log(leader, "offsets", [["g", "jobs", 0, 5]])
+    if change == "former subscriber":
+        await mq.admin.create_group("former", topics=["jobs"])
+        await log(leader, "group_del", "former", False, 0)
 
 
 async def restart_only(cluster, *names):
