@@ -31,7 +31,7 @@ async def store_unneeded_jobs(mq, leader, change):
         await log(leader, "offsets", [["g", "jobs", 0, 5]])
     if change == "former subscriber":
         await mq.admin.create_group("former", topics=["jobs"])
-        await log(leader, "group_del", "former", False, 0)
+        await log(leader, "group_del", "former", False)
 
 
 async def restart_only(cluster, *names):
