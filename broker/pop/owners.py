@@ -247,6 +247,10 @@ class OwnerService:
                 continue
             if released := [at for at in offsets if not is_listed[key.topic, key.queue_id, at]]:
                 self._acks.release(key, bits_of(key.start, released), ignore_result, is_ordered=is_ordered)
+        for key, owner in self._interrupted.get(confirmation.owner, {}).items():
+            has_arrived = owner.serial < confirmation.next_pop and owner.serial not in pending
+            if key.group == group and has_arrived and key[1:3] not in in_use:
+                self._acks.end_ordered(key, [key.start])
         return lost
 
     def _is_lost(self, group: str, topic: str, queue_id: int, offset: int) -> bool:

@@ -412,7 +412,7 @@ class PopService:
         return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
 
     def _is_kept_for_another(self, request: PopRequest, queue: QueueKey) -> bool:
-        """Return whether another member may still run a call from before a reset. It must pop the queue first."""
+        """Return whether another member may still run a call from before a reset."""
         row = self._state.tables.interrupted_pops.rows.get(queue)
         return row is not None and (request.owner is None or request.owner.token != row[1].token)
 

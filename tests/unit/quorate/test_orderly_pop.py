@@ -260,3 +260,16 @@ async def test_a_checkpoint_keeps_a_reset_queue_for_its_worker_until_that_has_go
             (link := Link(client)).kill()
             await wait_until(lambda: seen.count == 30)
             link.resume()
+
+
+async def test_a_reset_queue_waits_for_its_running_call_but_not_for_the_next_pop_of_that_worker(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        async with worker(namesrv, partial(seen.handle, seconds=40), MODE, concurrency=1) as (_, inbox):
+            await wait_until(lambda: seen.calls)
+            await mq.admin.reset_offsets("g", "events", "earliest")
+            inbox.stop()
+            async with worker(namesrv, seen.handle, MODE):
+                await wait_until(lambda: seen.done["a"] == [0, 0], limit=60, every=0.1)
+    assert seen.overlaps == 0
