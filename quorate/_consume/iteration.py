@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
 _LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
+_YIELD_FROM = "SEND"
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
 _PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
 """Functions that return every message that they take, and run no user code."""
@@ -56,20 +57,25 @@ def is_loop() -> bool:
 
 
 @lru_cache(maxsize=256)
-def _lines_of_loop(code: CodeType, asked_at: int) -> range:
-    """Return the lines of a `for` statement, which only the jumps out of it and back to it reveal."""
+def _is_in_loop(code: CodeType, asked_at: int, at: int, line: int) -> bool:
+    """Return whether an instruction is in a `for` statement, which only the jumps out of it and back to it reveal.
+
+    The lines of its other instructions would not do, because a `return` contains a copy of each outer `finally` clause.
+    """
     steps = list(dis.get_instructions(code))
     head = next(each for each in steps if each.offset == asked_at)
     ends = [each for each in steps if "BACKWARD" in each.opname and 0 <= asked_at - each.argval <= 2]
-    ends += [each for each in steps if asked_at <= each.offset < (head.argval or 0)]
-    return range(_span(head)[0][0], max(_span(each)[1][0] for each in (head, *ends)) + 1)
+    last_line = max(_span(each)[1][0] for each in (head, *ends))
+    return asked_at <= at < (head.argval or 0) or _span(head)[0][0] <= line <= last_line
 
 
 def _has_left_loop(frame: FrameType | None, code: CodeType, asked_at: int) -> bool:
     """Return whether an instruction is a `for` statement, and no longer on the stack that ends in `frame`."""
     if _instruction(code, asked_at) not in _LOOP_STEPS:
         return False
-    while frame is not None and not (frame.f_code is code and frame.f_lineno in _lines_of_loop(code, asked_at)):
+    while frame is not None and not (
+        frame.f_code is code and _is_in_loop(code, asked_at, frame.f_lasti, frame.f_lineno)
+    ):
         frame = frame.f_back
     return frame is None
 
@@ -182,7 +188,7 @@ class InboxIterator(Generic[M]):
 
     def _resumed(self, how: Left) -> Self:
         """Treat a second loop over this iterator as a sign that the first one may have failed."""
-        if _instruction(*self._asked) in _LOOP_STEPS:
+        if _instruction(*self._asked) in (*_LOOP_STEPS, _YIELD_FROM):
             self._loop.end(how)
         return self
 

@@ -493,3 +493,51 @@ async def test_a_wrapper_that_does_not_run_its_handler_acknowledges_nothing(kind
         fill(cluster, 1, queues=1)
         await run_in_asyncio(program)
         assert len(cluster.groups["broker-a"].sent_back) == 1
+
+
+def resume_before_a_finally_clause(inbox, handle):
+    numbered = enumerate(inbox)
+    try:
+        for _, message in numbered:
+            if handle(message):
+                return
+    except ValueError:
+        for _, message in numbered:
+            handle(message)
+    finally:
+        inbox.stop()
+
+
+def resume_with_a_new_generator(inbox, handle):
+    messages = iter(inbox)
+
+    def passed_on():
+        yield from messages
+
+    while not inbox.is_stopped:
+        with suppress(ValueError):
+            for message in passed_on():
+                handle(message)
+
+
+@pytest.mark.parametrize("loops", [resume_before_a_finally_clause, resume_with_a_new_generator])
+async def test_a_new_loop_over_a_stored_iterator_does_not_skip_a_failed_message(loops) -> None:
+    calls = []
+
+    def program() -> None:
+        def handle(message: blocking.ReceivedMessage) -> None:
+            calls.append(message.body)
+            if len(calls) == 1:
+                raise ValueError
+            inbox.stop()
+
+        with (
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", group="g", start="first", orderly=True) as inbox,
+        ):
+            loops(inbox, handle)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 2, queues=1)
+        await run_in_thread(program)
+    assert calls == [b"0", b"0"]

@@ -166,6 +166,11 @@ PROGRAMS = {
     "it = enumerate(inbox)\nwith suppress(TypeError):\n    for m in it:\n        bad(m)\n        break\nnext(it)": (
         "failed failed"
     ),
+    "it = iter(inbox)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in generator(it): bad(m)": "failed failed",
+    (
+        "it = enumerate(inbox)\ntry:\n  for m in it:\n    if bad(m): return\n"
+        "except TypeError:\n  for m in it: bad(m)\nfinally:\n  id(it)"
+    ): "failed failed",
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
