@@ -11,6 +11,7 @@ import math
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from itertools import takewhile
 from sys import _getframe
 from types import CodeType, FrameType
@@ -117,14 +118,16 @@ def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
 class Loop(Generic[M]):
     """The state of an iterator. A pending step refers only to this, so that it does not keep the iterator alive."""
 
-    def __init__(self, adapter: Adapter[M]) -> None:
+    def __init__(self, adapter: Adapter[M], asked: tuple[CodeType, int]) -> None:
         self.adapter = adapter
+        self.asked = asked
+        """The instruction that has asked last."""
         self._owner = adapter.current_task()
         self._ticket: Ticket | None = None
         self.message: M | None = None
         self.is_dropped = False
         self.task = self._owner
-        """The task or thread that has asked last, if the subscription is ordered."""
+        """The task or thread that has asked last."""
         self._token: object = None
 
     async def step(self) -> M:
@@ -173,35 +176,54 @@ class InboxIterator(Generic[M]):
     """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
 
     def __init__(self, adapter: Adapter[M]) -> None:
-        self._adapter, self._loop = adapter, Loop(adapter)
         caller = _getframe(2)
-        self._created = self._asked = caller.f_code, caller.f_lasti
+        self._adapter, self._created = adapter, (caller.f_code, caller.f_lasti)
+        self._loops: dict[object, Loop[M]] = {None: Loop(adapter, self._created)}
+        """By the task or thread whose `for` statement asks. Any of them may continue the one under None."""
 
     def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
         """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
-        before, self._asked = self._asked, (caller.f_code, caller.f_lasti)
-        if before != self._asked and _has_left_loop(caller, *before):
-            self._loop.end("unknown")
-        if self._adapter.subscription.is_ordered:
-            self._loop.task = self._adapter.current_task()
-        return self._loop.step()
+        task, asked = self._adapter.current_task(), (caller.f_code, caller.f_lasti)
+        loop = self._loops.get(task) or self._join(task, *asked)
+        if len(self._loops) > 1:
+            self._end_orphans()
+        before, loop.asked, loop.task = loop.asked, asked, task
+        if before != asked and _has_left_loop(caller, *before):
+            loop.end("unknown")
+        return loop.step()
+
+    def _join(self, task: object, code: CodeType, asked_at: int) -> Loop[M]:
+        """Keep other tasks from finishing the message of a `for` statement, unless they can resume that statement."""
+        is_own = not code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR) and _instruction(code, asked_at) in _LOOP_STEPS
+        loop = (self._loops.pop if is_own else self._loops.get)(None, None) or Loop(self._adapter, self._created)
+        return self._loops.setdefault(task if is_own else None, loop)
+
+    def _end_orphans(self) -> None:
+        for task in self._loops.copy():
+            if task is not None and self._adapter.has_ended(task) and (loop := self._loops.pop(task, None)):
+                loop.end("unknown")
+                loop.leave()
 
     def _resumed(self, how: Left) -> Self:
         """Treat a second loop over this iterator as a sign that the first one may have failed."""
-        if _instruction(*self._asked) in (*_LOOP_STEPS, _YIELD_FROM):
-            self._loop.end(how)
+        loop = self._loops.get(self._adapter.current_task()) or self._loops.get(None)
+        if loop is not None and _instruction(*loop.asked) in (*_LOOP_STEPS, _YIELD_FROM):
+            loop.end(how)
         return self
 
     def __del__(self) -> None:
-        self._loop.is_dropped = True
-        if self._loop.message is not None:
-            how, caller = how_left(), _getframe().f_back
-            self._loop.end(how if how == "cancelled" or caller is None else self._judge(caller, how))
-        self._loop.leave()
+        for loop in self._loops.values():
+            loop.is_dropped = True
+            if len(self._loops) > 1:
+                loop.end("unknown")
+            elif loop.message is not None:
+                how, caller = how_left(), _getframe().f_back
+                loop.end(how if how == "cancelled" or caller is None else self._judge(loop, caller, how))
+            loop.leave()
 
-    def _judge(self, caller: FrameType, how: Left) -> Left:
+    def _judge(self, loop: Loop[M], caller: FrameType, how: Left) -> Left:
         """Correct the verdict `how` for a loop that may not be a plain one."""
-        (code, asked_at), at = self._asked, caller.f_lasti
+        (code, asked_at), at = loop.asked, caller.f_lasti
         if caller.f_code is not code:
             is_done = False
         elif _instruction(code, asked_at) not in _LOOP_STEPS:
@@ -210,7 +232,7 @@ class InboxIterator(Generic[M]):
             at == asked_at or (how == "done" and _instruction(code, at - 2) == "END_FOR")
         ):
             # A wrapper has ended the loop. Unlike `islice`, `map` and `zip` may not have passed the message on.
-            is_done = any(caller.f_locals.get(name) is self._loop.message for name in _targets(code, asked_at))
+            is_done = any(caller.f_locals.get(name) is loop.message for name in _targets(code, asked_at))
         else:
             return how
         return "done" if is_done else "unknown"

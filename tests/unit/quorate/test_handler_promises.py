@@ -947,3 +947,26 @@ async def test_an_error_in_the_background_ends_the_block_and_not_the_client(tmp_
             async with mq.subscribe("events", **PULL):
                 await trio.sleep(60)
         assert raised.group_contains(KeyError) and await mq.is_ready("events")
+
+
+@pytest.mark.parametrize("mode", [{}, {"pop": True}, {"order_by": "key"}], ids=["plain", "pop", "by key"])
+async def test_loops_that_share_an_iterator_finish_only_their_own_messages(tmp_path, mode):
+    seen = Seen()
+
+    async def loop(messages):
+        with suppress(ValueError):
+            async for message in messages:
+                if len(seen.calls) == 1:
+                    seen.calls.append("fails")
+                    await trio.sleep(1.5)
+                    raise ValueError
+                await seen.handle(message, 1)
+
+    async with whole_cluster(tmp_path) as (mq, _, _), trio.open_nursery() as nursery:
+        await send_events(mq, "ab", 3)
+        async with mq.subscribe("events", **PULL, **mode) as inbox:
+            for messages in [aiter(inbox)] * 2:
+                nursery.start_soon(loop, messages)
+            await wait_until(lambda: seen.count == 6, limit=60, every=0.1)
+    if "order_by" in mode:
+        seen.check(3)
