@@ -209,7 +209,8 @@ class RetryMigration:
         origin = properties_dict(record.properties).get(b"RETRY_TOPIC")
         if origin is None and pop_readers_of(state.tables, topic):
             return None
-        target = pop_retry_queue(state, group, (origin or b"").decode(errors="replace"), record.properties, needed)
+        source = state.tables.origin_of(group, (origin or b"").decode(errors="replace"))
+        target = pop_retry_queue(state, group, source, record.properties, needed)
         if target is None:
             return self._dead_letter(group, record, needed)
         return as_sent(record, target[0].encode(), target[1])
@@ -223,7 +224,10 @@ class RetryMigration:
         """Return a copy of a deleted group's retry, addressed to its work queue, or None if the retry is dropped."""
         state, record, origin = self._state, decode_record(data), normal_topic(group, topic)
         if topic == retry_topic(group):
-            origin = properties_dict(record.properties).get(b"RETRY_TOPIC", b"").decode(errors="replace")
+            named = properties_dict(record.properties).get(b"RETRY_TOPIC")
+            if named is None:  # it may not have fitted, so this may be a task
+                return self._for_pops(group, topic, data, needed)
+            origin = state.tables.origin_of(group, named.decode(errors="replace"))
         config = state.topics.get_pending(origin)
         if config is None or not (state.holds.is_work_queue(origin) or group in state.holds.departed(origin)):
             if state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group

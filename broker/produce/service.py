@@ -32,6 +32,7 @@ from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
 from broker.state.deletions import group_of
+from broker.state.origins import possible_origins
 from broker.state.topics import one_queue_topic
 from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
@@ -156,7 +157,8 @@ class SendService:
         topic = send.request.topic
         if not topic.startswith(_COPY_PREFIXES) or not (origin := send.pairs.get(b"RETRY_TOPIC")):
             return []
-        return self._state.holds.claim(group_of(topic), [origin.decode(errors="replace")])
+        group = group_of(topic)
+        return self._state.holds.claim(group, possible_origins(group, origin.decode(errors="replace")))
 
     def _store_dead_letter(self, send: IncomingSend) -> None:
         """Store the message in its group's dead-letter topic, which may have to be created first."""

@@ -27,14 +27,21 @@ _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 class TopicFences(PendingTable[str, int]):
     """Maps each deleted topic's name to the log position of its latest deletion. The oldest deletion comes first."""
 
-    __slots__ = ("_is_exempt", "_operation")
+    __slots__ = ("_is_exempt", "_operation", "_origin_of")
 
     def __init__(
-        self, operation: str = "topic_fence", is_exempt: Callable[[str, str], bool] = lambda *_: False
+        self,
+        operation: str,
+        origin_of: Callable[[str, str], str],
+        is_exempt: Callable[[str, str], bool] = lambda *_: False,
     ) -> None:
-        """`is_exempt(group, topic)` returns whether a group's retries outlast the fence of their original topic."""
+        """`origin_of(group, name)` returns the original topic of a retry whose RETRY_TOPIC is `name`.
+
+        `is_exempt(group, topic)` returns whether a group's retries outlast the fence of that topic.
+        """
         super().__init__()
         self._operation = operation
+        self._origin_of = origin_of
         self._is_exempt = is_exempt
 
     def is_fenced(self, topic: bytes, properties: bytes, position: int) -> bool:
@@ -45,7 +52,8 @@ class TopicFences(PendingTable[str, int]):
         if not self.committed and not self._pending:
             return False
         origin = find_property(properties, b"RETRY_TOPIC\x01") if topic.startswith(_RETRY_PREFIX) else None
-        name, source = topic.decode(errors="replace"), (origin or b"").decode(errors="replace")
+        name = topic.decode(errors="replace")
+        source = self._origin_of(owner_of(name) or "", origin.decode(errors="replace")) if origin else ""
         return position < (self.get_pending(name) or 0) or (
             position < (self.get_pending(source) or 0) and not self._is_exempt(owner_of(name) or "", source)
         )

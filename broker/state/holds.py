@@ -17,7 +17,7 @@ import trio
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
-from broker.state.retry_topics import retry_topics_of
+from broker.state.retry_topics import owner_of, retry_topics_of
 from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
@@ -265,11 +265,11 @@ class Holds:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
 
         An open queue without an offset is newer than the subscription. A closed one was closed before it, because
-        closing a queue gives its subscribers an offset.
+        closing a queue gives its subscribers an offset. A group's own retries wait for it in any queue.
         """
         offset = self._tables.offsets.query(group, topic, queue_id)
         if offset is None:
-            config = self._tables.topics.get(topic)
+            config = None if owner_of(topic) == group else self._tables.topics.get(topic)
             return 0 if config is None or queue_id < max(config.read_queue_nums, config.write_queue_nums) else None
         return offset
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import cbor2
@@ -26,6 +27,7 @@ from broker.state.groups import GroupTable
 from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
+from broker.state.origins import origin_of
 from broker.state.pop_batches import PopTable
 from broker.state.pop_leases import PopLeases
 from broker.state.pop_order import PopOrder
@@ -108,12 +110,13 @@ class ReplicatedTables:
         self.timers = self.add("timers", TimerTable())
         self.pop_retry_limits = self.add("pop_retry_limits", PopRetryLimits())
         self.claims = self.add("claims", Claims())
-        self.fences = self.add("fences", TopicFences(is_exempt=self.claims.covers))
+        self.origin_of = origin = partial(origin_of, self.offsets, self.claims)
+        self.fences = self.add("fences", TopicFences("topic_fence", origin, is_exempt=self.claims.covers))
         self.pop_leases = self.add("pop_leases", leases)
         self.pins = self.add("pins", Pins(queues))
         self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
-        self.purges = self.add("purges", TopicFences("topic_purge"))
+        self.purges = self.add("purges", TopicFences("topic_purge", origin))
         self.known = self.add("known_subscribers", KnownSubscribers())
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
@@ -121,7 +124,7 @@ class ReplicatedTables:
             "task_readers", TaskReaders(self.groups, self.offsets, self.pop_order, self.windows)
         )
         self.raft_groups = self.add("raft_groups", KnownRaftGroups())
-        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before"))
+        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
 

@@ -82,7 +82,8 @@ def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:
     Such a topic can hold both POP retries and pull retries. Only the pull retries have the property RETRY_TOPIC.
     """
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
-    return tables.groups.get_pending(owner) is not None or _has_offset(tables, owner, name)
+    # A deleted group may have left retries, even if it has never read one.
+    return bool(tables.groups.get_pending(owner) or tables.offsets.topics_of(owner) or tables.claims.get_pending(owner))
 
 
 def _has_offset(tables: ReplicatedTables, group: str, topic: str) -> bool:

@@ -22,8 +22,11 @@ def qualified_name(resource: Any, default_namespace: str = "", has_namespaces: b
     """
     name: str = resource.name
     namespace = resource.resource_namespace or default_namespace
-    if not (namespace and name and has_namespaces):
-        return name
+    return in_namespace(name, namespace) if namespace and name and has_namespaces else name
+
+
+def in_namespace(name: str, namespace: str) -> str:
+    """Return the stored name of the topic or group that a client in `namespace` knows as `name`."""
     prefix, rest = _split(name)
     return f"{prefix}{namespace}%{rest.removeprefix(f'{namespace}%')}"
 

@@ -83,9 +83,9 @@ async def reject(mq: quorate.Client, group: str, count: int = 1) -> None:
             (await receive(inbox)).reject()
 
 
-async def send_retry(mq, cluster, attempts=1, level=0, group="g", body=b"0", origin="jobs"):
+async def send_retry(mq, cluster, attempts=1, level=0, group="g", body=b"0", origin="jobs", queue_id=0):
     """Send a retry as a stock client does after a failed send-back. The fourth attempt makes it a dead letter."""
-    send = {"a": "p", "b": f"%RETRY%{group}", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0, "l": 3}
+    send = {"a": "p", "b": f"%RETRY%{group}", "c": "TBW102", "d": 4, "e": queue_id, "f": 0, "g": 0, "h": 0, "l": 3}
     send |= {"i": f"RETRY_TOPIC\x01{origin}\x02" + f"DELAY\x01{level}\x02" * bool(level), "j": attempts}
     await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send, body)
 

@@ -114,6 +114,9 @@ def draw_uneven(seed):
     names = ["change_topic", "create_in", "send", *rng.choices(names, k=rng.randint(6, 18)), "wait", "press"]
     if seed % 4 == 2:  # tasks fail before the first change, which no poll may then make up for
         names[:0] = ["send", "consume", "partition"]
+    if seed % 5 == 1:  # a retry waits in a queue that is closed before the group has read any
+        arguments["strand"] = lambda: [pick(groups), pick("ab")]
+        names[:0] = ["send", "strand"]
     return [*((name, *arguments[name]()) for name in names), ("drain", pick(["pull", "pop"]), "all")]
 
 
@@ -343,7 +346,7 @@ class UnevenModel(Model):
                 )
                 self.sent.add(task)
 
-    async def fail(self, group, where, attempts, level):
+    async def fail(self, group, where, attempts, level, queue_id=0):
         """Pull a task from each Raft group, and return it with a plain send to one of them."""
         consumer = self.mq.pull_consumer(group)
         for name, state in (await self._states()).items():
@@ -353,11 +356,25 @@ class UnevenModel(Model):
                 queue = quorate.MessageQueue("jobs", name, 0)
                 result = await consumer.pull(queue, await consumer.query(queue) or 0, max_messages=1)
                 for each in result.messages:
-                    await send_retry(
-                        self.mq, self.clusters[f"broker-{where}"], attempts, level, group, bytes(each.body)
-                    )
+                    cluster = self.clusters[f"broker-{where}"]
+                    await send_retry(self.mq, cluster, attempts, level, group, bytes(each.body), queue_id=queue_id)
                     await consumer.commit(queue, result.next_offset)
                     self.copied.add(bytes(each.body).decode())
+
+    async def strand(self, group, where):
+        """Fail tasks into a second retry queue, and keep that closed while retention runs."""
+
+        async def resize(count):
+            fields = {"topic": "%RETRY%" + group, "readQueueNums": count, "writeQueueNums": count, "perm": 6}
+            await self._call(RequestCode.UPDATE_AND_CREATE_TOPIC, where, **fields)
+
+        await self.create(group, True, 1)
+        await resize(2)
+        await self.fail(group, where, 1, 0, queue_id=1)
+        await resize(1)
+        await self.wait(31)
+        await self.press()
+        await resize(2)
 
     async def _in_queue(self, state, *topics):
         found = set()
