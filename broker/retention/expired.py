@@ -20,8 +20,7 @@ import trio
 from broker.access.service import real_topic
 from broker.delay_levels import MAX_LEVEL
 from broker.state.pop_batches import QueueKey, offsets_of
-from broker.state.retry_topics import owner_of
-from broker.state.topics import dlq_topic
+from broker.state.topics import dlq_topic, owner_of
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, decode_record, find_property

@@ -18,8 +18,7 @@ from broker.state.floors import floor_operation
 from broker.state.holds import NOTHING_NEEDED
 from broker.state.pop_batches import offsets_of
 from broker.state.proposer import is_committed
-from broker.state.retry_topics import owner_of
-from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
+from broker.state.topics import HALF_TOPIC, dlq_topic, owner_of, retry_topic
 from broker.storage.records import UNIT_RANGE
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
 

@@ -33,7 +33,7 @@ from broker.service import (
 from broker.state.deletions import pop_retry_topics_of
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE
-from broker.state.retry_topics import owner_of
+from broker.state.topics import owner_of
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT
 from broker.storage.store_times import search_with_pins

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from broker.state.retry_topics import owner_of
 from broker.state.table import Operation, PendingTable
+from broker.state.topics import owner_of
 from broker.storage.records import find_property
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 

@@ -17,8 +17,8 @@ import trio
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
-from broker.state.retry_topics import owner_of, retry_topics_of
-from broker.state.topics import HALF_TOPIC, dlq_topic, retry_topic
+from broker.state.retry_topics import retry_topics_of
+from broker.state.topics import HALF_TOPIC, dlq_topic, owner_of, retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE

@@ -56,11 +56,6 @@ def split_names(name: str) -> list[tuple[str, str]]:
     return [(rest[:at], rest[at + 1 :]) for at, character in enumerate(rest) if character == "_"]
 
 
-def owner_of(topic: str) -> str | None:
-    """Return the consumer group of a retry topic, which reads it from the start even without an offset."""
-    return topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0] if topic.startswith(RETRY_TOPIC_PREFIX) else None
-
-
 def possible_owners(name: str) -> set[str]:
     """Return the names of all consumer groups of which `name` could be a retry topic, for POP or pull consumers."""
     if not name.startswith(RETRY_TOPIC_PREFIX):

@@ -85,6 +85,11 @@ def retry_topic(group: str) -> str:
     return RETRY_TOPIC_PREFIX + group
 
 
+def owner_of(topic: str) -> str | None:
+    """Return the consumer group of a retry topic, which reads it from the start even without an offset."""
+    return topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0] if topic.startswith(RETRY_TOPIC_PREFIX) else None
+
+
 def dlq_topic(group: str) -> str:
     return DLQ_TOPIC_PREFIX + group
 

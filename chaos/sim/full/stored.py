@@ -11,8 +11,7 @@ from typing import Final, NamedTuple
 from broker.retention.hiding import SYSTEM_TOPICS
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
-from broker.state.retry_topics import owner_of
-from broker.state.topics import dlq_topic, retry_topic
+from broker.state.topics import dlq_topic, owner_of, retry_topic
 from broker.storage.records import UNIT
 
 SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC = SYSTEM_TOPICS

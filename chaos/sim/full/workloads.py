@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import trio
 
-from broker.state.retry_topics import owner_of
+from broker.state.topics import owner_of
 from chaos.checkers.verdict import Checker
 from chaos.history import DeadLettered, Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
 from chaos.sim.full.hosts import MemberHost

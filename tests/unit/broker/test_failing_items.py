@@ -7,7 +7,7 @@ import trio
 
 from broker.pop.revive import PopReviver
 from broker.produce import reappend
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.runtime.boundaries import observe_contained
 from tests.support.broker.pop_client import PopClient
 from tests.support.broker.processor_rig import position_of
@@ -47,7 +47,7 @@ async def test_a_message_with_an_extreme_delivery_count_expires_like_any_other(t
 async def test_a_message_with_an_extreme_delivery_count_can_be_sent_back(tmp_path, count):
     client = PopClient(tmp_path)
     fields = {"offset": position_of(send_with_count(client.rig, count)), "group": "G", "delayLevel": 0}
-    assert client.rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, fields).code == 0
+    assert client.rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, fields).code == ResponseCode.SUCCESS
 
 
 @pytest.mark.parametrize("step", [(PopReviver, "_redelivery_of"), (reappend.Reappend, "draft")], ids=["read", "copy"])
