@@ -48,8 +48,7 @@ checkpoint, and loses its tables if the start of its log has already been delete
 MAP: Final = 0xA0
 ARRAY: Final = 0x80
 ROWS_PER_PART: Final = 500
-LAZY_ROWS_PER_PART: Final = 32
-_LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",))
+_LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",), ("pop",), ("pop_leases",))
 """The lists that are restored row by row. Decoded at once, they would take several times the memory of their tables."""
 BYTES_AT_ONCE: Final = 16 * 1024
 """Number of checkpoint bytes that are encoded before other tasks get to run."""
@@ -90,15 +89,18 @@ async def encode_in_parts(tables: dict[str, Any]) -> bytes:
 
 def parts_of(value: Any) -> Iterator[bytes]:
     """Yield the CBOR encoding of `value` in small pieces."""
-    if isinstance(value, dict) and len(value) < ROWS_PER_PART:
+    if isinstance(value, dict):
         yield _head(MAP, len(value))
         for key, content in value.items():
             yield cbor2.dumps(key)
             yield from parts_of(content)
-    elif isinstance(value, LazyRows | list):
-        yield _head(ARRAY, value.length if isinstance(value, LazyRows) else len(value))
+    elif isinstance(value, LazyRows):
+        yield _head(ARRAY, value.length)
+        yield from map(cbor2.dumps, value)
+    elif isinstance(value, list):
+        yield _head(ARRAY, len(value))
         remaining = iter(value)
-        while rows := list(islice(remaining, LAZY_ROWS_PER_PART if isinstance(value, LazyRows) else ROWS_PER_PART)):
+        while rows := list(islice(remaining, ROWS_PER_PART)):
             yield cbor2.dumps(rows)[len(_head(ARRAY, len(rows))) :]
     else:
         yield cbor2.dumps(value)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -52,7 +52,7 @@ class TopicFloors:
         for listener in self.on_rising:
             listener(topic)
         for table in (self._queues.floors, self._purged) if is_purge else (self._queues.floors,):
-            floors = table.setdefault(topic, {})
+            floors = table[topic] = table.get(topic, {}).copy()  # a snapshot may share the old ones
             for queue_id, offset in rows:
                 floors[queue_id] = max(offset, floors.get(queue_id, 0))
         self._queues.floors_changed([topic])
@@ -65,11 +65,12 @@ class TopicFloors:
         self._queues.floors.pop(topic, None)
         self._purged.pop(topic, None)
 
-    def snapshot(self) -> list[list[Any]]:
-        return [
-            [topic, sorted(floors.items()), sorted(self._purged.get(topic, {}).items())]
-            for topic, floors in sorted(self._queues.floors.items())
-        ]
+    def snapshot(self) -> LazyRows:
+        floors, purged = self._queues.floors.copy(), self._purged.copy()
+        rows = (
+            [topic, sorted(floors[topic].items()), sorted(purged.get(topic, {}).items())] for topic in sorted(floors)
+        )
+        return LazyRows(len(floors), rows)
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._queues.floors = {topic: dict(floors) for topic, floors, _purged in snapshot or ()}
@@ -99,13 +100,13 @@ class Pins:
     def _replace(self, _term: int, topic: str, rows: list[list[int]], _is_purge: bool, pins: Any = ()) -> None:
         old, floor = self._queues.pins.get(topic, {}), self._queues.floor
         floors = {row[0]: row[1] for row in rows}
-        kept = [pin for pin in self._rows(topic) if pin[1] >= floors.get(pin[0], 0)]
+        kept = [pin for pin in self._rows(old) if pin[1] >= floors.get(pin[0], 0)]
         # A purge may have come between the leader's choice and this entry.
         kept += [pin for pin in pins if pin[1] >= floor(topic, pin[0]) or pin[1] in old.get(pin[0], ())]
         self._put(topic, kept)
 
-    def _rows(self, topic: str) -> list[list[Any]]:
-        queues = self._queues.pins.get(topic, {})
+    @staticmethod
+    def _rows(queues: dict[int, dict[int, bytes]]) -> list[list[Any]]:
         return [[queue_id, offset, unit] for queue_id, pins in queues.items() for offset, unit in pins.items()]
 
     def _put(self, topic: str, rows: list[list[Any]]) -> None:
@@ -114,8 +115,9 @@ class Pins:
             self._queues.pins.setdefault(topic, {}).setdefault(queue_id, {})[offset] = unit
         self.count += sum(map(len, self._queues.pins.get(topic, {}).values()))
 
-    def snapshot(self) -> list[list[Any]] | None:
-        return [[topic, self._rows(topic)] for topic in sorted(self._queues.pins)] if self.is_enabled else None
+    def snapshot(self) -> LazyRows | None:
+        pins = dict(sorted(self._queues.pins.items()))
+        return LazyRows.of(pins, lambda topic, queues: [topic, self._rows(queues)]) if self.is_enabled else None
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._queues.pins, self.count, self.is_enabled = {}, 0, snapshot is not None

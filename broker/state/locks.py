@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
-from broker.state.table import Operation, PendingTable
+from broker.state.table import LazyRows, Operation, PendingTable
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.pop_owners import OWNED_LOCK_S
 
@@ -261,8 +261,8 @@ class QueueLocks:
             del self._holders.committed[key]
             self._index(key)
 
-    def snapshot(self) -> list[LockRow]:
-        return [[*key, *holder.fields] for key, holder in sorted(self._holders.committed.items())]
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self._holders.committed, lambda key, holder: [*key, *holder.fields])
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
         self._holders = PendingTable()

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import lru_cache
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.errors import InvariantBroken
 from broker.state.offsets import OffsetTable
-from broker.state.table import LazyRows, Operation
+from broker.state.table import LazyRows, Operation, shared
 
 K = TypeVar("K")
 
@@ -50,6 +51,12 @@ class BatchKey(NamedTuple):
     start: int
     """The batch's first queue offset. The batch's message bitmap is relative to this offset."""
     pop_ms: int
+
+
+@lru_cache(maxsize=4_096)
+def stored_key(group: str, topic: str, queue_id: int, start: int, pop_ms: int) -> BatchKey:
+    """Return a key that takes little memory: a batch and its lease get the same object."""
+    return BatchKey(shared(group), shared(topic), queue_id, start, pop_ms)
 
 
 class Batch(NamedTuple):
@@ -259,7 +266,7 @@ class PopTable:
                 _take(self._next, (group, topic, queue_id), deque.popleft)
                 self._offsets.move(group, topic, queue_id, next_offset)
             if bits:
-                key = BatchKey(group, topic, queue_id, start, pop_ms)
+                key = stored_key(group, topic, queue_id, start, pop_ms)
                 self._opening.pop(key, None)
                 self._add(key, Batch(invisible_ms, bits), now)
 
@@ -338,4 +345,4 @@ class PopTable:
         now = self._monotonic()
         for batches in snapshot or ():
             for key, batch in batches.items():
-                self._add(BatchKey(*key), Batch(*batch), now)
+                self._add(stored_key(*key), Batch(*batch), now)

@@ -10,12 +10,13 @@ A lease is removed with the last of its in-flight batches, so the limits on in-f
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Any, NamedTuple, TypeVar
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeVar
 
 from attrs import define
 
-from broker.state.pop_batches import BatchKey
-from broker.state.table import Operation
+from broker.state.pop_batches import BatchKey, stored_key
+from broker.state.table import LazyRows, Operation, shared
 
 K = TypeVar("K")
 
@@ -82,12 +83,17 @@ class Lease:
     """The monotonic time until which this leader waits for evidence that the response has arrived. Not replicated."""
 
 
+_Version = tuple[dict[BatchKey, int], int, str, str, bool]
+"""What the log changes in a lease, for snapshots to share: batches, term, path, attempt id and confirmation."""
+_shared_receiver: Final = lru_cache(maxsize=4_096)(Receiver)
+
+
 class PopLeases:
     """Holds the leases on in-flight messages, and tracks which of them their clients are known to have received."""
 
     def __init__(self) -> None:
         self._by_batch: dict[BatchKey, Lease] = {}
-        self._all: dict[Lease, None] = {}
+        self._all: dict[Lease, _Version] = {}
         self._unowned: dict[Lease, None] = {}
         self._by_owner: dict[str, dict[Lease, None]] = {}
         self._unconfirmed: dict[Receiver, dict[Lease, None]] = {}
@@ -119,14 +125,19 @@ class PopLeases:
         """Note that a batch has no more messages in flight. The POP tables call this while they apply an entry."""
         lease = self._by_batch.pop(key, None)
         if lease is not None:
+            lease.batches = lease.batches.copy()
             del lease.batches[key]
-            if not lease.batches:
+            if lease.batches:
+                self._changed(lease)
+            elif lease.owner is None:
+                del self._all[lease], self._unowned[lease]
+                _discard(self._unconfirmed, lease.receiver, lease)
+            else:
                 del self._all[lease]
-                if lease.owner is None:
-                    del self._unowned[lease]
-                    self._set_confirmed(lease)
-                else:
-                    _discard(self._by_owner, lease.owner.token, lease)
+                _discard(self._by_owner, lease.owner.token, lease)
+
+    def _changed(self, lease: Lease) -> None:
+        self._all[lease] = lease.batches, lease.term, lease.path, lease.attempt_id, self.is_confirmed(lease)
 
     # ------------------------------------------------------------------------------------------------ state machine
 
@@ -150,7 +161,7 @@ class PopLeases:
         }
 
     def _add(self, term: int, *fields: Any) -> None:
-        receiver, (is_ordered, auto_renew, path, attempt_id, rows, *owner) = Receiver(*fields[:4]), fields[4:]
+        receiver, (is_ordered, auto_renew, path, attempt_id, rows, *owner) = _shared_receiver(*fields[:4]), fields[4:]
         batches = _batches_of(rows)
         count = sum(bits.bit_count() for bits in batches.values())
         self._put(Lease(receiver, is_ordered, auto_renew, count, batches, term, path, attempt_id, _owner_of(owner)))
@@ -159,12 +170,12 @@ class PopLeases:
         for key in lease.batches:
             self.finish(key)  # an ordered and an unordered pop in the same millisecond can have the same key
             self._by_batch[key] = lease
-        self._all[lease] = None
         if lease.owner is None:
             self._unowned[lease] = None
             self._unconfirmed.setdefault(lease.receiver, {})[lease] = None
         else:
             self._by_owner.setdefault(lease.owner.token, {})[lease] = None
+        self._changed(lease)
 
     def _confirm(self, _term: int, *key: Any) -> None:
         lease = self._by_batch.get(BatchKey(*key))
@@ -173,25 +184,17 @@ class PopLeases:
 
     def _set_confirmed(self, lease: Lease) -> None:
         _discard(self._unconfirmed, lease.receiver, lease)
+        self._changed(lease)
 
     def _resent(self, term: int, *fields: Any) -> None:
         *key, path, attempt_id = fields
         lease = self._by_batch.get(BatchKey(*key))
         if lease is not None:
             lease.term, lease.path, lease.attempt_id = term, path, attempt_id
+            self._changed(lease)
 
-    def snapshot(self) -> list[list[Any]]:
-        return [
-            [
-                list(lease.receiver),
-                [lease.is_ordered, lease.auto_renew, lease.count],
-                [[*key, bits] for key, bits in lease.batches.items()],
-                [lease.term, lease.path, lease.attempt_id],
-                self.is_confirmed(lease),
-                *(lease.owner.fields if lease.owner else ()),
-            ]
-            for lease in self._all
-        ]
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self._all, _row_of)
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._by_batch.clear()
@@ -203,7 +206,7 @@ class PopLeases:
             snapshot or ()
         ):
             lease = Lease(
-                Receiver(*receiver),
+                _shared_receiver(*receiver),
                 is_ordered,
                 auto_renew,
                 count,
@@ -218,6 +221,12 @@ class PopLeases:
                 self._set_confirmed(lease)
 
 
+def _row_of(lease: Lease, version: _Version) -> list[Any]:
+    batches, *sent, is_confirmed = version
+    rows, owner = [[*key, bits] for key, bits in batches.items()], lease.owner.fields if lease.owner else ()
+    return [list(lease.receiver), [lease.is_ordered, lease.auto_renew, lease.count], rows, sent, is_confirmed, *owner]
+
+
 def _discard(index: dict[K, dict[Lease, None]], key: K, lease: Lease) -> None:
     leases = index.get(key)
     if leases is not None:
@@ -227,8 +236,8 @@ def _discard(index: dict[K, dict[Lease, None]], key: K, lease: Lease) -> None:
 
 
 def _owner_of(fields: list[Any]) -> Owner | None:
-    return Owner(*fields) if fields else None
+    return Owner(shared(fields[0]), fields[1], fields[2], *map(shared, fields[3:])) if fields else None
 
 
 def _batches_of(rows: list[list[Any]]) -> dict[BatchKey, int]:
-    return {BatchKey(*key): bits for *key, bits in rows}
+    return {stored_key(*key): bits for *key, bits in rows}

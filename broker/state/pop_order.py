@@ -10,13 +10,13 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from attrs import define
+from attrs import define, evolve
 
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import PopLeases
 from broker.state.resets import InterruptedPops
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 
 _NEXT: Final = 3
 """In each item of a `pop` log operation (see `PopTable.operations`), the index of the group's next offset."""
@@ -137,17 +137,21 @@ class PopOrder:
         ]
         return Window(pop_ms, attempt_id, messages)
 
-    def _find(self, key: QueueKey, pop_ms: int, offset: int) -> Delivery | None:
-        """Return the message at `offset` in the latest ordered pop of the queue `key`.
+    def _writable(self, key: QueueKey, pop_ms: int, offset: int) -> Delivery | None:
+        """Return the message at `offset` in the latest ordered pop of the queue `key`, which no snapshot shares.
 
         Return None if that pop has no such message, or if its pop time is not `pop_ms`.
         """
         window = self._windows.get(key)
-        return window.find(offset) if window is not None and window.pop_ms == pop_ms else None
+        if window is None or window.pop_ms != pop_ms or (old := window.find(offset)) is None:
+            return None
+        new = evolve(old)
+        self._windows[key] = Window(pop_ms, window.attempt_id, [new if one is old else one for one in window.messages])
+        return new
 
     def _acknowledge(self, _term: int, group: str, topic: str, queue_id: int, pop_ms: int, offset: int) -> None:
         key = group, topic, queue_id
-        message = self._find(key, pop_ms, offset)
+        message = self._writable(key, pop_ms, offset)
         if message is None:
             return
         message.is_acknowledged = True
@@ -159,7 +163,7 @@ class PopOrder:
     def _postpone(
         self, _term: int, group: str, topic: str, queue_id: int, pop_ms: int, offset: int, invisible_ms: int
     ) -> None:
-        message = self._find((group, topic, queue_id), pop_ms, offset)
+        message = self._writable((group, topic, queue_id), pop_ms, offset)
         if message is not None:
             message.invisible_ms = invisible_ms
             message.visible_at = self._monotonic() + invisible_ms / 1000
@@ -169,7 +173,7 @@ class PopOrder:
         for key in [(group, topic, queue_id) for group in self._offsets.readers_of(topic)]:
             if (window := self._windows.get(key)) is not None:
                 self._drop(key)
-                window.messages = [message for message in window.messages if message.offset not in dropped]
+                window = evolve(window, messages=[evolve(one) for one in window.messages if one.offset not in dropped])
                 for message in window.messages:
                     message.offset = self._offsets.moves.translate(topic, queue_id, message.offset)
                     # Only the leader may have known that the time was over, from a lease that has now ended.
@@ -196,16 +200,12 @@ class PopOrder:
         if window is not None:
             self._leases.finish(BatchKey(*key, window.messages[0].offset, window.pop_ms))
 
-    def snapshot(self) -> list[list[Any]]:
-        return [
-            [
-                *key,
-                window.pop_ms,
-                window.attempt_id,
-                [[each.offset, each.times, each.invisible_ms, each.is_acknowledged] for each in window.messages],
-            ]
-            for key, window in self._windows.items()
-        ]
+    def snapshot(self) -> LazyRows:
+        def row(key: QueueKey, window: Window) -> list[Any]:
+            messages = [[each.offset, each.times, each.invisible_ms, each.is_acknowledged] for each in window.messages]
+            return [*key, window.pop_ms, window.attempt_id, messages]
+
+        return LazyRows.of(self._windows, row)
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.opening.clear()

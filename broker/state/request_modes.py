@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 from quorate._limits import REQUEST_MODES
 
 
@@ -55,8 +55,8 @@ class RequestModes:
         for key in [key for key in self._modes if key[part] == name]:
             del self._modes[key]
 
-    def snapshot(self) -> list[list[Any]]:
-        return [[topic, group, mode.share_queues] for (topic, group), mode in self.all().items()]
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self._modes, lambda key, mode: [*key, *mode])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._modes = {(topic, group): PopMode(share) for topic, group, share in snapshot or ()}

@@ -7,7 +7,7 @@ from typing import Any
 
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_leases import Owner
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 
 
 class _ByQueue:
@@ -46,8 +46,8 @@ class UnseenResets(_ByQueue):
     def _add(self, queues: list[list[Any]]) -> None:
         self.rows |= dict.fromkeys(map(tuple, queues))
 
-    def snapshot(self) -> list[list[Any]]:
-        return list(map(list, self.rows))
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self.rows, lambda key, _none: list(key))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.rows = {}
@@ -67,8 +67,8 @@ class InterruptedPops(_ByQueue):
         if (key := (group, topic, queue_id)) in self.rows and self.rows[key][0] == pop_ms:
             del self.rows[key]
 
-    def snapshot(self) -> list[list[Any]]:
-        return [[*key, pop_ms, *owner] for key, (pop_ms, owner) in self.rows.items()]
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self.rows, lambda key, row: [*key, row[0], *row[1]])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.rows = {(row[0], row[1], row[2]): (row[3], Owner(*row[4:])) for row in snapshot or ()}

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -101,6 +102,17 @@ class LazyRows:
 
     def __iter__(self) -> Iterator[Any]:
         return self.rows
+
+    @staticmethod
+    def of(table: Mapping[K, V], row: Callable[[K, V], Any]) -> LazyRows:
+        """Return `row(key, value)` for each present item of a table whose values are replaced, and never modified."""
+        return LazyRows(len(table), map(row, list(table), list(table.values())))
+
+
+@lru_cache(maxsize=4_096)
+def shared(text: str) -> str:
+    """Return a recent equal string, so that rows do not each keep a copy. `sys.intern` never frees in Python 3.12."""
+    return text
 
 
 def materialized(snapshot: Any) -> Any:

@@ -10,9 +10,10 @@ the end of the queue, and are ignored.
 from __future__ import annotations
 
 from heapq import heappop, heappush
+from itertools import groupby
 from typing import Any, Final
 
-from broker.state.table import Operation, PendingTable
+from broker.state.table import LazyRows, Operation, PendingTable
 from broker.storage.consume_queue import QueueTable
 from broker.storage.records import UNIT, UNIT_BYTES, UNIT_CODE, find_property, time_of
 from quorate.remoting.codes import TIMER_TOPIC
@@ -170,9 +171,13 @@ class TimerTable:
         self._recalled.apply(key)
 
     def snapshot(self) -> dict[str, Any]:
+        heap, recalled = self._recalled_order.copy(), self._recalled.committed.copy()
+        ordered = (row for row, _equal in groupby(heappop(heap) for _ in range(len(heap))))
         return {
             "progress": {name: list(value) for name, value in sorted(self._progress.committed.items())},
-            "recalled": sorted([due_ms, key] for key, due_ms in self._recalled.committed.items()),
+            "recalled": LazyRows(
+                len(recalled), ([due_ms, key] for due_ms, key in ordered if recalled.get(key) == due_ms)
+            ),
         }
 
     def restore(self, snapshot: dict[str, Any] | None) -> None:

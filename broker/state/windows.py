@@ -10,7 +10,7 @@ import msgspec
 
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 from quorate.remoting.windows import Window
 
 
@@ -79,8 +79,8 @@ class WindowTable:
             retries = [(translate(offset), *rest) for offset, *rest in window.retries]
             self._put(*key, "", 0, {"end": end, "unfinished": unfinished, "retries": retries})
 
-    def snapshot(self) -> list[list[Any]]:
-        return [[*key, row.writer, row.serial, msgspec.to_builtins(row.window)] for key, row in self._rows.items()]
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self._rows, lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._rows, self.size = {}, 0

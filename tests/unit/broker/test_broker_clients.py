@@ -10,6 +10,7 @@ import pytest
 
 from broker.consume.clients import ClientTable, ConsumerGroup
 from broker.consume.subscriptions import Subscription, split_tags, tag_hashes
+from broker.state.table import materialized
 from quorate.remoting.bodies import LockBatchResponseBody, decode_body
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -331,7 +332,7 @@ async def test_queues_that_do_not_exist_are_not_locked(rig: ProcessorRig) -> Non
     assert [queue.queue_id for queue in decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set] == [0]
     assert answer.remark.startswith("queueId[-1] is illegal, topic:[T] has 4 queues; queueId[4] is")
     assert len(answer.remark) < 500
-    assert len(rig.state.locks.snapshot()) == 1
+    assert len(materialized(rig.state.locks.snapshot())) == 1
 
 
 async def test_a_group_that_does_not_exist_locks_nothing(tmp_path: Path) -> None:
@@ -341,7 +342,7 @@ async def test_a_group_that_does_not_exist_locks_nothing(tmp_path: Path) -> None
     answer = rig.ask(RequestCode.LOCK_BATCH_MQ, {}, lock_body("c1", 0))
     assert (answer.code, answer.remark) == (ResponseCode.SUCCESS, "Group CG not exist!")
     assert decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set == []
-    assert rig.state.locks.snapshot() == []
+    assert materialized(rig.state.locks.snapshot()) == []
 
 
 async def test_names_that_no_group_has_enter_no_table(rig: ProcessorRig) -> None:

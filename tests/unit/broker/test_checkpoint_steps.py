@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,8 @@ import cbor2
 import pytest
 import trio
 
-from broker.state.checkpoints import decode_checkpoint
+from broker.state.checkpoints import decode_checkpoint, parts_of
+from broker.state.staging import Staged
 from tests.support.broker.state_kit import make_node
 
 
@@ -45,3 +47,67 @@ async def test_offsets_of_many_groups_are_encoded_in_short_steps(
     assert list(decode_checkpoint(node.group.checkpoints[-1][1])["offsets"]) == saved, (
         "later changes are not part of it"
     )
+
+
+ROWS = 2_000
+RECEIVER = "billing", "orders", 0, "client" * 8
+OWNER = "token" * 6, 1_000, 30_000, "user", "127.0.0.1"
+FILLS: dict[str, Any] = {
+    "pop_leases": lambda n: [
+        ["pop_lease", *RECEIVER, False, True, "", "", [["billing", "orders", 0, n, 1 << 40, 1]], *OWNER],
+        ["pop", [["billing", "orders", 0, n + 1, n, 1 << 40, 1 << 41, 1]]],
+    ],
+    "pop_order": lambda n: [["pop_ordered", "G", "T", n, 0, 1, "", [[0, 0, 9, False], [1, 0, 9, False]]]],
+    "windows": lambda n: [["window", "G", "U", n, "writer", 1, {"end": 9, "unfinished": [1, 2]}]],
+    "locks": lambda n: [["locks", [["G", "T", n, "client"]]]],
+    "request_modes": lambda n: [["request_mode", "T", f"G{n}", 0]],
+    "unseen_resets": lambda n: [["resets_unseen", [["G", "T", n]]]],
+    "floors_and_pins": lambda n: [["compaction"], ["topic_floor", f"T{n // 20}", [[n, 5]], True, [[n, 1, bytes(20)]]]],
+}
+
+
+def apply(tables: Any, operations: list[list[Any]]) -> None:
+    staged = Staged(0)
+    tables.stage(staged, cbor2.loads(cbor2.dumps(operations)))
+    tables.apply(staged, 1, 1)
+
+
+def allocated_by(call: Any) -> int:
+    tracemalloc.start()
+    try:
+        call()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("table", FILLS)
+async def test_the_first_step_of_a_checkpoint_builds_no_rows(tmp_path: Path, table: str) -> None:
+    tables = make_node(tmp_path).state.tables
+    apply(tables, [op for n in range(ROWS) for op in FILLS[table](n)])
+    assert allocated_by(tables.lazy_snapshot) < 70 * ROWS
+
+
+async def test_a_single_pop_with_an_owner_takes_little_memory(tmp_path: Path) -> None:
+    tables = make_node(tmp_path).state.tables
+    assert allocated_by(lambda: [apply(tables, FILLS["pop_leases"](n)) for n in range(10_000)]) < 1_250 * 10_000
+
+
+async def test_changes_between_the_steps_are_not_part_of_a_checkpoint(tmp_path: Path) -> None:
+    tables = make_node(tmp_path).state.tables
+    apply(tables, [op for fill in FILLS.values() for n in range(3) for op in fill(n)])
+    keys = [["G", "V", queue_id, 0, 1] for queue_id in range(2)]
+    apply(tables, [["pop_lease", "G", "V", 0, "client", False, True, "path", "", [[*key, 1] for key in keys]]])
+    apply(tables, [["pop", [[*key[:3], 1, *key[3:], 9, 1] for key in keys]]])
+    for operation in (
+        ["pop_lease_resent", *keys[0], "another path", "attempt"],
+        ["pop_lease_confirmed", *keys[0]],
+        *(["pop_done", [[*key, 1]]] for key in keys),
+        ["pop_ordered_ack", "G", "T", 0, 1, 1],
+        ["pop_ordered_later", "G", "T", 1, 1, 0, 77],
+        ["topic_floor", "T0", [[0, 9]], True],
+        *(op for fill in FILLS.values() for op in fill(3) if op != ["compaction"]),
+    ):
+        before, begun = cbor2.dumps(tables.snapshot()), tables.lazy_snapshot()
+        apply(tables, [operation])
+        assert b"".join(parts_of(begun)) == before != cbor2.dumps(tables.snapshot()), operation

@@ -18,7 +18,7 @@ from broker.delay_levels import DELAYS_MS
 from broker.errors import InvariantBroken
 from broker.service import BUSY, NOT_LEADER, OUTCOME_UNKNOWN, TRUNCATED, Failure, ignore_result
 from broker.state.offsets import ROWS_PER_ENTRY
-from broker.state.table import PendingTable
+from broker.state.table import PendingTable, materialized
 from broker.storage.store_times import store_time_at
 from broker.timers.delay_service import DelayService
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
@@ -325,7 +325,7 @@ def test_deleting_a_topic_removes_offsets_locks_queues_and_files(node: Node, tmp
     assert not (tmp_path / "consumequeue" / "T").exists()
     assert state.queues.queues_of("T") == []
     assert state.offsets.query("g", "T", 0) is None
-    assert state.locks.snapshot() == []
+    assert materialized(state.locks.snapshot()) == []
 
 
 def test_an_operation_of_a_newer_version_stops_the_node(node: Node, tmp_path: Path) -> None:

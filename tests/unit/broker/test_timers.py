@@ -14,6 +14,7 @@ import pytest
 import trio
 from attrs import evolve
 
+from broker.state.table import materialized
 from broker.state.timers import TimerTable
 from broker.storage.records import UNIT, decode_record
 from broker.timers.delay_service import DelayService
@@ -381,7 +382,7 @@ async def test_a_recalled_message_never_comes(tmp_path: Path) -> None:
         answer = recall()
         assert (answer.code, answer.ext["msgId"]) == (ResponseCode.SUCCESS, "recalled")
         restored = TimerTable()
-        restored.restore(rig.state.timers.snapshot())
+        restored.restore(materialized(rig.state.timers.snapshot()))
         assert restored.recalled_count == 1
         with trio.fail_after(32):
             while not rig.state.queues.max_offset("T", 0):
@@ -390,7 +391,7 @@ async def test_a_recalled_message_never_comes(tmp_path: Path) -> None:
         ((position, _size, _code),) = UNIT.iter_unpack(rig.state.queues.units("T", 0, 0, 9))
         assert rig.state.reader.read_records(position, 1)[0].body == b"kept"
         assert recall().code == ResponseCode.ILLEGAL_OPERATION
-        assert rig.state.timers.snapshot()["recalled"] == []
+        assert materialized(rig.state.timers.snapshot())["recalled"] == []
 
 
 @pytest.mark.parametrize("delay_s", [20, 200])
@@ -458,7 +459,7 @@ async def test_odd_requests_get_a_response_and_change_nothing(tmp_path: Path) ->
     sent = rig.ask(RequestCode.SEND_MESSAGE_V2, send_fields("T", "TIMER_DELAY_SEC\x019\x02UNIQ_KEY\x01K\x02"), b"x")
     good = sent.ext["recallHandle"]
     values = ("", " ", "-1", "0", "9" * 30, "1.5", "\u00e4", "x" * 20_000, "null", "v1 T", good[:-9], good.upper())
-    before = rig.state.timers.snapshot()
+    before = materialized(rig.state.timers.snapshot())
     for _ in range(300):
         fields = {name: rng.choice(values) for name in ("topic", "recallHandle", "producerGroup") if rng.random() < 0.9}
         if rng.random() < 0.5:
@@ -468,7 +469,7 @@ async def test_odd_requests_get_a_response_and_change_nothing(tmp_path: Path) ->
             fields["recallHandle"] = base64.urlsafe_b64encode(plain.encode()).decode()
         answer = rig.ask(RequestCode.RECALL_MESSAGE, fields, rng.randbytes(rng.randrange(9)))
         assert answer.code != ResponseCode.SUCCESS and answer.remark and "Traceback" not in answer.remark
-    assert rig.state.timers.snapshot() == before
+    assert materialized(rig.state.timers.snapshot()) == before
     for _ in range(300):
         pairs = [(name, rng.choice((*values[1:7], "5"))) for name in rng.sample(PROPERTIES, 3)]
         properties = "".join(f"{name}\x01{value}\x02" for name, value in pairs)

@@ -11,6 +11,7 @@ import trio
 from broker.pop.lease_service import RESENDS_MAX
 from broker.pop.service import UNLEASED_MS
 from broker.state.pop_leases import PopLeases
+from broker.state.table import materialized
 from quorate.grpc import messages as pb
 from tests.support.broker.secured import G, T
 from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
@@ -93,8 +94,12 @@ async def test_a_new_leader_keeps_confirmed_messages_and_repeats_the_others(tmp_
         lost = await push_receive(unlucky, group="Fifo")
         await rig.settle()
         restored = PopLeases()
-        restored.restore(cbor2.loads(cbor2.dumps(leases_of(rig).snapshot())))
-        assert restored.snapshot() == rig.broker(rig.follower).state.tables.pop_leases.snapshot() != []
+        restored.restore(cbor2.loads(cbor2.dumps(materialized(leases_of(rig).snapshot()))))
+        assert (
+            materialized(restored.snapshot())
+            == materialized(rig.broker(rig.follower).state.tables.pop_leases.snapshot())
+            != []
+        )
 
         await rig.cluster.kill(rig.leader)
         with trio.fail_after(3):
