@@ -80,6 +80,8 @@ HEARTBEAT_SUBSCRIPTIONS: Final = 10_000
 """The subscriptions of one heartbeat."""
 CONNECTION_GROUPS: Final = 10_000
 """The consumer groups that one connection has joined, and likewise its producer groups."""
+RESERVE_PERCENT: Final = 25
+"""How far a full table may exceed its limit for the users that have little in it, if access control is on."""
 WAITING_POLLS: Final = 100_000
 """The pulls that wait for messages on one broker, and likewise the pops. Further ones do not wait."""
 WAITING_FILTER_CHARS: Final = 128

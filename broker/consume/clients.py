@@ -14,6 +14,7 @@ from attrs import Factory, define
 
 from broker.consume.subscriptions import Subscription
 from broker.service import Caller
+from broker.shares import KeyedShares, user_of
 from quorate.access.control import Principal
 
 SCAN_INTERVAL_S: Final = 10.0
@@ -205,8 +206,8 @@ class ClientTable:
         self._notify = notify
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[Caller, Member]] = {}
-        self.nbytes = 0
-        """The estimated memory of the table."""
+        self.shares: KeyedShares[str] = KeyedShares()
+        """The estimated memory of the table. The keys are the consumer groups, without their members."""
         self.changes = 0
         """Counts changes of members and subscriptions. When the count changes, cached pulls must be validated again."""
 
@@ -243,7 +244,8 @@ class ClientTable:
     def _renew(self, members: dict[Caller, Member], new: Member) -> None:
         """Add a member, or update the membership that its connection already has."""
         member = members.setdefault(new.conn, new)
-        self.nbytes += new.nbytes - (0 if member is new else member.nbytes)
+        self.shares.add(user_of(member.principal), 0 if member is new else -member.nbytes)
+        self.shares.add(user_of(new.principal), new.nbytes)
         member.client_id, member.language, member.version = new.client_id, new.language, new.version
         member.last_seen, member.last_seen_ms, member.principal = new.last_seen, new.last_seen_ms, new.principal
         member.is_broadcast = new.is_broadcast
@@ -269,7 +271,6 @@ class ClientTable:
         group = self._consumers.get(group_name)
         if group is None:
             group = self._consumers[group_name] = ConsumerGroup(group_name, *settings)
-            self.nbytes += group.nbytes
         member = group.members.get(conn)
         changed = member is None or member.client_id != client_id
         _memberships(conn).consumers[group_name] = None
@@ -283,10 +284,10 @@ class ClientTable:
         if subscriptions is None and changed and reported:
             subscriptions = list(reported.values())  # its topics left the group with its last connection
         if subscriptions is not None:
-            self.nbytes -= group.nbytes
             changed |= self._replace_subscriptions(group, client_id, subscriptions)
-            self.nbytes += group.nbytes
             affects_pulls |= changed or reported != group.reported[client_id]
+        self.shares.count(group_name, group.nbytes - self.shares.by_key.get(group_name, 0))
+        self.shares.claim(group_name, user_of(conn.principal))
         self.changes += affects_pulls
         if changed:
             self._notify(group)
@@ -364,7 +365,8 @@ class ClientTable:
     def _leave_producers(self, own: _Memberships, name: str, conn: Caller) -> None:
         del own.producers[name]
         members = self._producers[name]
-        self.nbytes -= members.pop(conn).nbytes
+        member = members.pop(conn)
+        self.shares.add(user_of(member.principal), -member.nbytes)
         if not members:
             del self._producers[name]
 
@@ -373,9 +375,9 @@ class ClientTable:
         self.changes += 1
         group = self._consumers[name]
         member = group.members.pop(conn)
-        self.nbytes -= member.nbytes
+        self.shares.add(user_of(member.principal), -member.nbytes)
         if group.members:
             group.drop_unsubscribed(group.reported.get(member.client_id, ()))
             self._notify(group)
         else:
-            self.nbytes -= self._consumers.pop(name).nbytes
+            self.shares.count(name, -self._consumers.pop(name).nbytes)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from broker.consume.clients import ClientTable, bytes_of
 from broker.consume.subscriptions import Subscription, validate_filter
 from broker.service import Caller, ErrorCode, Failure
+from broker.shares import user_of
 from quorate import _limits
 from quorate.remoting.codes import SQL92
 from quorate.remoting.names import validate_size
@@ -45,7 +46,7 @@ def validate_heartbeat(
     problem = validate_size("the connection", max(counts), _limits.CONNECTION_GROUPS, "groups")
     if problem := problem or next(filter(None, _problems(client, consumers, producers)), None):
         return Failure(ErrorCode.INVALID_ARGUMENT, problem)
-    if table.nbytes < _limits.CLIENT_TABLE_BYTES:
+    if table.shares.room(user_of(caller.principal), _limits.CLIENT_TABLE_BYTES):
         return None
     if counts == [len(own) for own in joined] and not any(_grows(table, client, each) for each in consumers):
         return None

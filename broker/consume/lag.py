@@ -64,7 +64,7 @@ def queue_lags(state: BrokerState, clients: ClientTable, group: str, topic: str)
 
 def topic_lag(state: BrokerState, group: str, topic: str, queue_ids: Iterable[int]) -> int:
     """Return the sum of a clustering group's lags in the given queues, several times faster than `queue_lags`."""
-    lag = _in_flight(state, group, topic).total() if state.tables.pop.in_flight_by_group.get(group) else 0
+    lag = _in_flight(state, group, topic).total() if state.tables.pop.shares.by_key.get(group) else 0
     for queue_id in queue_ids:
         _low, resume, high = _bounds(state, group, topic, queue_id)
         if resume < high:

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from broker.service import Caller
+from broker.shares import Shares
 from broker.storage.records import UNIT
 from quorate._limits import WAITING_POLLS
 
@@ -36,6 +37,7 @@ class Parked(Struct):
     """Runs the pull again, this time without waiting."""
     codes: frozenset[int] | None = None
     """The tag hashes that the pull accepts, or None for all."""
+    user: str = ""
     has_match: Callable[[Parked], bool] | None = None
     """Returns whether a new message matches the pull's SQL92 filter."""
     has_skipped: bool = False
@@ -51,7 +53,7 @@ class LongPollTable:
         self._queues: dict[tuple[str, int], list[Parked]] = {}
         self._notified: list[Parked] = []
         self._count = 0
-        self._slots = 0
+        self._slots = Shares()
         self._next_skipped = 0.0
 
     def __len__(self) -> int:
@@ -62,7 +64,7 @@ class LongPollTable:
 
         Return False if too many pulls are waiting. The caller must then respond at once.
         """
-        if self._slots >= WAITING_POLLS:
+        if not self._slots.room(parked.user, WAITING_POLLS):
             return False
         key = parked.queue
         waiting = self._queues.get(key)
@@ -71,7 +73,7 @@ class LongPollTable:
         else:
             waiting.append(parked)
         self._count += 1
-        self._slots += parked.slots
+        self._slots.add(parked.user, parked.slots)
         return True
 
     def notify(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
@@ -154,7 +156,7 @@ class LongPollTable:
 
     def _release(self, parked: Parked) -> None:
         self._count -= 1
-        self._slots -= parked.slots
+        self._slots.add(parked.user, -parked.slots)
         if not parked.caller.is_closed:
             parked.resume()
 

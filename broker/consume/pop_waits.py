@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from broker.service import Caller
+from broker.shares import Shares
 from quorate._limits import WAITING_POLLS
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class Waiting:
     """Runs the request again. Returns False if the request must keep waiting."""
     expire: Callable[[], None]
     """Completes the request with an empty result."""
+    user: str
     slots: int = 1
     """How much of the limit on waiting requests this one takes."""
 
@@ -61,7 +63,7 @@ class PopWaits:
         self._by_key: dict[WaitKey, _WaitQueue] = {}
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
-        self._count = self._slots = 0
+        self._count, self._slots = 0, Shares()
         self._timers: dict[tuple[str, str, int], float] = {}
         """For each queue that is blocked by unacknowledged ordered messages, the time at which to retry its pops."""
 
@@ -75,7 +77,7 @@ class PopWaits:
     def park(self, key: WaitKey, topics: tuple[str, ...], waiting: Waiting) -> bool:
         """Hold a request until one of `topics` has messages. Return False if too many requests are waiting."""
         waiters = self._by_key.get(key)
-        if self._slots >= WAITING_POLLS or (waiters is not None and len(waiters.waiting) >= WAITING_PER_QUEUE):
+        if not self._slots.room(waiting.user, WAITING_POLLS) or self.count(key) >= WAITING_PER_QUEUE:
             return False
         if waiters is None:
             if not self._by_key:
@@ -85,7 +87,7 @@ class PopWaits:
                 self._by_topic.setdefault(topic, {})[key] = None
         waiters.waiting.append(waiting)
         self._count += 1
-        self._slots += waiting.slots
+        self._slots.add(waiting.user, waiting.slots)
         return True
 
     def _dispatched(self, topic: str, queue_id: int, _max_offset: int, _units: bytes) -> None:
@@ -153,7 +155,7 @@ class PopWaits:
                 return
             waiters.waiting.popleft()
             self._count -= 1
-            self._slots -= first.slots
+            self._slots.add(first.user, -first.slots)
         self._remove(key)
 
     def _try(self, waiting: Waiting) -> bool:
@@ -173,7 +175,7 @@ class PopWaits:
             self._remove(key)
             for waiting in waiters.waiting:
                 self._end(waiting)
-        self._count = self._slots = 0
+        self._count, self._slots = 0, Shares()
         self._timers.clear()
 
     def sweep(self, now: float) -> None:
@@ -195,7 +197,7 @@ class PopWaits:
             for waiting in waiters.waiting:
                 if is_over(waiting):
                     self._count -= 1
-                    self._slots -= waiting.slots
+                    self._slots.add(waiting.user, -waiting.slots)
                     self._end(waiting)
                 else:
                     keep.append(waiting)

@@ -37,6 +37,7 @@ from broker.loop import NodeLoop
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
+from broker.shares import user_of
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
@@ -513,7 +514,7 @@ class PullService:
             deadline = self._monotonic() + wait_s
             queue = queue or (request.topic, request.queue_id)
             parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull, request.offset))
-            parked.slots = waiting_slots(request.expression)
+            parked.user, parked.slots = user_of(pull.principal), waiting_slots(request.expression)
             if pull.sql92 is None:
                 parked.codes = tag_hashes(request.expression)
             else:

@@ -19,6 +19,7 @@ from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_heartbe
 from broker.consume.subscriptions import Subscription
 from broker.peer_messages import CLIENT_REPORT, broadcast
 from broker.service import Caller, ErrorCode, Failure
+from broker.shares import Shares
 from quorate._limits import GRPC_SESSIONS_BYTES, GRPC_SETTINGS_BYTES
 from quorate.access.control import Principal
 from quorate.remoting.codes import LANGUAGE_CODES, VERSION
@@ -97,7 +98,7 @@ class SessionTable:
         self._groups = groups
         self._access = access
         self._rows: dict[str, _Row] = {}
-        self._bytes = 0
+        self._bytes = Shares()
         self.on_gone: list[Callable[[str, bool], None]] = []
         """Called on every node with a client's id, and True if it has terminated or False if it has timed out."""
         loop.peer_messages.subscribe(self._receive, CLIENT_REPORT)
@@ -146,7 +147,7 @@ class SessionTable:
     ) -> Failure | None:
         row = self._rows.get(report.client_id) or _Row(report)
         growth = nbytes + SESSION_BYTES - row.nbytes
-        if self._bytes + growth > GRPC_SESSIONS_BYTES:
+        if growth > self._bytes.room(report.user, GRPC_SESSIONS_BYTES):
             return _FULL
         # Without settings the subscriptions are unknown, which must not erase those of the group's other members.
         subscriptions = [Subscription.of(topic, text, 0, kind) for topic, text, kind in report.subscriptions] or None
@@ -155,10 +156,12 @@ class SessionTable:
             report.client_id, report.language if report.language in LANGUAGE_CODES else "OTHER", VERSION
         )
         session = row.session
+        session.principal = session.principal or principal
         if (excess := validate_heartbeat(self._groups.clients, session, client, consumers, report.topics)) is not None:
             return excess
         self._rows[report.client_id] = row
-        self._bytes += growth
+        self._bytes.add(row.report.user, -row.nbytes)
+        self._bytes.add(report.user, row.nbytes + growth)
         if (report.group, report.topics) != (row.report.group, row.report.topics):
             self._groups.clients.disconnected(session)
         row.report, row.connection, row.nbytes = report, connection, row.nbytes + growth
@@ -177,7 +180,7 @@ class SessionTable:
     def _remove(self, row: _Row, *, is_clean: bool) -> None:
         client_id = row.report.client_id
         del self._rows[client_id]
-        self._bytes -= row.nbytes
+        self._bytes.add(row.report.user, -row.nbytes)
         self._groups.clients.disconnected(row.session)
         for listener in self.on_gone:
             listener(client_id, is_clean)

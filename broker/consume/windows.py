@@ -14,6 +14,7 @@ import msgspec
 from broker.consume.offsets import OffsetService, validate_queue
 from broker.peer_versions import WINDOWS_SINCE, upgrade_problem
 from broker.service import Callback, Caller, Done, ErrorCode, Failure
+from broker.shares import user_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
 from quorate._limits import OWNER_TOKEN_CHARS, WINDOW_ROWS
@@ -51,7 +52,7 @@ class WindowService:
             window = msgspec.structs.replace(row.window, retries=retries)
         self._offsets.resets.take(*key)  # the member starts at the new offset
         serial = row.serial if row is not None and row.writer == writer else 0
-        self._log(key, writer, serial, window, lambda failed: done(failed or window))
+        self._log(caller, key, writer, serial, window, lambda failed: done(failed or window))
 
     def _start(self, caller: Caller, key: QueueKey, start: int) -> int:
         low, high = self._state.queues.offsets_of(*key[1:])
@@ -77,10 +78,10 @@ class WindowService:
             done("ignored")
         elif failure := self._offsets.tasks.advance(caller, key, _finished_to(row.window, window)):
             done(failure)
-        elif window.size - row.window.size > max(0, WINDOW_ROWS - self._table.size):
-            self._log(key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
+        elif window.size - row.window.size > self._table.shares.room(user_of(caller.principal), WINDOW_ROWS):
+            self._log(caller, key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
         else:
-            self._log(key, writer, serial, window, lambda failed: done(failed or "stored"))
+            self._log(caller, key, writer, serial, window, lambda failed: done(failed or "stored"))
 
     def _reserve(self, key: QueueKey, offset: int) -> bool:
         """Keep the tasks from `offset` on for the group. Return False if it may not go back that far."""
@@ -101,9 +102,15 @@ class WindowService:
             return Failure(ErrorCode.INVALID_ARGUMENT, problem or "the writer must not be empty")
         return _CHANGING if state.offsets.has_unlogged(*key) else None
 
-    def _log(self, key: QueueKey, writer: str, serial: int, window: Window, done: Done) -> None:
+    def _log(self, caller: Caller, key: QueueKey, writer: str, serial: int, window: Window, done: Done) -> None:
+        user = user_of(caller.principal)
+
+        def logged(failure: Failure | None) -> None:
+            self._table.shares.claim(key[0], user)
+            done(failure)
+
         ops = [("offsets", [[*key, window.offset]]), ("window", *key, writer, serial, msgspec.to_builtins(window))]
-        self._state.proposer.propose_ops(ops, done)
+        self._state.proposer.propose_ops(ops, logged)
 
 
 def _finished_to(old: Window, new: Window) -> int:

@@ -16,6 +16,7 @@ from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
 from broker.pop.service import MESSAGES_MAX, Popped, PopRequest
 from broker.service import Failure, ignore_result
+from broker.shares import user_of
 from broker.state.pop_leases import Receiver
 from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
@@ -117,7 +118,8 @@ class ReceiveHandler:
                 self.receive(rpc, request)
             return exists
 
-        waiting = Waiting(rpc, self._clock.monotonic() + wait_ms / 1000, retry, partial(rpc.reply, NO_MESSAGE))
+        deadline = self._clock.monotonic() + wait_ms / 1000
+        waiting = Waiting(rpc, deadline, retry, partial(rpc.reply, NO_MESSAGE), user_of(rpc.principal))
         waiting.slots += request.ByteSize() // WAITING_FILTER_CHARS  # the whole request is kept
         if wait_ms <= 0:
             rpc.reply(NO_MESSAGE)

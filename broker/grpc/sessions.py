@@ -19,6 +19,7 @@ from broker.grpc.outgoing import message_of
 from broker.grpc.rpc import Rpc
 from broker.grpc.transactions import transaction_id
 from broker.service import NOT_LEADER, Failure
+from broker.shares import Shares, user_of
 from broker.storage.records import Record
 from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
@@ -54,7 +55,7 @@ class SessionHandlers:
         self._sessions = broker.sessions
         self._streams: dict[str, dict[Rpc, _Settings]] = {}
         """Maps a client id to the client's open streams, oldest first."""
-        self._nbytes = 0
+        self._nbytes = Shares()
         """The size of the settings in `_streams`, of which one client may have many."""
 
     def telemetry(self, rpc: Rpc, command: pb.TelemetryCommand) -> None:
@@ -72,7 +73,7 @@ class SessionHandlers:
             rpc.interrupt(pb.Code.BAD_REQUEST, problem)
         elif not _is_served_here(rpc):
             self._respond(rpc, command, report, rpc.reply)
-        elif self._nbytes + growth > GRPC_SESSIONS_BYTES:
+        elif growth > self._nbytes.room(user_of(rpc.principal), GRPC_SESSIONS_BYTES):
             text = f"the settings of this node's clients are at the limit of {GRPC_SESSIONS_BYTES} bytes"
             rpc.interrupt(pb.Code.TOO_MANY_REQUESTS, text)
         elif (failure := self._register(rpc, report)) is not None:
@@ -80,7 +81,7 @@ class SessionHandlers:
         else:
             namespace = next(map(rpc.namespace_of, settings.publishing.topics), "")
             self._streams.setdefault(rpc.client_id, {})[rpc] = _Settings(report, settings.ByteSize(), namespace)
-            self._nbytes += growth
+            self._nbytes.add(user_of(rpc.principal), growth)
             self._warn_of_old_topics(rpc, settings)
             rpc.on_cancel = partial(self._forget, rpc)
             self._respond(rpc, command, report, rpc.write)
@@ -121,7 +122,7 @@ class SessionHandlers:
     def _forget(self, rpc: Rpc) -> None:
         """Drop a Telemetry stream that has ended."""
         streams = self._streams[rpc.client_id]
-        self._nbytes -= streams.pop(rpc).nbytes
+        self._nbytes.add(user_of(rpc.principal), -streams.pop(rpc).nbytes)
         if not streams:
             del self._streams[rpc.client_id]
             self._sessions.leave(rpc.client_id, Event.DISCONNECTED)

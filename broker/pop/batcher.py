@@ -127,14 +127,15 @@ class PopBatcher:
         found = [own.pop_ms for own in (*staged_soon, *self._table.single_batches(*where)) if own != key]
         return max((pop_ms for pop_ms in found if pop_ms > since_ms), default=None)
 
-    def capacity(self, group: str) -> int:
+    def capacity(self, group: str, user: str) -> int:
         """Return how many more messages the group may pop before a limit on unacknowledged messages is reached."""
         config = self._state.config
         table = self._table
+        table.shares.claim(group, user)  # a new leader does not know yet whose group it is
         opening = table.opening + sum(self._opening.values())
         return min(
-            config.max_popped - table.in_flight - opening,
-            config.max_popped_per_group - table.in_flight_by_group.get(group, 0) - opening,
+            table.shares.room(user, config.max_popped) - opening,
+            config.max_popped_per_group - table.shares.by_key.get(group, 0) - opening,
         )
 
     def pop_ms(self, queues: Sequence[tuple[QueueKey, int]]) -> int:

@@ -40,6 +40,7 @@ from broker.service import (
     ignore_result,
 )
 from broker.settings import BrokerSettings
+from broker.shares import user_of
 from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.holds import Hold
@@ -151,6 +152,7 @@ class _Pop:
     retry_limit: int | None
     """The consumer's limit of redeliveries, or None if the group's limit applies."""
     principal: Principal | None
+    user: str
     is_owned: bool = False
 
 
@@ -289,7 +291,7 @@ class PopService:
             wanted = MessageFilter(sql92=compiled)
         limit = request.retry_limit
         limit = limit if limit is not None and limit > group.retry_max_times else None
-        return _Pop(caller, request, done, wanted, limit, caller.principal)
+        return _Pop(caller, request, done, wanted, limit, caller.principal, user_of(caller.principal))
 
     # ---------------------------------------------------------------------------------------------------- selecting
 
@@ -304,7 +306,7 @@ class PopService:
             key = group, pop.request.topic, pop.request.queue_id
             self._rates.wait(group, key, partial(self._waits.retry, key))
             return False
-        capacity = self._batcher.capacity(group)
+        capacity = self._batcher.capacity(group, pop.user)
         if capacity <= 0:
             message = f"group[{group}] has too many messages that it has not acknowledged"
             pop.done(Failure(ErrorCode.TOO_MANY_POLLS, message))
@@ -514,6 +516,7 @@ class PopService:
         if failure is not None:
             pop.done(failure)
         else:
+            self._state.tables.pop.shares.claim(pop.request.group, pop.user)
             # Messages that were committed together with the pop are readable only at the end of the driver iteration.
             self._loop.defer(partial(self._read, pop, selections, pop_ms))
 
@@ -593,7 +596,7 @@ class PopService:
             wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
         key = request.group, request.topic, request.queue_id
         retry, expire = partial(self._retry, pop), partial(self._complete_empty, pop)
-        if not self._park(pop.caller, key, wait_ms, retry, expire, waiting_slots(request.expression)):
+        if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, waiting_slots(request.expression)):
             pop.done(TOO_MANY_POLLS)
 
     def _retry(self, pop: _Pop) -> bool:
@@ -619,6 +622,7 @@ class PopService:
         wait_ms: int,
         retry: Callable[[], bool],
         expire: Callable[[], None],
+        user: str,
         slots: int = 1,
     ) -> bool:
         """Hold a long-polling request for up to `wait_ms`. Return False if too many requests are already waiting.
@@ -632,7 +636,7 @@ class PopService:
         group, topic, _queue_id = key
         topics = (topic, *(pop_retry_topic(group, topic, kind) for kind in (RETRY, RETRY_V2)))
         return self._waits.park(
-            key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire, slots)
+            key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire, user, slots)
         )
 
     def watch(self, caller: Caller, key: WaitKey, wait_ms: int, attempt_id: str | None, done: Callback[bool]) -> None:
@@ -657,7 +661,7 @@ class PopService:
             return found
 
         wait_ms = min(wait_ms, FORWARDED_WAIT_MS if caller.is_forwarded else SUSPEND_MAX_MS)
-        if not poll() and not self._park(caller, key, wait_ms, poll, lambda: done(False)):
+        if not poll() and not self._park(caller, key, wait_ms, poll, lambda: done(False), user_of(caller.principal)):
             done(TOO_MANY_POLLS)
 
     def _has_message(self, group: str, topic: str, queue_id: int, attempt_id: str | None) -> bool:
@@ -684,7 +688,12 @@ class PopService:
         `share_queues`. If N is 0 or less, every client pops from all queues.
         """
         state = self._state
-        modes = state.tables.request_modes
+        modes, user = state.tables.request_modes, user_of(caller.principal)
+
+        def logged(failure: Failure | None) -> None:
+            modes.shares.claim(topic, user)
+            done(failure)
+
         if topic.startswith(RETRY_TOPIC_PREFIX):
             done(Failure(ErrorCode.FORBIDDEN, "retry topic is not allowed to set mode"))
         elif (problem := validate_topic(topic) or validate_group(group)) is not None:
@@ -693,11 +702,11 @@ class PopService:
             done(None if share_queues is None else failure)  # before the upgrade, every group pulls
         elif state.topics.get_pending(topic) is None:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
-        elif share_queues is not None and modes.is_full and modes.get(topic, group) is None:
+        elif share_queues is not None and not (modes.shares.room(user, REQUEST_MODES) or modes.get(topic, group)):
             message = f"this broker keeps {REQUEST_MODES} modes already: set some groups back to PULL first"
             done(Failure(ErrorCode.FAILED, message))
         else:
-            state.proposer.propose_op(("request_mode", topic, group, share_queues), done)
+            state.proposer.propose_op(("request_mode", topic, group, share_queues), logged)
 
 
 def _validate_attempt_id(attempt_id: str) -> str | None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.produce.request import IncomingSend, RestartSend, SendRequest
 from broker.service import ErrorCode, Failure, failure_before_logging
+from broker.shares import Shares, user_of
 from broker.state.groups import retry_topic_config
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -33,9 +34,9 @@ class ParkedSends:
         self._state = state
         self._config = state.config
         self._send = send
-        self._parked: dict[str, deque[IncomingSend]] = {}
-        self._count = 0
-        self._bytes = 0
+        self._parked: dict[str, deque[tuple[IncomingSend, str]]] = {}
+        self._count = Shares()
+        self._bytes = Shares()
         self._released: str | None = None
         """The topic whose waiting sends are being appended right now."""
 
@@ -62,16 +63,17 @@ class ParkedSends:
                 message = f"topic[{name}] not exist, apply first please!\nCreate it, or allow automatic creation."
                 send.done(Failure(ErrorCode.TOPIC_NOT_FOUND, message))
                 return True
-        nbytes = self._size(send)
-        if self._count >= self._config.max_parked_sends or self._bytes + nbytes > self._config.max_parked_bytes:
+        nbytes, user = self._size(send), user_of(send.caller.principal)
+        has_place = self._count.room(user, self._config.max_parked_sends)
+        if not has_place or nbytes > self._bytes.room(user, self._config.max_parked_bytes):
             send.done(Failure(ErrorCode.OVERLOADED, f"[REJECTREQUEST]too many sends wait for topic[{name}]"))
             return True
-        self._count += 1
-        self._bytes += nbytes
+        self._count.add(user, 1)
+        self._bytes.add(user, nbytes)
         if parked is not None:
-            parked.append(send)
+            parked.append((send, user))
             return True
-        self._parked[name] = deque([send])
+        self._parked[name] = deque([(send, user)])
         ready = partial(self._release, name, state.env.clock.monotonic())
         if config is not None:
             state.proposer.ensure_topic(config, ready)
@@ -127,14 +129,14 @@ class ParkedSends:
         if parked:
             state.proposer.after_in_flight(state.raft.before_transfer(partial(self._release, name, since_s)))
 
-    def _take(self, parked: deque[IncomingSend]) -> Iterator[IncomingSend]:
+    def _take(self, parked: deque[tuple[IncomingSend, str]]) -> Iterator[IncomingSend]:
         """Remove and yield the oldest waiting sends, up to a limit on their number and total size."""
         count = nbytes = 0
         while parked and count < RELEASED_SENDS and nbytes < RELEASED_BYTES:
-            send = parked.popleft()
+            send, user = parked.popleft()
             size = self._size(send)
             count += 1
             nbytes += size
-            self._count -= 1
-            self._bytes -= size
+            self._count.add(user, -1)
+            self._bytes.add(user, -size)
             yield send

@@ -27,6 +27,7 @@ from broker.consume.subscriptions import as_filters, tag_hashes
 from broker.remoting.log_ranges import MessagesInLog
 from broker.remoting.native_access import NativeAccess, SignatureCheck
 from broker.remoting.responses import DirectClient
+from broker.shares import user_of
 from broker.storage.records import UNIT_BYTES, bytes_of_messages
 from quorate._native import hot
 from quorate.remoting.codes import SERIALIZE_JSON
@@ -204,7 +205,9 @@ class NativePulls:
         assert cached.wait_s is not None
         resume = partial(self._resume, conn, cached, opaque, offset, self._epoch)
         if self._broker.long_poll.park(
-            Parked(conn, cached.queue_key[1:], offset, now + cached.wait_s, resume, cached.codes)
+            Parked(
+                conn, cached.queue_key[1:], offset, now + cached.wait_s, resume, cached.codes, user_of(cached.principal)
+            )
         ):
             return True
         resume()

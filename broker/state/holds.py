@@ -384,7 +384,7 @@ class Holds:
 
     def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
         first: dict[int, int] = {}
-        for batches in self._tables.pop.parts_of(group, topic) if group in self._tables.pop.in_flight_by_group else ():
+        for batches in self._tables.pop.parts_of(group, topic) if group in self._tables.pop.shares.by_key else ():
             lower_to_first(first, batches.items())
             yield
         return first

@@ -18,6 +18,7 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.errors import InvariantBroken
+from broker.shares import KeyedShares
 from broker.state.offsets import OffsetTable
 from broker.state.table import LazyRows, Operation, shared
 
@@ -128,9 +129,8 @@ class PopTable:
         self._deadlines: list[tuple[float, BatchKey]] = []
         """Heap of redelivery deadlines. Entries of finished batches are removed lazily."""
         self._count = 0
-        self.in_flight = 0
-        """Total number of in-flight messages."""
-        self.in_flight_by_group: dict[str, int] = {}
+        self.shares: KeyedShares[str] = KeyedShares()
+        """The in-flight messages by consumer group."""
         self._next: dict[QueueKey, deque[int]] = {}
         """For each queue, the offsets to which uncommitted pops will move the consumer group, oldest first."""
         self._opening: dict[BatchKey, int] = {}
@@ -139,6 +139,10 @@ class PopTable:
         """For each popped batch, the uncommitted acknowledgements and redeliveries, as bitmaps of its messages."""
 
     # ------------------------------------------------------------------------------------------------------ reading
+
+    @property
+    def in_flight(self) -> int:
+        return self.shares.total
 
     def get(self, key: BatchKey) -> Batch | None:
         batches = self._batches.get((key.group, key.topic))
@@ -219,7 +223,7 @@ class PopTable:
 
     def check_invariants(self) -> None:
         assert 0 <= self._count <= self.in_flight, "every batch has a message in flight"
-        assert bool(self._count) == bool(self.in_flight) == bool(self._batches) == bool(self.in_flight_by_group)
+        assert bool(self._count) == bool(self.in_flight) == bool(self._batches) == bool(self.shares.by_key)
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
@@ -273,10 +277,10 @@ class PopTable:
     def _add(self, key: BatchKey, batch: Batch, now: float) -> None:
         if (replaced := self.get(key)) is not None:  # leaders avoid equal keys, but any log must be applicable
             self._count -= 1
-            self._count_in_flight(key.group, -replaced.bits.bit_count())
+            self.shares.count(key.group, -replaced.bits.bit_count())
         self._batches.setdefault((key.group, key.topic), {})[key] = batch
         self._count += 1
-        self._count_in_flight(key.group, batch.bits.bit_count())
+        self.shares.count(key.group, batch.bits.bit_count())
         heappush(self._deadlines, (now + batch.invisible_ms / 1000, key))
         if len(self._deadlines) > 2 * self._count + STALE_DEADLINES:
             self._deadlines = [row for row in self._deadlines if self.get(row[1]) is not None]
@@ -298,7 +302,7 @@ class PopTable:
         if batch is None:
             return
         left = batch.bits & ~bits
-        self._count_in_flight(key.group, left.bit_count() - batch.bits.bit_count())
+        self.shares.count(key.group, left.bit_count() - batch.bits.bit_count())
         if left:
             batches[key] = Batch(batch.invisible_ms, left)
             return
@@ -307,14 +311,6 @@ class PopTable:
         self._count -= 1
         if not batches:
             del self._batches[key.group, key.topic]
-
-    def _count_in_flight(self, group: str, by: int) -> None:
-        self.in_flight += by
-        count = self.in_flight_by_group.get(group, 0) + by
-        if count:
-            self.in_flight_by_group[group] = count
-        else:
-            self.in_flight_by_group.pop(group, None)
 
     def _group_deleted(self, _term: int, name: str, clean: bool, _wall_ms: int) -> None:
         # A group that keeps its offsets also keeps its in-flight messages, since it may be recreated.
@@ -337,11 +333,11 @@ class PopTable:
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches.clear()
         self._deadlines.clear()
-        self.in_flight_by_group.clear()
+        self.shares = KeyedShares()
         self._next.clear()
         self._opening.clear()
         self._closing.clear()
-        self._count = self.in_flight = 0
+        self._count = 0
         now = self._monotonic()
         for batches in snapshot or ():
             for key, batch in batches.items():

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from broker.shares import KeyedShares
 from broker.state.table import LazyRows, Operation
-from quorate._limits import REQUEST_MODES
 
 
 class PopMode(NamedTuple):
@@ -20,6 +20,8 @@ class RequestModes:
 
     def __init__(self) -> None:
         self._modes: dict[tuple[str, str], PopMode] = {}
+        self.shares: KeyedShares[str] = KeyedShares()
+        """The number of modes by topic."""
 
     def get(self, topic: str, group: str) -> PopMode | None:
         """Return the group's POP settings for the topic, or None if it pulls."""
@@ -27,10 +29,6 @@ class RequestModes:
 
     def all(self) -> dict[tuple[str, str], PopMode]:
         return dict(sorted(self._modes.items()))
-
-    @property
-    def is_full(self) -> bool:
-        return len(self._modes) >= REQUEST_MODES
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change this table, by operation name.
@@ -46,6 +44,7 @@ class RequestModes:
         }
 
     def _set(self, topic: str, group: str, share: int | None) -> None:
+        self.shares.count(topic, (share is not None) - ((topic, group) in self._modes))
         if share is None:
             self._modes.pop((topic, group), None)
         else:
@@ -53,10 +52,12 @@ class RequestModes:
 
     def _remove(self, part: int, name: str) -> None:
         for key in [key for key in self._modes if key[part] == name]:
-            del self._modes[key]
+            self._set(*key, None)
 
     def snapshot(self) -> LazyRows:
         return LazyRows.of(self._modes, lambda key, mode: [*key, *mode])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._modes = {(topic, group): PopMode(share) for topic, group, share in snapshot or ()}
+        self._modes, self.shares = {}, KeyedShares()
+        for row in snapshot or ():
+            self._set(*row)

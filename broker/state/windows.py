@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from broker.shares import KeyedShares
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
 from broker.state.table import LazyRows, Operation
@@ -32,8 +33,8 @@ class WindowTable:
         self._moves = moves
         self._monotonic = monotonic
         self._rows: dict[QueueKey, Committed] = {}
-        self.size = 0
-        """The sum of the windows' sizes."""
+        self.shares: KeyedShares[str] = KeyedShares()
+        """The sizes of the windows, by consumer group."""
 
     def get(self, key: QueueKey) -> Window | None:
         row = self._rows.get(key)
@@ -59,12 +60,12 @@ class WindowTable:
         key = group, topic, queue_id
         self._forget([key])
         row = self._rows[key] = Committed(writer, serial, msgspec.convert(window, Window), self._monotonic())
-        self.size += row.window.size
+        self.shares.count(group, row.window.size)
 
     def _forget(self, rows: Iterable[Any]) -> None:
         for group, topic, queue_id, *_rest in rows if self._rows else ():
             if (row := self._rows.pop((group, topic, queue_id), None)) is not None:
-                self.size -= row.window.size
+                self.shares.count(group, -row.window.size)
 
     def _remove(self, part: int, name: str) -> None:
         self._forget([key for key in self._rows if key[part] == name])
@@ -83,6 +84,6 @@ class WindowTable:
         return LazyRows.of(self._rows, lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._rows, self.size = {}, 0
+        self._rows, self.shares = {}, KeyedShares()
         for row in snapshot or ():
             self._put(*row)

@@ -71,11 +71,11 @@ HEARTBEATS = {
 async def test_a_heartbeat_is_accepted_up_to_each_limit(rig: ProcessorRig, field: str) -> None:
     limit, body_of = HEARTBEATS[field]
     assert_rejected(ask(rig, RequestCode.HEART_BEAT, body_of(limit + 1)), limit)
-    assert rig.broker.clients.nbytes == 0 and rig.state.groups.get_pending("G") is None
+    assert rig.broker.clients.shares.total == 0 and rig.state.groups.get_pending("G") is None
     assert ask(rig, RequestCode.HEART_BEAT, body_of(limit)).code == ResponseCode.SUCCESS
-    assert rig.broker.clients.nbytes > 0
+    assert rig.broker.clients.shares.total > 0
     rig.broker.clients.disconnected(rig.conn)
-    assert rig.broker.clients.nbytes == 0
+    assert rig.broker.clients.shares.total == 0
 
 
 async def test_client_ids_of_9_mib_do_not_break_the_group_details(rig: ProcessorRig) -> None:
@@ -101,13 +101,13 @@ async def test_a_full_client_table_keeps_its_members_and_takes_nothing_more(
 ) -> None:
     for number in range(40):  # the subscriptions of former client ids are dropped
         ask(rig, RequestCode.HEART_BEAT, heartbeat({"subString": "x" * 1_000}, client_id=f"c{number}"))
-    assert 1_000 < rig.broker.clients.nbytes < 20 * 1_400
+    assert 1_000 < rig.broker.clients.shares.total < 20 * 1_400
     monkeypatch.setattr(_limits, "CLIENT_TABLE_BYTES", 1_000)
     assert ask(rig, RequestCode.HEART_BEAT, heartbeat({}, client_id="c39")).code == ResponseCode.SUCCESS
     assert_rejected(ask(rig, RequestCode.HEART_BEAT, heartbeat({}, {"topic": "U"}, client_id="c39")), 1_000)
     assert_rejected(ask(rig, RequestCode.HEART_BEAT, heartbeat(), conn=RigConnection()), 1_000)
     rig.broker.clients.disconnected(rig.conn)
-    assert rig.broker.clients.nbytes == 0
+    assert rig.broker.clients.shares.total == 0
 
 
 async def test_a_long_client_id_gets_no_lock_but_may_release_a_stored_one(rig: ProcessorRig) -> None:

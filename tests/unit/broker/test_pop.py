@@ -38,7 +38,7 @@ async def test_messages_are_handed_out_once_and_not_again_after_their_acknowledg
     for _message, info in taken:
         assert client.ack(info) == 0
     table = client.rig.state.tables.pop
-    assert (table.in_flight, table.in_flight_by_group) == (0, {})
+    assert (table.in_flight, table.shares.by_key) == (0, {})
     await client.revive_due(HOUR_S)
     assert client.take() == []
 

@@ -186,7 +186,7 @@ async def test_settings_beyond_a_limit_end_the_stream_and_are_not_kept(
             await register(FILTER_CHARS + 1)
         with pytest.raises(GrpcError, match=f"limit of {HEARTBEAT_SUBSCRIPTIONS}"):
             await register(1, HEARTBEAT_SUBSCRIPTIONS + 1)
-        assert rig.broker().clients.nbytes == 0 and not rig.broker().sessions.is_alive("app@1")
+        assert rig.broker().clients.shares.total == 0 and not rig.broker().sessions.is_alive("app@1")
         await register(FILTER_CHARS)
         with pytest.raises(GrpcError, match=f"limit of {2 * FILTER_CHARS}"):
             await register(FILTER_CHARS)  # a second stream of the same client

@@ -284,7 +284,7 @@ async def test_a_raft_group_that_cannot_store_a_window_stores_its_offset(tmp_pat
             await wait_until(lambda: seen.count == 4)
             assert bool(state.locks.owned) == (cause == "full table")
         assert state.offsets.query("g", "events", 0) == 2
-        assert not state.tables.windows.size
+        assert not state.tables.windows.shares.total
     assert "the brokers store only offsets" in caplog.text
 
 

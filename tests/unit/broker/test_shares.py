@@ -1,0 +1,113 @@
+"""A user who fills a table to its limit leaves a share of it to the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from broker.consume.sessions import Report
+from broker.shares import KeyedShares, Shares
+from quorate.access.control import Principal
+from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.secured import G, H, Request, Secured, T, U, heartbeat, pop, pull, secured, send
+from tests.support.env import wait_until
+
+LIMIT = 16
+
+
+def test_the_first_user_gets_the_limit_and_each_newcomer_half_of_the_remaining_reserve() -> None:
+    shares = Shares()
+    for user in ("first", "", "second", "third", "first"):
+        while shares.room(user, 800):
+            shares.add(user, 1)
+    assert shares.by_user == {"first": 800, "second": 100, "third": 50}
+
+
+def test_rows_count_for_the_last_user_of_their_key_until_they_have_gone() -> None:
+    shares: KeyedShares[str] = KeyedShares()
+    shares.count(G, 5)
+    shares.claim(G, "former")
+    shares.claim(G, "present")
+    shares.claim(H, "idle")
+    assert (shares.total, shares.by_user) == (5, {"present": 5})
+    shares.count(G, -5)
+    assert not any(vars(shares).values())
+
+
+async def accepted(rig: Secured, request: Callable[[int], Request]) -> int:
+    """Return how many requests of one user succeed, of twice as many as the limit."""
+    return [(await rig.ask("root", request(n))).code for n in range(2 * LIMIT)].count(ResponseCode.SUCCESS)
+
+
+async def test_pops_in_flight_leave_a_share_also_under_a_new_leader(tmp_path: Path) -> None:
+    async with secured(tmp_path, max_popped=LIMIT) as rig:
+        await accepted(rig, lambda _n: send())
+        assert await accepted(rig, lambda _n: pop()) == LIMIT
+        await rig.cluster.kill(rig.leader)
+        await rig.find_leader()
+        assert not await accepted(rig, lambda n: pop(group=f"{G}{n or ''}"))
+        await rig.ok("other", pop(U, H))
+
+
+@pytest.mark.parametrize("table", ["long_poll", "pop_waits"])
+async def test_waiting_polls_leave_a_share_and_end_with_their_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str
+) -> None:
+    def poll(topic: str, group: str) -> Request:
+        waiting_pull = pull(topic, group, queueOffset=1, sysFlag=6, suspendTimeoutMillis=20_000)
+        return waiting_pull if table == "long_poll" else pop(topic, group, pollTime=20_000, exp="absent")
+
+    monkeypatch.setattr(f"broker.consume.{table}.WAITING_POLLS", LIMIT)
+    async with secured(tmp_path) as rig:
+        waiting = getattr(rig.broker(), table)
+        responses = [rig.in_background("consumer", poll(T, G)) for _ in range(2 * LIMIT)]
+        await wait_until(lambda: sum(map(len, responses)) == len(waiting) == LIMIT)
+        rig.in_background("other", poll(U, H))
+        await wait_until(lambda: len(waiting) == LIMIT + 1)
+        del rig.users["consumer"]
+        rig.set_users()
+        assert len(waiting) <= 1
+
+
+async def test_request_modes_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mode(topic: str, group: str) -> Request:
+        body = {"topic": topic, "consumerGroup": group, "mode": "POP"}
+        return Request(RequestCode.SET_MESSAGE_REQUEST_MODE, body=body)
+
+    monkeypatch.setattr("broker.pop.service.REQUEST_MODES", LIMIT)
+    async with secured(tmp_path) as rig:
+        assert await accepted(rig, lambda n: mode(T, f"{G}{n}")) == LIMIT
+        await rig.ok("other", mode(U, H))
+
+
+async def test_members_leave_a_share_and_end_with_their_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate._limits.CLIENT_TABLE_BYTES", 1_000 * LIMIT)
+    async with secured(tmp_path) as rig:
+        assert 0 < await accepted(rig, lambda n: heartbeat("busy", {f"{G}{n}": [T]}, f"P{n}")) < LIMIT
+        await rig.ok("other", heartbeat("quiet", {H: [U]}), via="own")
+        del rig.users["root"]
+        rig.set_users()
+        assert list(rig.broker().clients.shares.by_user) == ["other"]
+
+
+async def test_grpc_sessions_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def register(user: str, number: int) -> bool:
+        report = Report(f"{user}{number}", "JAVA", ("127.0.0.1", 1), user)
+        return rig.broker().sessions.heartbeat(report, Principal(user, "127.0.0.1"), None) is None
+
+    monkeypatch.setattr("broker.consume.sessions.GRPC_SESSIONS_BYTES", 1_100 * LIMIT)
+    async with secured(tmp_path) as rig:
+        assert sum(register("root", number) for number in range(2 * LIMIT)) == LIMIT
+        assert register("other", 0)
+
+
+async def test_parked_sends_leave_a_share(tmp_path: Path) -> None:
+    async with secured(tmp_path, max_parked_sends=LIMIT) as rig:
+        for name in set(rig.cluster.nodes) - {rig.leader}:
+            await rig.cluster.kill(name)
+        responses = [rig.in_background("root", send("new")) for _ in range(LIMIT + 1)]
+        await wait_until(lambda: any(responses))
+        assert [each.code for one in responses for each in one] == [ResponseCode.SYSTEM_BUSY]
+        assert (await rig.ask("topic-owner", send(f"{T}-new"))).code == ResponseCode.SERVICE_NOT_AVAILABLE
