@@ -292,6 +292,7 @@ class BrokerNode:
             self.router,
             log=self.log,
             limits=limits,
+            backlog=self.broker.pops.memory.unsent,
             further=further,
             cut_frames=hot.cut_frames if hot is not None else None,
             take_unparsed=self.router.take_unparsed if hot is not None else None,

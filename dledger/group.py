@@ -459,6 +459,10 @@ class RaftGroup:
         connected or the send queue is full."""
         return self._driver is not None and self._driver.peers.send_app(peer_id, payload)
 
+    def unsent_app_bytes(self, heard_since: float) -> int:
+        """Return the size of the queued application messages for the peers that were heard since a monotonic time."""
+        return self._driver.peers.unsent_app_bytes(heard_since) if self._driver is not None else 0
+
     def connections_to(self, peer_id: str) -> object | None:
         """Return a value that stands for the current connections to a peer, or None if the peer is not connected.
 

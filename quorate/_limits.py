@@ -196,6 +196,10 @@ UNFINISHED_BYTES: Final = 128 * 1024 * 1024
 """The unfinished requests of all other connections: incomplete ones, and those that wait for their client to read."""
 UNSENT_BYTES: Final = 128 * 1024 * 1024
 """The responses that clients have not yet read."""
+USER_POP_BYTES: Final = 24 * 1024 * 1024
+"""The large POP responses that one user's clients are reading. Further pops wait as if there were no message."""
+LARGE_POP_BYTES: Final = 64 * 1024
+"""A POP response above this size is large. Smaller ones wait for no client."""
 METRICS_CONNECTIONS: Final = 128
 """The connections to a node's metrics port."""
 TLS_HANDSHAKES: Final = 512

@@ -26,6 +26,7 @@ from broker.loop import NodeLoop
 from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, RETRY_LIMITS_SINCE
 from broker.pop.ack import AckService, validate_invisible_time
 from broker.pop.batcher import PopBatcher
+from broker.pop.memory import ResponseMemory
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
 from broker.service import (
     BUSY,
@@ -154,6 +155,8 @@ class _Pop:
     principal: Principal | None
     user: str
     is_owned: bool = False
+    nbytes: int = 0
+    """The size of the selected messages."""
 
 
 class PopService:
@@ -189,6 +192,7 @@ class PopService:
         self._jobs = jobs
         self._access = access
         self._host = host
+        self.memory = ResponseMemory(state, loop, waits)
         self._selector = Selector(state, batcher, offsets.resets, self._waits)
         self._ordered = OrderedSelector(state, waits, self._selector, offsets.resets)
         self._clock = state.env.clock
@@ -322,8 +326,8 @@ class PopService:
             return True
         found = [selection for selection in selections if selection.messages]
         if found:
-            self._log(pop, found)
-        elif selections:
+            return self._take(pop, found)
+        if selections:
             self._complete_empty(pop)  # a scan ended early, and the client pops again at once
         return bool(selections)
 
@@ -437,13 +441,24 @@ class PopService:
         if (failure := self._withdrawn(pop)) is not None:
             pop.done(failure)
         elif selection is not None and selection.messages:
-            self._log(pop, [selection])
+            if not self._take(pop, [selection]):
+                self._wait(pop)
         elif needed.selection.is_stopped:  # another attempt would read the same task again
             self._complete_empty(pop)
         elif not (self._state.is_ready_leader and self._attempt(pop)):
             self._wait(pop)
 
     # ---------------------------------------------------------------------------------------- logging and delivering
+
+    def _take(self, pop: _Pop, selections: list[Selection]) -> bool:
+        """Log the pop. Return False if it must wait for the memory of its response."""
+        request, pop.nbytes = pop.request, sum(each.nbytes for each in selections)
+        key = request.group, request.topic, request.queue_id
+        # Only this selection knows that a reset discards the queue's previous ordered pop.
+        is_urgent = request.is_ordered and any(each.is_after_reset for each in selections)
+        if is_admitted := is_urgent or self.memory.admits(pop.user, key, pop.nbytes):
+            self._log(pop, selections)
+        return is_admitted
 
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
@@ -459,6 +474,7 @@ class PopService:
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
         lease = self._lease_operations(pop, selections, pop_ms)
+        self.memory.reserved.add(pop.user, pop.nbytes)
         pop.is_owned = bool(lease) and request.owner is not None
         invisible_ms = OWNED_MS if pop.is_owned else request.invisible_ms
         if request.auto_renew and not lease:
@@ -514,6 +530,7 @@ class PopService:
         for selection in selections if failure is not None or pop.wanted.own else ():
             self._waits.wake(*selection.queue)  # other pops may take these messages now, or those behind them
         if failure is not None:
+            self.memory.reserved.add(pop.user, -pop.nbytes)
             pop.done(failure)
         else:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
@@ -521,10 +538,19 @@ class PopService:
             self._loop.defer(partial(self._read, pop, selections, pop_ms))
 
     def _read(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
+        async def read_cold() -> None:
+            try:
+                await self._read_cold(pop, selections, pop_ms)
+            finally:
+                self.memory.reserved.add(pop.user, -pop.nbytes)
+
+        self.memory.reserved.add(pop.user, -pop.nbytes)
         data = [self._read_cached(selection) for selection in selections]
         if all(map(all, data)) and all(map(self._is_intact, selections)):
             self._deliver(pop, selections, data, pop_ms)
-        elif not self._jobs.start(partial(self._read_cold, pop, selections, pop_ms), pop.done, pop.caller.peer_text):
+        elif self._jobs.start(read_cold, pop.done, pop.caller.peer_text):
+            self.memory.reserved.add(pop.user, pop.nbytes)
+        else:
             pop.done(_DISK_BUSY)
 
     def _is_intact(self, selection: Selection) -> bool:

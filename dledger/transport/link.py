@@ -97,7 +97,7 @@ class Link:
         self._queue: deque[tuple[list[Buffer], int]] = deque()
         self._queued_bytes = 0
         self._app: deque[list[Buffer]] = deque()
-        self._app_bytes = 0
+        self.app_bytes = 0
         self._bulk: deque[tuple[list[Buffer], int]] = deque()
         self._bulk_bytes = 0
         self._bulk_capacity = trio.Event()
@@ -189,10 +189,10 @@ class Link:
         if not self._has_backlog:
             self._send_now(parts)
             return not self.is_closed
-        if self._app_bytes + len(payload) > APP_QUEUE_BYTES_MAX or self.is_closed:
+        if self.app_bytes + len(payload) > APP_QUEUE_BYTES_MAX or self.is_closed:
             return False
         self._app.append(parts)
-        self._app_bytes += len(payload)
+        self.app_bytes += len(payload)
         self._writer.notify()
         return True
 
@@ -238,7 +238,7 @@ class Link:
             return parts
         if self._app:
             parts = self._app.popleft()
-            self._app_bytes -= len(parts[-1])
+            self.app_bytes -= len(parts[-1])
             return parts
         parts, nbytes = self._bulk.popleft()
         self._bulk_bytes -= nbytes

@@ -244,6 +244,9 @@ class Peers:
         link = self._accepted.get(peer)
         return -math.inf if link is None else link.last_received
 
+    def unsent_app_bytes(self, heard_since: float) -> int:
+        return sum(link.app_bytes for peer, link in self._dialled.items() if self.heard_at(peer) >= heard_since)
+
     def send_app(self, peer: str, payload: bytes) -> bool:
         """Send an application message. Returns False if the peer is not connected, the payload is too large, or the
         queue is full."""

@@ -407,6 +407,7 @@ class GrpcConnection:
                 http2.reset(stream_id)
             data += http2.output()
         if data:
+            connection.principal = self.principal
             connection.write(data)
             connection.flush()
         if http2.error is not None:
@@ -477,6 +478,10 @@ class _Share:
         self._owner = owner
         self._budget = budget
         self.nbytes = 0
+
+    @property
+    def principal(self) -> Any:
+        return self._owner.principal
 
     def update(self, nbytes: int, *, made_progress: bool) -> None:
         self.nbytes = 0 if self._owner.is_closed else nbytes

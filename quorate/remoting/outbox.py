@@ -7,7 +7,7 @@ of a server's outboxes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.runtime.env import Buffer
@@ -188,6 +188,10 @@ class Backlog:
         """Stop tracking a connection that has sent all its data or has closed."""
         nbytes, _since = self._held.pop(connection, (0, 0.0))
         self.nbytes -= nbytes
+
+    def reading_since(self, moment: float) -> Iterator[tuple[Any, int]]:
+        """Yield the connections that have not been stalled since `moment`, each with its unsent bytes."""
+        return ((connection, nbytes) for connection, (nbytes, since) in self._held.items() if since >= moment)
 
     def stalled_since(self, moment: float) -> list[SlowConnection]:
         """Return the connections whose peers have read nothing since the monotonic time `moment`."""

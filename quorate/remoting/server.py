@@ -81,12 +81,13 @@ async def serve(
     grpc: LoadGrpc | None = None,
     closes_with_reset: bool = False,
     boundaries: Boundaries | None = None,
+    backlog: Backlog | None = None,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Accept connections on `listener` and serve them until cancelled, then close them all.
 
     The listener's address is passed to `task_status.started`. `further` lists additional listeners, which share the
-    handler and the connection limit.
+    handler and the connection limit. A handler that watches the pool of unsent responses passes it as `backlog`.
 
     Three optional functions from the C extension speed the server up. `cut_frames` parses frames (see `FrameReader`).
     `fast_path` reads known clients, and serves their repeated requests (see `shared_reader.ShortCut`). It needs
@@ -106,6 +107,7 @@ async def serve(
         boundaries = boundaries or Boundaries(env.clock, log)
         limits = limits or Limits()
         server = _Server(env, nursery, handler, log, boundaries, limits, cut_frames, fast_path, take_unparsed, grpc)
+        server.backlog = backlog or server.backlog
         server.closes_with_reset = closes_with_reset
         boundaries.start_soon(nursery, server.close_idle)
         nursery.start_soon(server.slices.run)
@@ -147,7 +149,7 @@ class _Server:
         self._by_address: dict[str, int] = {}
         """Number of open connections per IP address."""
         self._per_address_max = limits.connections_per_address
-        self._backlog = Backlog(limits.backlog_bytes)
+        self.backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self._unfinished = Backlog(limits.unfinished_bytes, UNFINISHED_REASON)
         self.closes_with_reset = False
@@ -204,7 +206,7 @@ class _Server:
 
     async def _serve(self, stream: Stream, slot: Slot) -> None:
         stream.limit_unsent(self._limits.unsent_bytes)
-        connection = Connection(self._env, stream, self._limits, self._backlog, self.slices)
+        connection = Connection(self._env, stream, self._limits, self.backlog, self.slices)
         self._connections[id(connection)] = connection
         opened = connection.last_activity
         # A connection that has sent nothing yet is evicted before one whose sender is known.
@@ -256,7 +258,7 @@ class _Server:
         """Load the gRPC server, and start the tasks that serve all gRPC connections."""
         assert self._load_grpc is not None
         resources = ServerResources(
-            self._env.clock, self._log, self._limits, self._backlog, self._partial, self._unfinished, self._boundaries
+            self._env.clock, self._log, self._limits, self.backlog, self._partial, self._unfinished, self._boundaries
         )
         server = await self._load_grpc(resources)
         self._boundaries.start_soon(self._nursery, server.run)
@@ -343,7 +345,7 @@ class _Server:
                     self._log.info("connection closed: idle", peer=connection.peer_text, idle_s=idle_s)
                     connection.close(f"idle for {idle_s:g} s")
                     await trio.lowlevel.checkpoint()
-            for stalled in self._backlog.stalled_since(oldest):
+            for stalled in self.backlog.stalled_since(oldest):
                 stalled.close(f"peer has read nothing for {idle_s:g} s")
                 await trio.lowlevel.checkpoint()
 

@@ -333,6 +333,9 @@ class MemoryGroup:
         self.peers[name] = peer
         self.members = Members((self.node_id, *self.peers))
 
+    def unsent_app_bytes(self, _heard_since: float) -> int:
+        return 0
+
     def send_app(self, peer_id: str, payload: bytes) -> bool:
         peer = self.peers.get(peer_id)
         if peer is not None:

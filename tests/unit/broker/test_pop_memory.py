@@ -1,0 +1,67 @@
+"""Pops wait for the memory of their responses, so that a large message for many groups disconnects no reader."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from broker.pop.memory import STALLED_S
+from quorate._limits import UNSENT_BYTES
+from quorate.remoting.codes import ResponseCode
+from quorate.remoting.command import encode_command
+from tests.support.broker.secured import H, U, create_topic, pop, secured, send
+from tests.support.env import wait_until
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, messages_in, receive_request, send_request
+
+BODY = bytes(4_000_000)
+GROUPS = UNSENT_BYTES // len(BODY) + 12
+LOG = {"segment_bytes": 16 << 20}
+
+
+@pytest.mark.parametrize("at", ["leader", "follower"])
+async def test_a_large_message_reaches_every_waiting_group(tmp_path: Path, at: str) -> None:
+    async def receive(group: str) -> None:
+        request, code = pop("large", group, pollTime=20_000), int(ResponseCode.POLLING_TIMEOUT)
+        while code == ResponseCode.POLLING_TIMEOUT:  # a forwarded pop waits only briefly
+            code = (await rig.ask("root", request, getattr(rig, at), via=group)).code
+        assert code == ResponseCode.SUCCESS
+
+    async with secured(tmp_path, group=LOG) as rig:
+        await rig.ok("root", create_topic("large"))
+        async with trio.open_nursery() as nursery:
+            for number in range(GROUPS):
+                nursery.start_soon(receive, f"G{number}")
+            await wait_until(lambda: len(rig.broker().pop_waits) == GROUPS)
+            await rig.ok("root", send("large", body=BODY))
+        assert not rig.broker().pops.memory.reserved.total
+
+
+@pytest.mark.parametrize("at", ["leader", "follower", NAME_SERVER])
+async def test_a_large_message_reaches_every_waiting_grpc_group(tmp_path: Path, at: str) -> None:
+    async def receive(group: str) -> None:
+        client = await rig.connect(getattr(rig, at, at))
+        responses = await client.call("ReceiveMessage", receive_request(group=group, wait_s=20), timeout=30)
+        assert [len(each.body) for each in messages_in(responses)] == [len(BODY)]
+
+    async with grpc_rig(tmp_path, 3, group=LOG) as rig, trio.open_nursery() as nursery:
+        for number in range(GROUPS):
+            nursery.start_soon(receive, f"G{number}")
+        await wait_until(lambda: len(rig.broker().pop_waits) == GROUPS)
+        await rig.ok("SendMessage", send_request(body=BODY))
+
+
+async def test_clients_that_do_not_read_delay_only_large_pops_of_their_user_and_only_briefly(tmp_path: Path) -> None:
+    async with secured(tmp_path, group=LOG) as rig:
+        env, memory = rig.cluster.env, rig.broker().pops.memory
+        await rig.ok("other", pop(U, H))
+        for topic in (U, "large"):
+            await rig.ok("root", send(topic, body=BODY))
+        for number in range(8):
+            stream = await env.net.dial(*rig.broker().config.listen)
+            await stream.send_parts([encode_command(await rig.signed("root", pop("large", f"G{number}")))])
+        await wait_until(lambda: memory.unsent.nbytes > 6 * len(BODY))
+        await rig.ok("other", pop(U, H))
+        await rig.ok("root", pop())
+        await rig.ok("root", pop("large", pollTime=int(1_500 * STALLED_S)))
