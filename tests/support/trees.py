@@ -59,7 +59,17 @@ ARROWS: dict[str, frozenset[str]] = {
 }
 
 BROKER_LAYERS: tuple[tuple[str, ...], ...] = (
-    ("config", "errors", "service", "stats", "delay_levels", "peer_messages", "peer_versions", "token_buckets"),
+    (
+        "config",
+        "errors",
+        "service",
+        "shares",
+        "stats",
+        "delay_levels",
+        "peer_messages",
+        "peer_versions",
+        "token_buckets",
+    ),
     ("settings", "counters", "loop"),
     ("jobs", "storage"),
     ("state", "sql92", "grpc_loader"),
