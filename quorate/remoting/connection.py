@@ -374,6 +374,7 @@ class Connection:
                     else:
                         parts, size = first_parts(self._outbox, _STEP_BYTES)
                         await self._stream.send_parts(parts)
+                        del parts  # or an idle connection would keep all of its last response
                         self._step_sent(size)
                 except trio.BrokenResourceError:
                     self.close("connection broken while sending")

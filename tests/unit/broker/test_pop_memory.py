@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -65,3 +66,17 @@ async def test_clients_that_do_not_read_delay_only_large_pops_of_their_user_and_
         await rig.ok("other", pop(U, H))
         await rig.ok("root", pop())
         await rig.ok("root", pop("large", pollTime=int(1_500 * STALLED_S)))
+
+
+async def test_an_idle_connection_does_not_keep_its_last_response(tmp_path: Path) -> None:
+    async with secured(tmp_path, group=LOG) as rig:
+        await rig.ok("root", send("large", body=BODY))
+        await rig.settle()
+        tracemalloc.start()
+        try:
+            for group in "ABC":
+                await rig.ok("root", pop("large", group), via=group)
+            kept = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/remoting/command.py")])
+        finally:
+            tracemalloc.stop()
+        assert sum(trace.size for trace in kept.traces) < len(BODY)
