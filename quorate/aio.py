@@ -33,8 +33,8 @@ from quorate._bridge.asyncio_side import (
     AsyncioEvent,
     AsyncioPortal,
     AsyncioPrefetchBuffer,
+    cancellations,
     cancelled_alone,
-    is_cancelled,
     let_others_run,
     this_task,
 )
@@ -235,7 +235,7 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     portal: AsyncioPortal[Any]
     prefetch: AsyncioPrefetchBuffer[Ticket]
     current_task = staticmethod(this_task)
-    is_cancelled = staticmethod(is_cancelled)
+    cancellations = staticmethod(cancellations)
 
     def __init__(self, subscription: Subscription, portal: AsyncioPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, AsyncioPrefetchBuffer)

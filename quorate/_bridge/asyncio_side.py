@@ -365,10 +365,11 @@ def cancelled_alone(
     """
 
     async def call(argument: T) -> object:
+        before = cancellations()
         try:
             result = await function(argument)
         except asyncio.CancelledError as error:
-            if is_cancelled():
+            if cancellations() > before or this_task() in _cancelled:
                 raise
             raise RuntimeError("a task that the handler awaited was cancelled") from error
         except Exception as error:
@@ -397,10 +398,14 @@ def cancelled_alone(
     return limited
 
 
-def is_cancelled() -> bool:
-    """Return whether the running asyncio task is being cancelled. Returns False outside a task."""
+def cancellations() -> int:
+    """Return how many cancellations have reached the running asyncio task, or 0 outside a task.
+
+    Only an increase means anything. Before Python 3.13, a `TaskGroup` whose child fails can raise the count for good.
+    """
     task = this_task()
-    return task is not None and task.cancelling() > 0
+    count = 0 if task is None else task.cancelling()
+    return count and count - getattr(task, "_must_cancel", False)  # that one is raised at the next suspension
 
 
 async def let_others_run() -> None:

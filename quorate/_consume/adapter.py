@@ -68,9 +68,9 @@ class Adapter(Generic[M]):
         """Return whether a result of `current_task` has ended. Any thread may call this."""
         return task.coro.cr_frame is None
 
-    def is_cancelled(self) -> bool:
-        """Return whether the task is being cancelled in a way that `how_left` does not see."""
-        return False
+    def cancellations(self) -> int:
+        """Return a count that grows when the task is cancelled in a way that `how_left` does not see."""
+        return 0
 
     # -------------------------------------------------------------------------------------------------------- starting
 
@@ -185,7 +185,7 @@ class Adapter(Generic[M]):
         return self._left.pop(task, ())
 
     def end_loop(self, task: object, ticket: Ticket, how: Left) -> None:
-        if (how := "cancelled" if self.is_cancelled() else how) != "done":
+        if how != "done":
             self.abandon(ticket, how)
         elif not ticket.is_decided:
             ticket.how_left = "done"

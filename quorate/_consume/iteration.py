@@ -129,6 +129,8 @@ class Loop(Generic[M]):
         self.task = self._owner
         """The task or thread that has asked last."""
         self._token: object = None
+        self._cancellations = 0
+        """The task's count when it got the message."""
 
     async def step(self) -> M:
         """Finish the previous message, and wait for the next one. Cancel-safe."""
@@ -148,6 +150,7 @@ class Loop(Generic[M]):
             self.leave()
             raise
         self._ticket, ticket.is_in_call = ticket, self._token is not None
+        self._cancellations = adapter.cancellations()
         message = self.message = adapter.deliver(ticket)
         if self.is_dropped:  # as by `anext(aiter(inbox))`
             self.end("done")
@@ -169,6 +172,9 @@ class Loop(Generic[M]):
         self.end_body()
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
+            if self.adapter.cancellations() > self._cancellations:
+                # In a task that has outlived a cancellation, the cause may well be a failed `TaskGroup`.
+                how = "unknown" if self._cancellations else "cancelled"
             self.adapter.end_loop(self._owner, ticket, how)
 
 

@@ -22,6 +22,7 @@ class Numbers:
     """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
     claim = current_task = claim_buffered = staticmethod(lambda: None)
+    cancellations = staticmethod(lambda: 0)
     subscription = SimpleNamespace(is_ordered=False)
 
     def __init__(self):

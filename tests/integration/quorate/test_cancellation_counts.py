@@ -1,0 +1,109 @@
+"""Asyncio tasks that go on although `Task.cancelling` is not 0, as after a failed `TaskGroup` before Python 3.13."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from quorate import aio
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.keyed_work import fill_keys
+from tests.support.client.programs import run_in_asyncio
+from tests.support.env import test_env as make_env
+
+
+async def fail_in_a_task_group() -> None:
+    async def fail() -> None:
+        raise ValueError
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
+async def consume(keys: str, use: Callable[[aio.Inbox], Awaitable[None]], **options: Any) -> None:
+    async def program() -> None:
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first", **options) as inbox:
+            await use(inbox)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, keys)
+        await run_in_asyncio(program)
+
+
+async def first(inbox: aio.Inbox) -> bytes | None:
+    async for message in inbox:
+        return message.body
+    return None
+
+
+@pytest.mark.parametrize("options", [{"order_by": "key"}, {"orderly": True}], ids=str)
+async def test_a_returned_message_holds_up_its_key_after_a_task_group_has_failed(options: dict[str, Any]) -> None:
+    async def use(inbox: aio.Inbox) -> None:
+        with suppress(ExceptionGroup):
+            await fail_in_a_task_group()
+        assert await first(inbox) == b"a0"
+        assert await asyncio.create_task(inbox.receive(timeout=0.3)) is None
+        assert await first(inbox) == b"a1"
+
+    await consume("aa", use, **options)
+
+
+async def test_a_message_that_fails_in_the_task_group_of_a_loop_becomes_a_dead_letter() -> None:
+    async def use(inbox: aio.Inbox) -> None:
+        for _ in range(20):
+            with suppress(ExceptionGroup):
+                async for message in inbox:
+                    if message.body == b"a1":
+                        return
+                    await fail_in_a_task_group()
+        raise AssertionError("no attempt was counted")
+
+    await consume("aa", use, orderly=True, max_reconsume_times=0)
+
+
+async def test_a_loop_that_breaks_at_each_cancellation_acknowledges_nothing() -> None:
+    async def use(inbox: aio.Inbox) -> None:
+        for _ in range(2):
+            async for _message in inbox:
+                asyncio.current_task().cancel()
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+                break
+        assert await first(inbox) == b"a0"
+
+    await consume("aa", use, orderly=True, max_reconsume_times=0)
+
+
+async def test_a_stray_cancellation_fails_only_its_call_after_a_task_group_has_failed() -> None:
+    async def use(inbox: aio.Inbox) -> None:
+        async def handle(message: aio.ReceivedMessage) -> None:
+            if message.body == b"a0":
+                await fail_in_a_task_group()
+            elif message.body == b"b1":
+                (other := asyncio.Future()).cancel()
+                await other
+            inbox.stop()
+
+        await inbox.run_handler(handle, concurrency=1)
+
+    await consume("abc", use)
+
+
+async def test_a_cancellation_that_was_requested_before_a_delivery_acknowledges_nothing() -> None:
+    """On Ctrl-C, `asyncio.run` cancels its task while that is running."""
+
+    async def use(inbox: aio.Inbox) -> None:
+        async for message in inbox:
+            if asyncio.current_task().cancelling():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0)
+                break
+            if message.body == b"a1":  # the next one is buffered, so the loop does not suspend
+                asyncio.current_task().cancel()
+        assert await first(inbox) == b"a2"
+
+    await consume("aaaa", use, orderly=True)
