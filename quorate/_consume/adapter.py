@@ -175,6 +175,7 @@ class Adapter(Generic[M]):
     def leave_loops(self, *, task: object = None, only_bodies: bool = False) -> None:
         """Keep this task from waiting for its own loops, when it asks for another message or exits the block."""
         task = task or self.current_task()
+        self.subscription.abandon_kept(task)
         for loop in self.subscription.loops.copy().values():
             if loop.task is task:
                 (loop.end_body if only_bodies else loop.leave)()

@@ -168,14 +168,19 @@ class Loop(Generic[M]):
         if token is not None:
             self.adapter.post(self.adapter.subscription.loop_ended, token)
 
-    def end(self, how: Left) -> None:
+    def end(self, how: Left, *, is_kept: bool = False) -> None:
+        """`is_kept` means that the task has left by `break` or `return`, and may go on using its message."""
         self.end_body()
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
             if self.adapter.cancellations() > self._cancellations:
                 # In a task that has outlived a cancellation, the cause may well be a failed `TaskGroup`.
                 how = "unknown" if self._cancellations else "cancelled"
-            self.adapter.end_loop(self._owner, ticket, how)
+            if is_kept and how != "done" and self.adapter.subscription.is_ordered and not ticket.is_decided:
+                ticket.how_left = how
+                self.adapter.subscription.kept[ticket] = self.task, self.adapter.has_ended
+            else:
+                self.adapter.end_loop(self._owner, ticket, how)
 
 
 class InboxIterator(Generic[M]):
@@ -224,7 +229,9 @@ class InboxIterator(Generic[M]):
                 loop.end("unknown")
             elif loop.message is not None:
                 how, caller = how_left(), _getframe().f_back
-                loop.end(how if how == "cancelled" or caller is None else self._judge(loop, caller, how))
+                is_kept = caller is not None and _instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT
+                how = how if how == "cancelled" or caller is None else self._judge(loop, caller, how)
+                loop.end(how, is_kept=is_kept and how != "unknown")
             loop.leave()
 
     def _judge(self, loop: Loop[M], caller: FrameType, how: Left) -> Left:

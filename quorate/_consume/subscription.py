@@ -76,6 +76,8 @@ class Subscription:
         self.exit_at = math.inf
         self._serving, self._ended = trio.CancelScope(), trio.Event()
         self._errors: list[Exception] = []
+        self.kept: dict[Ticket, tuple[object, Callable[[Any], bool]]] = {}
+        """The messages that a cancelled task has taken out of an ordered loop, with that task and a test of its end."""
         self.failed = 0
 
     # --------------------------------------------------------------------------------------------------------- delivery
@@ -326,7 +328,14 @@ class Subscription:
         self.loops.pop(token, None)
         self._exiting.unpark_all()
 
+    def abandon_kept(self, asking: object = None) -> None:
+        """Abandon the `kept` messages of the task `asking`, and of tasks that have ended. Any thread may call this."""
+        for ticket, (task, has_ended) in self.kept.copy().items():
+            if (task is asking or has_ended(task)) and self.kept.pop(ticket, False) and not ticket.is_decided:
+                self.abandoned.append(ticket)
+
     def _sweep_loops(self) -> bool:
+        self.abandon_kept()
         for loop in self.loops.copy().values():
             if loop.adapter.has_ended(loop.task):
                 loop.leave()

@@ -107,3 +107,20 @@ async def test_a_cancellation_that_was_requested_before_a_delivery_acknowledges_
         assert await first(inbox) == b"a2"
 
     await consume("aaaa", use, orderly=True)
+
+
+@pytest.mark.parametrize("asks_again", [True, False], ids=["asks again", "ends"])
+async def test_a_message_that_is_kept_after_a_cancellation_returns_only_when_its_task(asks_again):
+    async def keep(inbox):
+        async for _message in inbox:
+            asyncio.current_task().cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            break
+        assert await asyncio.create_task(inbox.receive(timeout=0.3)) is None
+
+    async def use(inbox):
+        await (keep(inbox) if asks_again else asyncio.create_task(keep(inbox)))
+        assert (await inbox.receive(timeout=1)).body == b"a0"
+
+    await consume("aa", use, orderly=True)
