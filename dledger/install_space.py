@@ -32,8 +32,9 @@ class InstallSpace:
     _store: LogStore
     _segment_bytes: int
     _client: FetchClient
-    _give_up_log: Callable[[Driver, str], None] | None
-    """Stops serving for a reason, and installs a peer's log. None if the machine cannot start with a gap in its log."""
+    _give_up_log: Callable[[Driver, str, bool], None] | None
+    """Stops serving for a reason, and installs a peer's log: with True, only if a majority has this node's entries.
+    None if the machine cannot start with a gap in its log."""
 
     @property
     def _old_bytes(self) -> int:
@@ -81,7 +82,7 @@ class InstallSpace:
         if driver.retention.follow_trim(offer.retained_range[0]):
             return
         if await self._fits(offer) and self._give_up_log is not None:
-            self._give_up_log(driver, "the disk cannot hold both this node's log and the peer's")
+            self._give_up_log(driver, "the disk cannot hold both this node's log and the peer's", False)
 
     def adopt(self, driver: Driver, offers: dict[str, Manifest | None]) -> None:
         """Follow the peers' trims. Or else replace the log with a peer's, if that is smaller, or fits and has more."""
@@ -94,10 +95,12 @@ class InstallSpace:
         keeping = [
             name for name, each in offers.items() if (each and each.nbytes <= small) or name > self._config.node_id
         ]
-        if len(set(keeping).intersection(voters)) <= len(voters) // 2:
+        recent = self._store.position_end - self._segment_bytes  # the exact check interrupts service
+        lagging = (name for name, each in offers.items() if each and each.segments[-1].end_position < recent)
+        if len(set(keeping).intersection(voters).difference(lagging)) <= len(voters) // 2:
             return
         room = own - driver.disk.usage.excess(self._config.disk_watermarks[1])
         if driver.disk.is_under_pressure and offer.nbytes + offer.segment_bytes < own:
-            self._give_up_log(driver, "the disk is full, and a peer's log is smaller")
+            self._give_up_log(driver, "the disk is full, and a peer's log is smaller", True)
         elif driver.retention.lacks_messages and start < self._store.begin_position and offer.nbytes <= room:
-            self._give_up_log(driver, "the disk has room again for what this node has deleted on its own")
+            self._give_up_log(driver, "the disk has room again for what this node has deleted on its own", True)

@@ -124,6 +124,8 @@ class LifeCycle:
         """The log's last written index when the log was closed for reopening. Entries up to it may have been
         acknowledged."""
         self._lacks_tables = False
+        self._acknowledged_index: Callable[[], int] = int
+        """If this node has chosen to replace its intact log, returns the last entry that its peers must have first."""
         self._lost_writes: LostWriteDetector
         self._last_written: LastEntry | None = None
         """The last entry that this process wrote before it reopened the log."""
@@ -402,6 +404,9 @@ class LifeCycle:
                 nursery.start_soon(peers.run, listener)
                 nursery.start_soon(server.run)
                 nursery.start_soon(self._cancel_when_stopping, nursery.cancel_scope)
+                index, self._acknowledged_index = self._acknowledged_index(), int
+                if not await phase.is_replicated(min(index, log.store.last_index)):
+                    reason = "this node keeps its log, because too few peers have all of its entries"
                 while not reason:
                     verdict = RepairOutcome.INSTALL if self._lacks_tables else await phase.run()
                     if verdict is RepairOutcome.REOPEN or await self._fetch_whole_log(log, client, phase):
@@ -430,8 +435,11 @@ class LifeCycle:
         return self._pulled is not None
 
     def _new_space(self, log: OpenLog, client: FetchClient) -> InstallSpace:
-        def give_up_log(driver: Driver, reason: str) -> None:
+        def give_up_log(driver: Driver, reason: str, is_optional: bool) -> None:
             self._lacks_tables = True
+            if is_optional:  # the driver may acknowledge more before it stops
+                verified = driver.core.verified_index
+                self._acknowledged_index = lambda: max(verified, driver.core.verified_index)
             driver.reopen(reason)
 
         allowed = give_up_log if isinstance(self._machine, Compacting) else None

@@ -197,6 +197,24 @@ class RepairPhase:
             self._retry_now = trio.Event()
             pause = min(2 * pause, ROUND_SECONDS_MAX)
 
+    async def is_replicated(self, index: int) -> bool:
+        """Return whether a majority of the voters, without this node, soon shows that it has the entry at `index`."""
+        own, clock, having = self._own, self._env.clock, set[str]()
+        assert own is not None
+        if index < own.first_index:
+            return True
+        (entry,) = own.entries(index, 1)[:1]
+        with clock.move_on_after(INSTALL_AFTER_SECONDS):
+            while True:
+                for peer in sorted(set(self._client.sources()).intersection(self._voters) - having):
+                    response = await self._client.ask(peer, FetchKind.ENTRIES, index, index, entry.prev_crc)
+                    if response.status is FetchStatus.GONE or response.data == entry.frame:
+                        having.add(peer)
+                if len(having) >= majority(len(self._voters)):
+                    return True
+                await clock.sleep(ROUND_SECONDS_MIN)
+        return False
+
     def _damaged_segments(self) -> set[int]:
         nbytes = self._segment_bytes
         return {

@@ -1,5 +1,6 @@
 """A node that has deleted old segments on its own makes no consumer skip messages unnoticed."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -431,3 +432,34 @@ async def test_a_lagging_member_keeps_its_messages_if_its_leader_has_yet_to_appl
         await cluster.start(first)
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=200)
         assert len(await finish_all(mq, "g")) == 5
+
+
+async def test_it_does_not_exchange_its_log_for_a_shorter_one(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    slow_installs = {**SMALL, "segments_behind_bytes": SEGMENT_BYTES, "fetch_bytes_per_second": 28_000}
+    async with whole_cluster(tmp_path, 3, group=slow_installs, **NO_WINDOW) as (mq, _, cluster):
+        name, lagging, first = sorted(cluster.nodes)  # the lowest name replaces its log first
+        if await cluster.leader() != first:
+            await cluster.nodes[await cluster.leader()].group.transfer_and_wait(first)
+        node, config = cluster.nodes[name], cluster.configs[first]
+        await declare(mq, 0, HELD, "g")
+        await interleave(cluster.nodes[first], 6, events=10)
+        for each in (lagging, first):
+            await cluster.kill(each)
+        await trim_alone(foreign, node)
+        foreign.clear()
+        leader = await cluster.start(first)
+        await after_scans(lambda: leader.group.is_ready_leader)
+        await after_scans(lambda: node.group._driver.disk.rejection is None)
+        await trio.sleep(10)  # until it compares its log with its peers'
+        await interleave(leader, 12, jobs=10)
+        behind = await cluster.start(lagging)
+        with trio.move_on_after(11):  # one comparison
+            await after_scans(lambda: not node.group.is_serving, every=0.001)
+        assert behind.state.queues.max_offset("jobs", 0) == 0
+        await cluster.kill(first)
+        shutil.rmtree(config.data_dir)
+        cluster.configs[first] = evolve(config, group=evolve(config.group, join=True, format_if_empty=False))
+        await cluster.start(first)
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=300)
+        assert len(await finish_all(mq, "g")) == 120
