@@ -20,7 +20,7 @@ from quorate.runtime.env import Env
 
 _PROGRESS_BYTES: Final = 16 << 20
 _BEHIND_BYTES_MAX: Final = 16 << 20
-"""How far the source of the previous backup may lag and still be preferred."""
+"""How far a node may lag and still count as current."""
 
 
 class Writer(BackupSink, Protocol):
@@ -77,7 +77,7 @@ def choose_source(group: str, nodes: tuple[NodeView, ...], previous: str | None)
     """Choose the node to copy the backup from, among responding `nodes`. Raises Failure if none can serve its log.
 
     Replicas' retained files differ, so the node `previous`, whose files are stored already, is preferred while it keeps
-    up. Otherwise it is the follower with the highest commit index, and the leader is the last resort.
+    up. Otherwise it is the follower with the highest commit index, or the leader if no follower keeps up.
     """
     serving = [node for node in nodes if node.raft.state == "serving"]
     if not serving:
@@ -86,12 +86,18 @@ def choose_source(group: str, nodes: tuple[NodeView, ...], previous: str | None)
             "--group",
             NOBODY_REACHED,
         )
+    if not any(node.raft.leader_id for node in serving):
+        raise Failure(
+            f"Raft group {group} has no leader, so its nodes may lack acknowledged messages; start the other nodes, or "
+            "back up one as it is with --node",
+            NOBODY_REACHED,
+        )
     recent = max(node.raft.committed_position for node in serving) - _BEHIND_BYTES_MAX
 
     def rank(node: NodeView) -> tuple[int, ...]:
         raft = node.raft
         is_current = bool(raft.leader_id) and raft.committed_position >= recent
-        return not raft.retained_damaged, is_current and raft.node_id == previous, not raft.ready, raft.commit_index
+        return is_current, not raft.retained_damaged, raft.node_id == previous, not raft.ready, raft.commit_index
 
     return max(serving, key=rank)
 

@@ -30,6 +30,7 @@ from tests.support.broker.compaction import (
     send_among_garbage,
 )
 from tests.support.broker.memory import node_config
+from tests.support.broker.small_disks import interleave, leader_and_follower
 from tests.support.broker.trims import SMALL
 from tests.support.cli import invoke, invoke_async
 from tests.support.client.whole_cluster import whole_cluster
@@ -261,3 +262,25 @@ def test_the_previous_source_is_preferred_only_while_it_is_intact_and_current(st
     common = {"leader_id": "n2", "committed_position": 1 << 30}
     reports = {**common, "node_id": "n0", "commit_index": 1}, {**common, "node_id": "n1", **state}
     assert choose_source("g", tuple(NodeView("", "g", each) for each in reports), "n1").node_id == chosen
+
+
+async def test_a_member_without_a_leader_is_backed_up_only_on_request(tmp_path):
+    async with whole_cluster(tmp_path / "old", 3, group=SMALL) as (mq, namesrv, cluster):
+        leader, name = await leader_and_follower(cluster)
+        await mq.admin.create_topic("audit", queues=1)
+        await interleave(leader, 2, audit=1)
+        await cluster.kill(name)
+        await mq.send("audit", "missed")
+        for other in list(cluster.nodes):
+            await cluster.kill(other)
+        await cluster.start(name)
+        await trio.sleep(5)  # it registers, and finds no leader
+        with pytest.raises(Failure, match="has no leader"):
+            await invoke_async("backup", str(tmp_path / "b"), "-n", namesrv, "--group", "broker-a")
+        await invoke_async("backup", str(tmp_path / "b"), "-n", namesrv, "--node", name)
+
+
+def test_the_leader_is_preferred_to_a_follower_that_is_cut_off():
+    leader = {"node_id": "n0", "leader_id": "n0", "ready": True, "commit_index": 9}
+    reports = leader, {"node_id": "n1", "commit_index": 1}
+    assert choose_source("g", tuple(NodeView("", "g", each) for each in reports), None).node_id == "n0"
