@@ -369,7 +369,7 @@ def cancelled_alone(
         try:
             result = await function(argument)
         except asyncio.CancelledError as error:
-            if cancellations() > before or this_task() in _cancelled:
+            if is_cancelled(before):
                 raise
             raise RuntimeError("a task that the handler awaited was cancelled") from error
         except Exception as error:
@@ -396,6 +396,11 @@ def cancelled_alone(
         return result
 
     return limited
+
+
+def is_cancelled(before: int = 0) -> bool:
+    """Return whether the running asyncio task has been cancelled since `cancellations` returned `before`."""
+    return cancellations() > before or this_task() in _cancelled
 
 
 def cancellations() -> int:
