@@ -271,7 +271,11 @@ class AccessService:
 
     def may_read(self, principal: Principal | None, message: Record) -> bool:
         """Return whether a search over many topics may show a message to the principal. This logs nothing."""
-        return not self.is_enforcing or self.allows(principal, self.topic_rights(READ, destination_topic(message)))
+        return self.may_read_topic(principal, destination_topic(message))
+
+    def may_read_topic(self, principal: Principal | None, topic: str, group: str = "") -> bool:
+        """Return whether a report may show the principal any part of a topic's messages. This logs nothing."""
+        return not self.is_enforcing or self.allows(principal, self.topic_rights(READ, topic, group))
 
     def may_receive_check_back(self, principal: Principal | None, half: Record) -> bool:
         """Return whether the principal may receive a transaction check-back, which reveals the half message `half`."""

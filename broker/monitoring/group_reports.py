@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import nlargest
 from itertools import repeat
@@ -79,10 +79,13 @@ class GroupReporter:
                 page.count(len(msgspec.json.encode(report)))
                 self._reports.append(report)
 
-    def add_details(self, group: str, assumed: Collection[str], messages: int = 0) -> Iterator[None]:
+    def add_details(
+        self, group: str, assumed: Collection[str], messages: int, may_read: Callable[[str], bool]
+    ) -> Iterator[None]:
         """Add the full report of one group, which counts as a consumer of the `assumed` topics too.
 
-        Each topic lists up to `messages` in-flight messages, and as many waiting ones.
+        Each topic lists up to `messages` in-flight messages, and as many waiting ones. A topic for which `may_read`
+        is false gets only its figures, and nothing about single messages.
         """
         page, report = self.page, self._group_report(group)
         self._reports.append(report)
@@ -106,13 +109,16 @@ class GroupReporter:
             part.in_flight = sum(
                 each.bits.bit_count() for _, each in self._state.tables.pop.of_topic(group, part.topic)
             )
-            part.unfinished = list(unfinished_messages(self._state, self.ages, group, part.topic, lagging, messages))
-            windows = (
-                (each.queue_id, self._state.tables.windows.get((group, part.topic, each.queue_id))) for each in lagging
-            )
-            delayed = ((queue_id, key) for queue_id, window in windows if window for key in window.delayed)
-            part.delayed = nlargest(DELAYED_KEYS_MAX, delayed, key=lambda pair: pair[1].attempts)
+            if may_read(part.topic):
+                self._add_messages(group, part, lagging, messages)
             page.count(len(msgspec.json.encode(part)), rows=len(part.queues))
+
+    def _add_messages(self, group: str, part: TopicReport, lagging: list[QueueLag], count: int) -> None:
+        state = self._state
+        part.unfinished = list(unfinished_messages(state, self.ages, group, part.topic, lagging, count))
+        windows = ((each.queue_id, state.tables.windows.get((group, part.topic, each.queue_id))) for each in lagging)
+        delayed = ((queue_id, key) for queue_id, window in windows if window for key in window.delayed)
+        part.delayed = nlargest(DELAYED_KEYS_MAX, delayed, key=lambda pair: pair[1].attempts)
 
     def finish(self) -> list[GroupReport]:
         """Fill in the ages, and return the reports."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING
 
@@ -181,7 +182,8 @@ class ProgressProcessor:
             return failure_response(request, group_not_found(group))
         reporter = GroupReporter(self._broker, Page(request.ext.get(AFTER)))
         messages = max(0, min(optional(request.ext, "maxMessages", int, 0), UNFINISHED_MAX))
-        return self._report(request, conn, reporter, reporter.add_details(group, assumed, messages))
+        may_read = partial(self._broker.access.may_read_topic, conn.principal, group=group)
+        return self._report(request, conn, reporter, reporter.add_details(group, assumed, messages, may_read))
 
     def _report(self, request: Command, conn: Client, reporter: GroupReporter, steps: Iterator[None]) -> bytes | None:
         """Respond with the reports that `steps` builds."""
