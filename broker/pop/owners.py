@@ -297,7 +297,8 @@ class OwnerService:
         for key, owner in self._interrupted.get(token, {}).items():
             if self._is_denied(owner, key.group, key.topic):
                 self._acks.end_ordered(key, [key.start])
-        if any(self._is_denied(holder, *key[:2]) for key, holder in self._locks.owned.get(token, {}).items()):
+        uses = {(holder, *key[:2]): None for key, holder in self._locks.owned.get(token, {}).items()}
+        if any(self._is_denied(*each) for each in uses):
             self._locks.release_expired(token)
 
     def _is_denied(self, owner: Owner | Holder, group: str, topic: str) -> bool:

@@ -13,7 +13,9 @@ A lock whose owner was logged as gone gets none. A renewal would be logged too, 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
@@ -53,6 +55,10 @@ class Holder(NamedTuple):
         return list(self if self.is_gone else self[:-1]) if self.owner else [self.client_id]
 
 
+def _labels(key: LockKey, holder: Holder) -> tuple[tuple[str, ...], ...]:
+    return ("group", key[0]), ("topic", key[1]), ("client", key[0], holder.client_id)
+
+
 class QueueLocks:
     """Tracks which client holds each queue lock. Holders are replicated, but only the leader knows when locks expire.
 
@@ -68,8 +74,10 @@ class QueueLocks:
         self._leases: dict[LockKey, float] = {}
         self._gone_at: dict[LockKey, float] = {}
         """When this node learnt of each committed `Holder.is_gone`, which was after the lock's last renewal."""
-        self.owned: dict[str, dict[LockKey, Holder]] = {}
-        """The committed locks of each owner."""
+        self.owned: dict[str, OrderedDict[LockKey, Holder]] = {}
+        """The committed locks of each owner. The one that was renewed or changed last comes last."""
+        self._keys: dict[tuple[str, ...], dict[LockKey, None]] = {}
+        """The committed locks under each of their `_labels`, so that no request scans the whole table."""
 
     def lock(
         self,
@@ -94,6 +102,8 @@ class QueueLocks:
             holder = self._holders.get_pending(key)
             if holder is not None and holder[:2] == asking[:2]:
                 self._leases[key] = until
+                if key in self.owned.get(asking.owner, ()):
+                    self.owned[asking.owner].move_to_end(key)
                 if holder.is_gone or self._holders.is_pending(key):
                     # The next leader might not honour this renewal. Log it, so that the response waits for the commit.
                     changes.append([*key, *asking.fields])
@@ -127,7 +137,8 @@ class QueueLocks:
     def release_expired(self, owner: str) -> None:
         """Release those locks of an owner whose lease is over. Has an effect only on the leader."""
         now, owned = self._monotonic(), self.owned.get(owner, ())
-        expired = [key for key in owned if self._leases.get(key, 0.0) <= now and not self._holders.is_pending(key)]
+        oldest = takewhile(lambda key: self._leases.get(key, 0.0) <= now, owned)
+        expired = [key for key in oldest if not self._holders.is_pending(key)]
         if expired:
             self._propose([[*key, None] for key in expired], ignore_result)
 
@@ -135,7 +146,7 @@ class QueueLocks:
         """Log for later leaders that an owner has gone, or is back. Has an effect only on the leader."""
         changes = [
             [*key, *holder._replace(is_gone=is_gone).fields]
-            for key, holder in self.owned.get(owner, {}).items()
+            for key, holder in self.owned.get(owner, OrderedDict()).items()
             if holder.is_gone != is_gone and not self._holders.is_pending(key)
         ]
         if changes:
@@ -164,7 +175,7 @@ class QueueLocks:
         The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
         client can omit a queue from it.
         """
-        locked = dict.fromkeys([*self._holders.committed, *self._holders.pending_keys()])
+        locked = dict.fromkeys([*self._keys.get(("client", group, client_id), ()), *self._holders.pending_keys()])
         changes: list[LockRow] = [[*key, None] for key in locked if key[0] == group and self.is_holder(key, client_id)]
         if changes:
             self._propose(changes, ignore_result)
@@ -182,7 +193,7 @@ class QueueLocks:
     def is_ordered(self, group: str) -> bool:
         """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
         now = self._monotonic()
-        return any(key[0] == group and self._leases.get(key, 0.0) > now for key in self._holders.committed)
+        return any(self._leases.get(key, 0.0) > now for key in self._keys.get(("group", group), ()))
 
     def ordered_groups(self) -> set[str]:
         """Return all consumer groups for which `is_ordered` is true."""
@@ -230,7 +241,13 @@ class QueueLocks:
             self._index(key)
 
     def _unindex(self, key: LockKey) -> None:
-        if (holder := self._holders.get(key)) is not None and holder.owner:
+        if (holder := self._holders.get(key)) is None:
+            return
+        for label in _labels(key, holder):
+            del self._keys[label][key]
+            if not self._keys[label]:
+                del self._keys[label]
+        if holder.owner:
             self._gone_at.pop(key, None)
             del self.owned[holder.owner][key]
             if not self.owned[holder.owner]:
@@ -240,8 +257,11 @@ class QueueLocks:
         if (holder := self._holders.get(key)) is None:
             if not self._holders.is_pending(key):
                 self._leases.pop(key, None)
-        elif holder.owner:
-            self.owned.setdefault(holder.owner, {})[key] = holder
+            return
+        for label in _labels(key, holder):
+            self._keys.setdefault(label, {})[key] = None
+        if holder.owner:
+            self.owned.setdefault(holder.owner, OrderedDict())[key] = holder
             if holder.is_gone:
                 self._gone_at[key] = self._monotonic()
 
@@ -250,10 +270,10 @@ class QueueLocks:
             self._holders.discard((group, topic, queue_id))
 
     def remove_topic(self, topic: str) -> None:
-        self._remove([key for key in self._holders.committed if key[1] == topic])
+        self._remove(list(self._keys.get(("topic", topic), ())))
 
     def remove_group(self, group: str) -> None:
-        self._remove([key for key in self._holders.committed if key[0] == group])
+        self._remove(list(self._keys.get(("group", group), ())))
 
     def _remove(self, keys: list[LockKey]) -> None:
         for key in keys:
@@ -266,7 +286,7 @@ class QueueLocks:
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
         self._holders = PendingTable()
-        self._leases, self._gone_at, self.owned = {}, {}, {}
+        self._leases, self._gone_at, self.owned, self._keys = {}, {}, {}, {}
         for group, topic, queue_id, *holder in snapshot or ():
             self._holders.committed[group, topic, queue_id] = Holder(*holder)
             self._index((group, topic, queue_id))
