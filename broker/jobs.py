@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -26,6 +27,7 @@ class Jobs:
         self._nursery: trio.Nursery | None = None
         self._limit = limit
         self.running = 0
+        self._by_user: Counter[str] = Counter()
 
     def attach(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
@@ -37,21 +39,29 @@ class Jobs:
         peer: str,
         code: int = 0,
         nbytes: int = 0,
+        user: str = "",
     ) -> bool:
         """Start `job` in the background. Return False if too many jobs are running or the node is not running.
 
         If the job raises an unexpected exception, `on_error` is called with a failure. The exception is logged together
-        with `peer` (the client's address) and `code` (the request code).
+        with `peer` (the client's address) and `code` (the request code). A `user` gets half of what the others leave.
         """
-        if self._nursery is None or self.running >= self._limit:
+        if self._nursery is None or self.running + self._by_user[user] >= self._limit:
             return False
         weight = 1 + nbytes // JOB_BYTES
-        self._nursery.start_soon(self._run, job, on_error, peer, code, weight)
+        self._nursery.start_soon(self._run, job, on_error, peer, code, weight, user)
+        self._by_user += Counter({user: weight} if user else {})
         self.running += weight
         return True
 
     async def _run(
-        self, job: Callable[[], Awaitable[None]], on_error: Callable[[Failure], None], peer: str, code: int, weight: int
+        self,
+        job: Callable[[], Awaitable[None]],
+        on_error: Callable[[Failure], None],
+        peer: str,
+        code: int,
+        weight: int,
+        user: str,
     ) -> None:
         try:
             with self._loop.failures.request(code, peer, lambda text: on_error(Failure(ErrorCode.INTERNAL, text))):
@@ -61,4 +71,5 @@ class Jobs:
                     on_error(LOG_UNAVAILABLE)
         finally:
             self.running -= weight
+            self._by_user -= Counter({user: weight})
         self._loop.flush_responses()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from broker.peer_messages import PeerMessages
 from broker.service import Flushable
+from broker.turns import Turns
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Clock
 from quorate.runtime.logs import Logger
@@ -21,6 +22,7 @@ class NodeLoop:
         self._unflushed: dict[Flushable, Callable[[], None]] = {}
         """The connections whose responses have been written but not flushed."""
         self.callback_boundary = self.failures.request("completion callback")
+        self.turns = Turns(clock, self.callback_boundary)
         self._flush_boundary = self.failures.request("flush of responses")
 
     def defer(self, call: Callable[[], None]) -> None:

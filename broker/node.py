@@ -224,6 +224,7 @@ class BrokerNode:
         self.address = listener.address
         async with trio.open_nursery() as nursery:
             self.broker.jobs.attach(nursery)
+            nursery.start_soon(self.broker.loop.turns.run, self.router.on_read_done)
             self._start_all(nursery, self._security_tasks())
             await self._start_group(nursery)
             await nursery.start(Maintenance(self.state).run)

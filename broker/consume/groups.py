@@ -157,7 +157,9 @@ class GroupService:
             # Otherwise a waiting pop would take messages for a client that is about to exit.
             self._pop_waits.end_of(consumer_group, caller)
             # Queue behind the client's earlier lock requests, which wait for leader confirmation.
-            self._state.raft.read_index(lambda _reason: self._state.locks.unlock_all(consumer_group, client_id))
+            principal, unlock = caller.principal, self._state.locks.unlock_all
+            turns = self._state.turns
+            self._state.raft.read_index(lambda _: turns.take(principal, lambda _: unlock(consumer_group, client_id)))
 
     def may_notify(self, group: ConsumerGroup) -> bool:
         """Return whether the group's members share its queues, and the settings allow telling them to rebalance."""

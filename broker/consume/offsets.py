@@ -410,7 +410,12 @@ class OffsetService:
     def _after_in_flight(self, caller: Caller, change: Callable[[], None], fail: Callable[[Failure], None]) -> None:
         """Run a reset or clone once all earlier proposals are committed, or call `fail`."""
 
-        def begin() -> None:
+        principal = caller.principal
+
+        def begin(busy: Failure | None = None) -> None:
+            if busy is not None:
+                fail(busy)
+                return
             with self._loop.failures.request(
                 "reset", caller.peer_text, lambda text: fail(Failure(ErrorCode.INTERNAL, text))
             ):
@@ -418,7 +423,9 @@ class OffsetService:
 
         def committed(failure: Failure | None) -> None:
             # Messages are readable only at the end of the driver iteration.
-            self._loop.defer(begin if failure is None else partial(fail, failure))
+            self._loop.defer(
+                partial(self._loop.turns.take, principal, begin) if failure is None else partial(fail, failure)
+            )
             self._state.raft.schedule_iteration()
 
         if self._state.in_flight:

@@ -236,7 +236,24 @@ class Front:
         method = self._methods[rpc.method]
         if request is None and (request := _decode(rpc, method, rpc.body)) is None:
             return
-        if method.node is CONFIRMED:
+        if rpc.method == "SendMessage":  # its work is proportional to its bytes
+            self._handle(rpc, method, request)
+        else:
+            self.in_turn(rpc, partial(self._handle, rpc, method, request))
+
+    def in_turn(self, rpc: Rpc, then: Callable[[], None]) -> None:
+        def serve(failure: Failure | None) -> None:
+            if failure is not None:
+                rpc.fail(failure)
+            elif not rpc.is_closed:
+                self.run(rpc, then)
+
+        self._loop.turns.take(rpc.principal, serve, len(rpc.body))
+
+    def _handle(self, rpc: Rpc, method: Method, request: Any) -> None:
+        if method.node is not ANY and not self._raft.takes_requests:
+            self.forwarder.submit(rpc)
+        elif method.node is CONFIRMED:
             self.confirm_leader(rpc, partial(method.handler, rpc, request))
         else:
             rpc.caller.principal = rpc.principal

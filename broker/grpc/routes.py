@@ -287,4 +287,4 @@ class RouteHandlers:
         if LITE in types:
             rpc.reject(pb.Code.NOT_IMPLEMENTED, f"cannot use topic {topic}: {LITE_UNSUPPORTED}")
         else:
-            respond(route, types)
+            rpc.in_turn(partial(respond, route, types))

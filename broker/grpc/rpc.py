@@ -65,6 +65,8 @@ class Dispatcher(Protocol):
 
     def to_group(self, rpc: Rpc, broker_name: str, body: bytes) -> None: ...
 
+    def in_turn(self, rpc: Rpc, then: Callable[[], None]) -> None: ...
+
     def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None: ...
 
     def run(self, rpc: Rpc, handler: Callable[..., None], *arguments: Any) -> None: ...
@@ -191,6 +193,10 @@ class Rpc(ABC):
     def forward_to_group(self, broker_name: str, request: Any = None) -> None:
         """Let the Raft group `broker_name` answer the call. `request` replaces the client's request message."""
         self._front.to_group(self, broker_name, self.body if request is None else request.SerializeToString())
+
+    def in_turn(self, then: Callable[[], None]) -> None:
+        """Call `then` when it is the turn of this call's user. See `broker.turns`."""
+        self._front.in_turn(self, then)
 
     def confirm_leader(self, then: Callable[[], None]) -> None:
         """Call `then` once a quorum has confirmed that this node leads. Otherwise the call is forwarded or fails."""

@@ -205,4 +205,5 @@ def start_job(
         conn.peer_text,
         request.code,
         len(request.body),
+        conn.principal.user if conn.principal else "",
     )

@@ -85,6 +85,8 @@ class Router:
         self._broker = broker
         self._raft = broker.raft
         self._monotonic = broker.env.clock.monotonic
+        self._turns = broker.loop.turns
+        self.routes = routes
         # Plain numbers as keys: comparing with an enum member costs a call.
         self._routes = {int(code): route for code, route in routes.items() if isinstance(route, Route)}
         hot = {int(code): route for code, route in routes.items() if isinstance(route, HotRoute)}
@@ -265,9 +267,18 @@ class Router:
         Raises ValueError if the request is malformed.
         """
         try:
-            self._handle_all(conn, [frame], can_pause=False)
+            if peek_code(frame) in self._sends:
+                self._execute(conn, frame, None)
+            else:
+                self._turns.take(conn.principal, partial(self._execute, conn, frame), len(frame[1]) + len(frame[2]))
         except RemoteProtocolError as error:
             raise ValueError(str(error)) from error
+
+    def _execute(self, conn: Client, frame: Frame, failure: Failure | None) -> None:
+        if failure is None or peek_code(frame) == _QUERY_OFFSET_CODE:  # clients take an error for "no offset"
+            self._handle_all(conn, [frame], can_pause=False)
+        else:
+            self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
         if not conn.is_forwarded:
             self._broker.loop.flush_later(conn)
 
@@ -357,7 +368,9 @@ class Router:
 
         def done(failure: Failure | None) -> None:
             with self._broker.failures.connection(conn.peer_text), _RequestBoundary(self, request.code, frame, conn):
-                if failure is None:
+                if failure is None and not self._raft.is_ready_leader:
+                    self._forwarder.submit(operation)
+                elif failure is None:
                     conn.principal = operation.principal  # another user's request may have arrived meanwhile
                     self._serve(route, request, frame, conn)
                 elif request.code == RequestCode.QUERY_CONSUMER_OFFSET:
@@ -366,8 +379,11 @@ class Router:
                     self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
             self._broker.loop.flush_later(conn)
 
+        def confirmed(failure: Failure | None) -> None:
+            self._turns.take(operation.principal, lambda busy: done(failure or busy), len(frame[1]) + len(frame[2]))
+
         operation = self._operation(route, request, frame, conn)
-        self._forwarder.confirm_leader(operation, done, with_offsets=route.lead is WITH_OFFSETS)
+        self._forwarder.confirm_leader(operation, confirmed, with_offsets=route.lead is WITH_OFFSETS)
 
     def _serve(self, route: Route, request: Command, frame: Frame, conn: Client) -> None:
         if self._gate is not None:

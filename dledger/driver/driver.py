@@ -164,7 +164,7 @@ class Driver:
         self.batch = batch
         self.leadership = self._new_leadership(segment_bytes)
         self._health = self._new_health_monitor()
-        self._reads = Reads()
+        self._reads = Reads(env.clock.monotonic)
         self._role_log = RoleLog(log, self._monotonic)
         self.role, self.term = self.core.role, self.core.term
         self.leader_id: str | None = None
@@ -566,7 +566,10 @@ class Driver:
             self._stage()
         self._apply(now, is_sampled=is_sampled)
         if reads.is_settled:
-            reads.complete(self.applier.applied_index)
+            if not is_leader:
+                reads.refuse_confirmed("not the leader")
+            if reads.complete(self.applier.applied_index):
+                self.schedule_iteration()
         if self._app_inbox:
             self._app_bytes = 0
             while self._app_inbox:

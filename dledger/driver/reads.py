@@ -12,15 +12,18 @@ Done = Callable[[str | None], None]
 """A completion callback. It is called once: with None on success, else with the reason for the failure."""
 
 READS_WAITING_MAX = 10_000
+SLICE_SECONDS = 0.01
+"""How long one iteration runs the callbacks of confirmed reads. Heartbeats wait meanwhile."""
 
 
 class Reads:
     """Holds the callbacks of pending linearizable reads. A read completes once a heartbeat round has confirmed
     leadership and the read index is applied."""
 
-    __slots__ = ("_confirmed", "_next_token", "_refused", "_waiting", "asked", "is_settled", "rounds")
+    __slots__ = ("_confirmed", "_monotonic", "_next_token", "_refused", "_waiting", "asked", "is_settled", "rounds")
 
-    def __init__(self) -> None:
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
         self.asked: list[Done] = []
         """The completion callbacks of the linearizable reads that wait for the next round of heartbeats to confirm
         leadership."""
@@ -29,7 +32,7 @@ class Reads:
         the id of that round."""
         self.is_settled = False
         """Whether any read has been confirmed or rejected and still waits for `complete` to call its callback."""
-        self._confirmed: deque[tuple[int, list[Done]]] = deque()
+        self._confirmed: deque[tuple[int, Done]] = deque()
         self._refused: list[tuple[str, list[Done]]] = []
         self._waiting = 0
         self._next_token = 1
@@ -58,7 +61,7 @@ class Reads:
     def confirm(self, token: int, index: int) -> None:
         """Record that a quorum has confirmed leadership for the group of reads identified by `token`. Those reads
         complete once entry `index` is applied."""
-        self._confirmed.append((index, self.rounds.pop(token)))
+        self._confirmed.extend((index, done) for done in self.rounds.pop(token))
         self.is_settled = True
 
     def refuse(self, token: int, reason: str) -> None:
@@ -67,23 +70,33 @@ class Reads:
         self._refused.append((reason, done))
         self.is_settled = True
 
-    def complete(self, applied_index: int) -> None:
-        """Run the callbacks of rejected reads, and of confirmed reads whose read index is at most `applied_index`."""
+    def refuse_confirmed(self, reason: str) -> None:
+        """Reject the reads whose callbacks have not had their turn yet."""
+        self._refused.append((reason, [done for _, done in self._confirmed]))
+        self._waiting -= len(self._confirmed)
+        self._confirmed.clear()
+
+    def complete(self, applied_index: int) -> bool:
+        """Run the callbacks of rejected reads, and of confirmed reads whose read index is at most `applied_index`.
+
+        Return True if time has run out, so that another call must follow.
+        """
         refused, self._refused = self._refused, []
         for reason, waiting in refused:
             for done in waiting:
                 done(reason)
-        confirmed = self._confirmed
+        confirmed, until = self._confirmed, self._monotonic() + SLICE_SECONDS
         while confirmed and confirmed[0][0] <= applied_index:
-            waiting = confirmed.popleft()[1]
-            self._waiting -= len(waiting)
-            for done in waiting:
-                done(None)
+            if self._monotonic() > until:
+                return True
+            self._waiting -= 1
+            confirmed.popleft()[1](None)
         self.is_settled = bool(confirmed or self._refused)  # a callback may have started another read
+        return False
 
     def stop(self, reason: str) -> None:
-        everything = [self.asked, *self.rounds.values(), *(waiting for _, waiting in self._confirmed)]
+        self.refuse_confirmed(reason)
+        everything = [self.asked, *self.rounds.values()]
         self.asked, self.rounds, self._waiting = [], {}, 0
-        self._confirmed.clear()
         self._refused.extend((reason, waiting) for waiting in everything if waiting)
         self.complete(0)

@@ -77,7 +77,7 @@ async def test_a_wake_up_is_kept_for_the_next_wait_and_a_cancelled_wait_takes_no
 
 
 def test_reads_of_an_iteration_share_a_token_and_wait_for_their_index() -> None:
-    reads = Reads()
+    reads = Reads(lambda: 0.0)
     one, two, three = Done(), Done(), Done()
     reads.ask(one)
     reads.ask(two)
@@ -99,8 +99,20 @@ def test_reads_of_an_iteration_share_a_token_and_wait_for_their_index() -> None:
     assert not reads.is_settled and not reads.rounds
 
 
+def test_slow_callbacks_of_reads_are_spread_over_iterations_and_end_with_the_leadership() -> None:
+    told = Done()
+    reads = Reads(lambda: float(len(told.answers)))
+    for _ in range(3):
+        reads.ask(told)
+    reads.confirm(reads.begin_round(), 1)
+    assert reads.complete(1) and told.answers == [None]
+    assert reads.is_settled and reads.complete(1)
+    reads.refuse_confirmed("not the leader")
+    assert not reads.complete(1) and told.answers == [None, None, "not the leader"]
+
+
 def test_too_many_reads_are_refused_and_room_comes_back() -> None:
-    reads = Reads()
+    reads = Reads(lambda: 0.0)
     told = Done()
     for _ in range(READS_WAITING_MAX):
         reads.ask(told)
@@ -120,7 +132,7 @@ def test_too_many_reads_are_refused_and_room_comes_back() -> None:
 
 
 def test_a_stop_refuses_reads_wherever_they_are() -> None:
-    reads = Reads()
+    reads = Reads(lambda: 0.0)
     asked, in_flight, confirmed = Done(), Done(), Done()
     reads.ask(confirmed)
     reads.confirm(reads.begin_round(), 100)
