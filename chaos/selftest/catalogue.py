@@ -17,6 +17,7 @@ from chaos.selftest import (
     ledger,
     pops,
     retention,
+    tenants,
     transactions,
     transfers,
 )
@@ -102,7 +103,7 @@ def _of_programs(bug: InjectedBug) -> Bug:
 
 OF_PROGRAMS: Final = tuple(
     bug
-    for module in (ledger, brokers, transactions, pops, deliveries, handlers, transfers, compaction, retention)
+    for module in (ledger, brokers, transactions, pops, deliveries, handlers, transfers, compaction, retention, tenants)
     for bug in module.INJECTED
 )
 BUGS: Final = {

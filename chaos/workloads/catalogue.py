@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
+from chaos.checkers.deadlines import Deadlines
 from chaos.checkers.delivery import Delivery, PopDelivery
 from chaos.checkers.due_times import DueTimesKept
 from chaos.checkers.hand_overs import OneWorkerPerQueue
@@ -18,7 +19,7 @@ from chaos.checkers.pop_visibility import PopVisibility
 from chaos.checkers.tasks import TasksAccounted
 from chaos.checkers.transactions import TransactionsSettled
 from chaos.checkers.verdict import Checker
-from chaos.workloads import compaction, held, mixed, mixed_members, offsets, ordered
+from chaos.workloads import compaction, held, mixed, mixed_members, neighbour, offsets, ordered
 from chaos.workloads.due_times import DueTimes
 from chaos.workloads.handlers import Handlers
 from chaos.workloads.orders import Orders
@@ -62,7 +63,8 @@ SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
         compaction.Compaction,
         (*(partial(Delivery, *each) for each in compaction.GROUPS.items()), partial(Kept, compaction.SHORTEN_S)),
     ),
+    neighbour.Neighbour.kind: (neighbour.Neighbour, (partial(Deadlines, neighbour.TOPIC),)),
     Handlers.kind: (Handlers, (Handled,)),
     Retention.kind: (Retention, (partial(TasksAccounted, TASKS),)),
 }
-"""The workloads of the simulator, which include four that cannot run on real processes."""
+"""The workloads of the simulator, which include five that cannot run on real processes."""

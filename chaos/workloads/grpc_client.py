@@ -130,10 +130,10 @@ class GrpcClient:
         with self._clock.move_on_after(timeout):
             connection = await self._connection_to(tuple(endpoints))
             received = await connection.call(self._headers(method, timeout), request.SerializeToString())
-            responses = []
+            responses, kind = [], pb.TelemetryCommand if method == "Telemetry" else getattr(pb, f"{method}Response")
             try:
                 while (message := take_message(received, RESPONSE_BYTES_MAX)) is not None:
-                    responses.append(getattr(pb, f"{method}Response").FromString(message))
+                    responses.append(kind.FromString(message))
             except BadMessage as error:
                 raise CallFailed(f"the response to {method} is invalid: {error}") from error
             if responses:

@@ -16,6 +16,7 @@ from attrs import Factory, define, frozen
 
 from broker.delay_levels import DELAYS_MS
 from broker.storage.records import UNIT
+from chaos.sim.full.tenant import OWN
 from chaos.sim.full.world import World
 from chaos.workloads.compaction import SCRATCH
 from chaos.workloads.retention import EVENTS
@@ -218,6 +219,7 @@ class Oracle:
         is_remade = topic in (self._names.remade, SCRATCH, EVENTS) or (
             topic.startswith("%RETRY%") and not {"delete", "rename", "replace"}.isdisjoint(self._world.plan.features)
         )
+        is_remade = is_remade or OWN in topic
         first = max_offset - len(units) // UNIT.size
         for number in range(len(units) // UNIT.size):
             unit = units[number * UNIT.size : (number + 1) * UNIT.size]

@@ -15,6 +15,7 @@ from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
+from chaos.workloads.neighbour import Neighbour
 from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
 from chaos.workloads.workload import OUTAGES
 from dledger.core.config import RaftConfig
@@ -51,7 +52,10 @@ COMPACTION_EVERY: Final = 10
 RETENTION: Final = retention.Retention.kind
 RETENTION_EVERY: Final = 10
 """One seed in this many runs the "retention" workload."""
-SUBJECTS: Final = (MIXED, HELD, HANDLERS, COMPACTION, RETENTION)
+TENANT: Final = Neighbour.kind
+TENANT_EVERY: Final = 50
+"""One seed in this many runs the careless tenant."""
+SUBJECTS: Final = (MIXED, HELD, HANDLERS, COMPACTION, RETENTION, TENANT)
 """The workloads that have seeds of their own."""
 DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
 """The names of the optional workloads that a cluster simulation picks from at random.
@@ -214,6 +218,21 @@ TRANSFERS: Final[Mapping[str, Any]] = {
 }
 """The simulation settings for planned transfers with no other fault, which one seed in `TRANSFERS_EVERY` runs."""
 
+CARELESS: Final[Mapping[str, Any]] = {
+    **TRANSFERS,
+    "kind": "cluster",
+    "segment_bytes": 4 << 20,
+    "latency": 0.0005,
+    "sync_seconds": 0.001,
+    "drift": 0.0,
+    "rate": 8.0,
+    "record_bytes_max": 64,
+    "fault_interval": 6.0,
+    "fault_seconds": 6.0,
+    "workloads": (TENANT,),
+}
+"""The simulation settings for the careless tenant. No fault may excuse a missed deadline."""
+
 ANY_LENGTH: Final = (0.3, 2.0, 5.0)
 DOWN_LENGTH: Final = (0.05, 0.5, 3.0)
 LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
@@ -370,6 +389,8 @@ def draw_plan(seed: int) -> FullPlan:
         return draw_sick(seed)
     if seed % TRANSFERS_EVERY == 18:
         return evolve(draw_wide(seed), **TRANSFERS)
+    if seed % TENANT_EVERY == 30:
+        return evolve(evolve(draw_wide(seed), **CARELESS), workloads=(TENANT, stream(seed, TENANT).choice(DRAWN)))
     if seed % MIXED_EVERY == 2:
         return with_policies(draw_mixed(seed)) if seed % 2 else draw_mixed(seed)
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))

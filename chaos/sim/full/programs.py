@@ -59,7 +59,9 @@ async def connect(world: World, process: Process, namesrv: str, name: str = "") 
     if name:
         env = evolve(env, rng=lambda stream: process.env.rng(f"{name}/{stream}"))
     # No compression, so that messages have the size in the log that the plan specifies.
-    client = Client(env, [namesrv], client_id=None, producer_group="sim", log=log, compress=False)
+    client = Client(
+        env, [namesrv], client_id=None, producer_group="sim", log=log, compress=False, credentials=world.credentials
+    )
     async with background_nursery() as nursery:
         await nursery.start(client.run)
         yield client

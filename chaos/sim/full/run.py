@@ -13,7 +13,8 @@ from chaos.sim.full.cluster import ClusterSystem
 from chaos.sim.full.deletion_check import DELETED
 from chaos.sim.full.groups import GroupSystem
 from chaos.sim.full.phases import run_phases
-from chaos.sim.full.plan import NAME_LENGTH_MIN, FullPlan, draw_plan
+from chaos.sim.full.plan import NAME_LENGTH_MIN, TENANT, FullPlan, draw_plan
+from chaos.sim.full.tenant.system import TenantSystem
 from chaos.sim.full.transfers import TransferSystem
 from chaos.sim.full.world import World
 from chaos.sim.machines.clock import VirtualTime, collecting_later, probe_scheduler, run_virtually
@@ -55,6 +56,7 @@ TOTALS = (
     *DELETED.values(),
     "index_flips",
     "read_errors",
+    "careless_requests",
     "faults",
     *SIMULATED,
 )
@@ -100,7 +102,7 @@ def run_scenario(scenario: Scenario, *, keep_trace: bool = False, until: float |
     async def main(time: VirtualTime) -> None:
         nonlocal world, system
         world = World(plan, time, keep_trace=keep_trace)
-        system = _SYSTEMS[plan.kind](world)
+        system = TenantSystem(world) if TENANT in plan.workloads else _SYSTEMS[plan.kind](world)
         with world.checking_boundaries():
             await run_phases(world, system, scenario.faults, until)
 

@@ -73,6 +73,7 @@ class ServerSystem(RaftSystem):
             listen=(process.machine.host, NAMESRV_PORT),
             data_dir=f"/{NAME_SERVER}/data",
             log=self._world.logger(NAME_SERVER),
+            **self.security(NAME_SERVER),
         )
         self.name_server = NameServer(process.env, config)
         await self.name_server.run()
@@ -83,6 +84,10 @@ class ServerSystem(RaftSystem):
 
     def built(self, process: Process, node: BrokerNode) -> None:
         """Called after a broker is constructed and before it starts, so that subclasses can observe it."""
+
+    def security(self, name: str) -> dict[str, Any]:
+        """Return a server's settings for access control."""
+        return {}
 
     def broker_config(self, name: str, **settings: Any) -> BrokerConfig:
         address = (self._world.machines[name].host, BROKER_PORT)
@@ -96,6 +101,7 @@ class ServerSystem(RaftSystem):
             namesrv=(self.namesrv,),
             group=self.group_config(name, GROUP),
             data_dir=f"/{name}/data",
+            **self.security(name),
             **settings,
         )
 

@@ -26,6 +26,7 @@ from chaos.sim.machines.process import Process
 from chaos.sim.randomness import stream
 from dledger.group import RaftGroup
 from dledger.store.failure import FAILED_FILE
+from quorate import Credentials
 from quorate.runtime.boundaries import CONNECTION, REQUEST, TASK, leaves, observe_contained
 from quorate.runtime.logs import Logger
 
@@ -196,6 +197,8 @@ class World:
         self.machines: dict[str, Machine] = {}
         self.rng = stream(plan.seed, "world")
         self.delivered = 0
+        self.credentials: Credentials | None = None
+        """The keys of the usual client programs."""
 
     # Machines
 

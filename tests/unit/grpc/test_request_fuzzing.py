@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from google.protobuf.descriptor import FieldDescriptor
 
 from broker.peer_messages import GRPC_CALLS, GRPC_RESULTS
+from chaos.sim.full.tenant.requests import TEXTS, scramble
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from tests.support.broker.secured import G, T
@@ -25,46 +25,11 @@ from tests.support.grpc.rig import (
     send_request,
 )
 
-TEXTS = ("", " ", T, G, "broker-a", "*", "a > 1", "||", "\x00\x01\x02", "é" * 200, "%RETRY%x", "%DLQ%", "9" * 5000)
-NUMBERS = (0, 1, -1, 5, 32, 2**31 - 1, -(2**31))
-LONG_NUMBERS = (*NUMBERS, 2**63 - 1, -(2**63), 2**40)
-
-
-def scramble(message: Any, rng: random.Random) -> None:
-    """Give one field of the message, or of a message inside it, an extreme value."""
-    field = rng.choice(message.DESCRIPTOR.fields)
-    value = getattr(message, field.name)
-    is_repeated = hasattr(value, "append")  # protobuf 5 has no `field.is_repeated`
-    if rng.random() < 0.1:
-        message.ClearField(field.name)
-    elif field.message_type is not None and field.message_type.GetOptions().map_entry:
-        value[rng.choice(TEXTS)] = rng.choice(TEXTS)
-    elif field.message_type is not None and is_repeated:
-        scramble(rng.choice(value) if value and rng.random() < 0.9 else value.add(), rng)
-    elif field.message_type is not None:
-        scramble(value, rng)
-    elif field.type == FieldDescriptor.TYPE_STRING and not is_repeated:
-        at, digits = rng.randrange(len(value) + 1), rng.choice(("0", "7", "-", " ", "9" * 12))
-        setattr(message, field.name, rng.choice(TEXTS) if rng.random() < 0.5 else value[:at] + digits + value[at + 1 :])
-    else:
-        choices: dict[int, Any] = {
-            FieldDescriptor.TYPE_STRING: TEXTS,
-            FieldDescriptor.TYPE_BYTES: (b"", rng.randbytes(20)),
-            FieldDescriptor.TYPE_BOOL: (False, True),
-            FieldDescriptor.TYPE_ENUM: range(-1, 8),
-            FieldDescriptor.TYPE_INT64: LONG_NUMBERS,
-        }
-        chosen = rng.choice(choices.get(field.type, NUMBERS))
-        if is_repeated:
-            value.append(chosen)
-        else:
-            setattr(message, field.name, chosen)
-
 
 def corrupted(request: Any, rng: random.Random) -> bytes:
     copy = type(request).FromString(request.SerializeToString())
     for _ in range(rng.randint(1, 4)):
-        scramble(copy, rng)
+        scramble(copy, rng, (T, G, *TEXTS))
     data = bytearray(copy.SerializeToString())
     if data and rng.random() < 0.25:
         at = rng.randrange(len(data))
