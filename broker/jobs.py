@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -11,6 +10,7 @@ import trio
 from broker.errors import LogUnreadable
 from broker.loop import NodeLoop
 from broker.service import LOG_UNAVAILABLE, ErrorCode, Failure
+from broker.shares import Shares
 
 JOBS_MAX: Final = 256
 JOB_BYTES: Final = 256 * 1024
@@ -27,7 +27,7 @@ class Jobs:
         self._nursery: trio.Nursery | None = None
         self._limit = limit
         self.running = 0
-        self._by_user: Counter[str] = Counter()
+        self._shares = Shares()
 
     def attach(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
@@ -44,13 +44,15 @@ class Jobs:
         """Start `job` in the background. Return False if too many jobs are running or the node is not running.
 
         If the job raises an unexpected exception, `on_error` is called with a failure. The exception is logged together
-        with `peer` (the client's address) and `code` (the request code). A `user` gets half of what the others leave.
+        with `peer` (the client's address) and `code` (the request code). Jobs with a `user` share half the limit.
         """
-        if self._nursery is None or self.running + self._by_user[user] >= self._limit:
+        if self._nursery is None or self.running >= self._limit:
+            return False
+        if user and not self._shares.room(user, self._limit // 2):
             return False
         weight = 1 + nbytes // JOB_BYTES
         self._nursery.start_soon(self._run, job, on_error, peer, code, weight, user)
-        self._by_user += Counter({user: weight} if user else {})
+        self._shares.add(user, weight if user else 0)
         self.running += weight
         return True
 
@@ -71,5 +73,5 @@ class Jobs:
                     on_error(LOG_UNAVAILABLE)
         finally:
             self.running -= weight
-            self._by_user -= Counter({user: weight})
+            self._shares.add(user, -weight if user else 0)
         self._loop.flush_responses()

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from broker.service import LOG_FAILURES, Callback, Caller, Done, ErrorCode, Failure
+from broker.shares import user_of
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.fast_responses import format_success_responses
@@ -205,5 +206,5 @@ def start_job(
         conn.peer_text,
         request.code,
         len(request.body),
-        conn.principal.user if conn.principal else "",
+        user_of(conn.principal),
     )

@@ -8,7 +8,6 @@ from typing import Any
 
 from broker import turns
 from broker.monitoring.group_reports import GroupReporter
-from broker.pop.owners import OwnerService
 from broker.pop.revive import PopReviver
 from broker.produce import reappend
 from broker.state.locks import QueueLocks
@@ -50,16 +49,10 @@ def empty_locks_scan(patch: Any) -> None:
     reword(patch, QueueLocks, "release_expired", ("takewhile", "filter"))
 
 
-def rights_checked_for_each_lock(patch: Any) -> None:
-    """Injected bug: After an election, an owner's rights on a topic are checked once for each locked queue."""
-    reword(patch, OwnerService, "_release_denied", ("*key[:2]): None", "*key): None"), ("(*each)", "(*each[:3])"))
-
-
 INJECTED = (
     InjectedBug(delivery_count_overflows, 0, "failed to handle a task", CARELESS),
     InjectedBug(redeliveries_fail_together, 0, "deadlines: the redelivery", CARELESS),
     InjectedBug(report_shows_denied_keys, 0, "reads a denied topic", CARELESS),
     InjectedBug(bursts_served_at_once, 2, "operations in one pass", CARELESS),
     InjectedBug(empty_locks_scan, 6, "release_expired", CARELESS),
-    InjectedBug(rights_checked_for_each_lock, 6, "_release_denied", CARELESS),
 )

@@ -70,6 +70,7 @@ BROKER_LAYERS: tuple[tuple[str, ...], ...] = (
         "peer_versions",
         "token_buckets",
     ),
+    ("turns",),
     ("settings", "counters", "loop"),
     ("jobs", "storage"),
     ("state", "sql92", "grpc_loader"),

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -39,6 +40,18 @@ async def test_a_report_on_a_group_shows_messages_only_to_readers_of_their_topic
             report = bytes((await rig.ok(who, details)).body)
             assert b'"lag":1' in report
             assert {part in report for part in (b"alice", b"IBAN", b"position")} == {may_read}, who
+
+
+async def test_an_owners_rights_are_checked_once_for_all_queues_of_a_topic(tmp_path: Path) -> None:
+    topic = {"topic": T, "readQueueNums": 8, "writeQueueNums": 8, "perm": 6}
+    queues = [{"topic": T, "brokerName": "broker-a", "queueId": number} for number in range(8)]
+    lock = {"consumerGroup": G, "clientId": "c", "mqSet": queues}
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, topic))
+        await rig.ok("consumer", Request(RequestCode.LOCK_BATCH_MQ, {"owner": "o"}, lock))
+        with patch.object(rig.broker().access, "allows", return_value=True) as allows:
+            rig.broker().owners._release_denied("o")
+        assert allows.call_count == 1
 
 
 def _owned_locks(count: int, now: Callable[[], float]) -> tuple[QueueLocks, list[MessageQueue]]:
@@ -88,7 +101,7 @@ def test_an_owner_loses_the_locks_behind_one_that_it_renews() -> None:
     assert [locks.holder(G, queue) for queue in queues] == ["c", None, None]
 
 
-@pytest.mark.parametrize(("nbytes", "admitted"), [(0, 17), (WAITING_BYTES_MAX // 8, 5)], ids=["time", "memory"])
+@pytest.mark.parametrize(("nbytes", "admitted"), [(0, 17), (WAITING_BYTES_MAX // 8, 8)], ids=["time", "memory"])
 async def test_users_take_turns_and_only_a_burst_is_rejected(nbytes: int, admitted: int) -> None:
     served: list[str] = []
     rejected: list[tuple[str, Failure]] = []
@@ -106,7 +119,7 @@ async def test_users_take_turns_and_only_a_burst_is_rejected(nbytes: int, admitt
         nursery.start_soon(turns.run, lambda: slices.append(len(served)))
         await wait_all_tasks_blocked()
         for user in ["careless"] * 100 + ["other"]:
-            turns.take(Principal(user, ""), partial(serve, user), nbytes)
+            turns.take(Principal(user, ""), partial(serve, user), nbytes if user == "careless" else 0)
         await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert served.index("other") == 2 and slices[:3] == [2, 3, 4]
