@@ -53,6 +53,7 @@ ARROWS: dict[str, frozenset[str]] = {
     "chaos.pytest_plugin": frozenset({"quorate.testing_chaos"}),
     "chaos": frozenset({"quorate", "quorate.cluster", "quorate.grpc", "quorate.remoting", "quorate.runtime"}),
     "chaos.sim": frozenset({"quorate", "quorate.cluster", "quorate.runtime", "dledger", "broker", "namesrv"}),
+    "chaos.sim.full.tenant": frozenset({"quorate", "quorate.access", "quorate.remoting", "quorate.runtime", "broker"}),
     "chaos.selftest": frozenset({"quorate", "quorate.remoting", "quorate.runtime", "dledger", "broker"}),
     "quorate.cli": frozenset(LAYERS),
     "quorate.__main__": frozenset({"quorate.cli", "quorate.runtime"}),

@@ -32,7 +32,7 @@ KEYS: Final = Credentials(access_key=OWN, secret_key=SECRET_KEY)
 PATIENCE_S: Final = 0.05
 BURST_PATIENCE_S: Final = 1.0
 BURST_MAX: Final = 2_000
-FILLED_GROUPS: Final = 12
+FILLED_GROUPS: Final = 24
 LARGE: Final = {"topic|topiclist|(consumer)?group|groupname": f"{OWN}-large", "(read|write)queuenums": ITEMS}
 """A second topic and group, whose many queues fill tables and make reports long."""
 PROPERTIES: Final = (

@@ -20,7 +20,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.fast_headers import SendHeader, ShortSendHeader
 from quorate.remoting.message_codec import encode_batch_item
 
-ITEMS: Final = 1_024
+ITEMS: Final = 512
 """The length of a long list, and the number of queues in the tenant's large topic."""
 TEXTS: Final = ("", " ", GROUP, "*", "a > 1", "||", "\x00\x01\x02", "é" * 200, "%RETRY%x", "%DLQ%", "9" * 5000)
 NUMBERS: Final = (0, 1, -1, 5, 32, 2**31 - 1, -(2**31))
