@@ -51,6 +51,7 @@ PURGED_BEFORE_SINCE: Final = 8  # the table of the times before which work queue
 KEEP_NEEDED_SINCE: Final = 8  # the `keep_needed` operation
 UNSEEN_RESETS_SINCE: Final = 8  # the table of the offset resets that no consumer has seen
 GONE_OWNERS_SINCE: Final = 8  # the mark on a queue lock whose owner has gone
+LOCK_FENCES_SINCE: Final = 8  # the session and the epoch of a queue lock
 
 
 def upgrade_problem(raft: RaftGroup, version: int, action: str) -> str | None:

@@ -11,13 +11,13 @@ from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_client_
 from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
 from broker.consume.subscribers import Subscribers
-from broker.peer_versions import WINDOWS_SINCE
+from broker.peer_versions import LOCK_FENCES_SINCE, WINDOWS_SINCE
 from broker.service import OUTCOME_UNKNOWN, Callback, Caller, Done, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
-from broker.state.locks import Holder
+from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
 from quorate._limits import OWNER_TOKEN_CHARS, REQUEST_LOCKS
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -150,7 +150,9 @@ class GroupService:
                 if not access.is_user(member.principal):
                     clients.unregister(member.conn, member.client_id, name, "")
 
-    def unregister(self, caller: Caller, client_id: str, producer_group: str, consumer_group: str) -> None:
+    def unregister(
+        self, caller: Caller, client_id: str, producer_group: str, consumer_group: str, fence: Fence = NO_FENCE
+    ) -> None:
         """Remove a client from the named groups, and release its locks. Either name may be empty."""
         self.clients.unregister(caller, client_id, producer_group, consumer_group)
         if consumer_group:
@@ -159,7 +161,9 @@ class GroupService:
             # Queue behind the client's earlier lock requests, which wait for leader confirmation.
             principal, unlock = caller.principal, self._state.locks.unlock_all
             turns = self._state.turns
-            self._state.raft.read_index(lambda _: turns.take(principal, lambda _: unlock(consumer_group, client_id)))
+            self._state.raft.read_index(
+                lambda _: turns.take(principal, lambda _: unlock(consumer_group, client_id, fence))
+            )
 
     def may_notify(self, group: ConsumerGroup) -> bool:
         """Return whether the group's members share its queues, and the settings allow telling them to rebalance."""
@@ -191,7 +195,13 @@ class GroupService:
     # -------------------------------------------------------------------------------------------------- queue locks
 
     def lock(
-        self, caller: Caller, group: str, holder: Holder, queues: Sequence[MessageQueue], done: Callback[Locks]
+        self,
+        caller: Caller,
+        group: str,
+        holder: Holder,
+        queues: Sequence[MessageQueue],
+        done: Callback[Locks],
+        fence: Fence = NO_FENCE,
     ) -> None:
         """Acquire or renew queue locks for ordered consumption. Queues that do not exist are not locked.
 
@@ -201,6 +211,7 @@ class GroupService:
         client_id = holder.client_id
         failure = _validate_locks(group, client_id, queues)
         problem = validate_client_id(client_id) or validate_size("the owner", len(holder.owner), OWNER_TOKEN_CHARS)
+        problem = problem or validate_size("the lock session", len(fence.session), OWNER_TOKEN_CHARS)
         if failure is None and problem is not None:
             failure = Failure(ErrorCode.INVALID_ARGUMENT, problem)  # an earlier release's longer id may still unlock
         if failure is not None:
@@ -225,15 +236,25 @@ class GroupService:
             if holder.owner and not self._state.raft.older_members(WINDOWS_SINCE)
             else ()
         )
-        self._state.locks.lock(group, client_id, wanted, logged, *owner)
+        if not fence.session or self._state.raft.older_members(LOCK_FENCES_SINCE):
+            fence = NO_FENCE
+        self._state.locks.lock(group, client_id, wanted, logged, *owner, fence=fence)
 
-    def unlock(self, caller: Caller, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done) -> None:
+    def unlock(
+        self,
+        caller: Caller,
+        group: str,
+        client_id: str,
+        queues: Sequence[MessageQueue],
+        done: Done,
+        fence: Fence = NO_FENCE,
+    ) -> None:
         """Release the client's own locks on these queues."""
         failure = _validate_locks(group, client_id, queues)
         if failure is not None:
             done(failure)
         else:
-            self._state.locks.unlock(group, client_id, queues, lambda failed: done(failed and OUTCOME_UNKNOWN))
+            self._state.locks.unlock(group, client_id, queues, lambda failed: done(failed and OUTCOME_UNKNOWN), fence)
 
 
 def group_not_found(name: str) -> Failure:

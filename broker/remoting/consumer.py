@@ -17,7 +17,7 @@ from broker.remoting.responses import (
     respond_with,
 )
 from broker.service import Caller, Failure
-from broker.state.locks import Holder
+from broker.state.locks import Fence, Holder
 from broker.state.pop_batches import QueueKey
 from quorate.remoting.bodies import (
     CheckClientRequestBody,
@@ -74,7 +74,9 @@ class ConsumerProcessor:
     def unregister(self, request: Command, conn: Client) -> bytes:
         ext = request.ext
         client_id = require(ext, "clientID", str)
-        self._groups.unregister(conn, client_id, ext.get("producerGroup") or "", ext.get("consumerGroup") or "")
+        self._groups.unregister(
+            conn, client_id, ext.get("producerGroup") or "", ext.get("consumerGroup") or "", _fence_of(request)
+        )
         return encode_response(request, ResponseCode.SUCCESS, {})
 
     def consumer_list(self, request: Command, conn: Client) -> bytes:
@@ -146,13 +148,17 @@ class ConsumerProcessor:
             return encode_response(request, ResponseCode.SUCCESS, body=body, remark=remark)
 
         done = respond_with(self._loop, request, conn, encode, {})
-        self._groups.lock(conn, data.consumer_group, holder, data.mq_set, done)
+        self._groups.lock(conn, data.consumer_group, holder, data.mq_set, done, _fence_of(request))
 
     def unlock(self, request: Command, conn: Client) -> None:
         """Handle UNLOCK_BATCH_MQ, which is often one-way."""
         data = decode_request(request.body, LockBatchRequestBody)
         done = respond_when_logged(self._loop, request, conn)
-        self._groups.unlock(conn, data.consumer_group, data.client_id, data.mq_set, done)
+        self._groups.unlock(conn, data.consumer_group, data.client_id, data.mq_set, done, _fence_of(request))
+
+
+def _fence_of(request: Command) -> Fence:
+    return Fence(request.ext.get("lockSession") or "", optional(request.ext, "lockEpoch", int, 0))
 
 
 def _queue_of(request: Command) -> QueueKey:

@@ -35,6 +35,18 @@ A client relies on its lock for 30 s after a renewal. The extra 5 s allow for a 
 ProposeLocks = Callable[[list[LockRow], Done], None]
 
 
+class Fence(NamedTuple):
+    """Orders a client's requests, which may overtake each other on different connections. Stock clients send none."""
+
+    session: str = ""
+    """Tells apart the processes that have used one client id."""
+    epoch: int = 0
+    """The number of releases that the client has begun before this request."""
+
+
+NO_FENCE: Final = Fence()
+
+
 class Holder(NamedTuple):
     """The client that has a lock."""
 
@@ -48,11 +60,16 @@ class Holder(NamedTuple):
     """The principal whose rights the owner needs. Empty without access control."""
     is_gone: bool = False
     """Whether the owner has lost its last connection, and has not renewed the lock since."""
+    session: str = ""
+    epoch: int = 0
+    """The latest `Fence` under which the client has asked for the lock."""
 
     @property
     def fields(self) -> list[Any]:
         """The holder's part of a row. It omits unused fields, which earlier releases cannot read."""
-        return list(self if self.is_gone else self[:-1]) if self.owner else [self.client_id]
+        if self.session:
+            return list(self)
+        return list(self[:6] if self.is_gone else self[:5]) if self.owner else [self.client_id]
 
 
 def _labels(key: LockKey, holder: Holder) -> tuple[tuple[str, ...], ...]:
@@ -86,6 +103,7 @@ class QueueLocks:
         queues: Sequence[MessageQueue],
         done: Callback[list[MessageQueue]],
         *owner_fields: Any,
+        fence: Fence = NO_FENCE,
     ) -> None:
         """Acquire or renew locks, on the leader only. `done` gets the queues that the client now holds, or a Failure.
 
@@ -93,7 +111,7 @@ class QueueLocks:
         further fields of a `Holder`.
         """
         now = self._monotonic()
-        asking = Holder(client_id, *owner_fields)
+        asking = Holder(client_id, *owner_fields)._replace(session=fence.session, epoch=fence.epoch)
         until = now + (OWNED_LOCK_S if asking.owner else self._lease_s)
         granted: list[MessageQueue] = []
         changes: list[LockRow] = []
@@ -104,9 +122,11 @@ class QueueLocks:
                 self._leases[key] = until
                 if key in self.owned.get(asking.owner, ()):
                     self.owned[asking.owner].move_to_end(key)
-                if holder.is_gone or self._holders.is_pending(key):
+                epoch = max(holder.epoch, fence.epoch) if holder.session == fence.session else fence.epoch
+                is_newer = (fence.session, epoch) != (holder.session, holder.epoch)
+                if holder.is_gone or self._holders.is_pending(key) or is_newer:
                     # The next leader might not honour this renewal. Log it, so that the response waits for the commit.
-                    changes.append([*key, *asking.fields])
+                    changes.append([*key, *asking._replace(epoch=epoch).fields])
             elif holder is None or (not holder.owner and self._is_free_for(client_id, key, holder, now)):
                 changes.append([*key, *asking.fields])
             else:
@@ -156,29 +176,42 @@ class QueueLocks:
         """Return whether an owner has locks, and all of them say that it has gone."""
         return owner in self.owned and all(holder.is_gone for holder in self.owned[owner].values())
 
-    def unlock(self, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done) -> None:
+    def unlock(
+        self, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done, fence: Fence = NO_FENCE
+    ) -> None:
         """Release those of `queues` that the client holds. `done` is called after the commit."""
         changes: list[LockRow] = []
         for queue in queues:
             key = (group, queue.topic, queue.queue_id)
             # An uncommitted unlock is logged again, so that the response waits for the commit.
-            if self.is_holder(key, client_id) or self._holders.is_being_deleted(key):
+            if self._may_unlock(key, client_id, fence) or self._holders.is_being_deleted(key):
                 changes.append([*key, None])
         if not changes:
             done(None)
             return
         self._propose(changes, done)
 
-    def unlock_all(self, group: str, client_id: str) -> None:
+    def unlock_all(self, group: str, client_id: str, fence: Fence = NO_FENCE) -> None:
         """Release all locks of a client that leaves its consumer group. Has an effect only on the leader.
 
         The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
         client can omit a queue from it.
         """
         locked = dict.fromkeys([*self._keys.get(("client", group, client_id), ()), *self._holders.pending_keys()])
-        changes: list[LockRow] = [[*key, None] for key in locked if key[0] == group and self.is_holder(key, client_id)]
+        changes: list[LockRow] = [
+            [*key, None] for key in locked if key[0] == group and self._may_unlock(key, client_id, fence)
+        ]
         if changes:
             self._propose(changes, ignore_result)
+
+    def _may_unlock(self, key: LockKey, client_id: str, fence: Fence) -> bool:
+        """Return whether the client has the lock, and has not asked for it again since it sent this release."""
+        holder = self._holders.get_pending(key)
+        if holder is None or holder.client_id != client_id:
+            return False
+        return not (fence.session and holder.session) or (
+            fence.session == holder.session and fence.epoch >= holder.epoch
+        )
 
     def is_holder(self, key: LockKey, client_id: str) -> bool:
         """Return whether the client has the lock once the log is committed, even if the lease is over."""

@@ -238,9 +238,10 @@ class Member(ABC):
     ) -> dict[MessageQueue, float]:
         """Send LOCK_BATCH_MQ with the header `fields` to the Raft group of the queue `via`."""
         until, body = self._clock.monotonic() + valid_s, self._lock_body(queues)
+        fence = self._client.lock_fence(is_release=False)
         try:
             response = await self._client.call_group(
-                via.broker_name, via.topic, RequestCode.LOCK_BATCH_MQ, fields, body
+                via.broker_name, via.topic, RequestCode.LOCK_BATCH_MQ, {**fields, **fence}, body
             )
             return dict.fromkeys(decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set, until)
         except (RequestRefused, Unavailable, BodyError) as error:
@@ -253,9 +254,11 @@ class Member(ABC):
 
     async def _unlock(self, queues: list[MessageQueue]) -> None:
         async def send_to(name: str, held: list[MessageQueue]) -> None:
-            body = self._lock_body(held)
+            fence, body = self._client.lock_fence(is_release=True), self._lock_body(held)
             try:
-                await self._client.call_group(name, held[0].topic, RequestCode.UNLOCK_BATCH_MQ, None, body, timeout=1.0)
+                await self._client.call_group(
+                    name, held[0].topic, RequestCode.UNLOCK_BATCH_MQ, fence, body, timeout=1.0
+                )
             except (RequestRefused, Unavailable) as error:
                 self._client.log.debug("locks not released", broker=name, reason=str(error))
 
@@ -302,7 +305,7 @@ class Member(ABC):
         addresses = [
             address for address in client.remoting.connected_addresses() if address in client.routes.broker_addresses()
         ]
-        fields = {"clientID": client.client_id, "consumerGroup": self.group}
+        fields = {"clientID": client.client_id, "consumerGroup": self.group, **client.lock_fence(is_release=True)}
 
         async def send_to(address: str) -> None:
             request = client.remoting.request(RequestCode.UNREGISTER_CLIENT, fields)

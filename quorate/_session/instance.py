@@ -86,6 +86,7 @@ class ClientInstance:
         self.rng = env.rng("quorate.client")
         self._salt = env.ids.salt(8)
         self.client_id = client_id or f"{env.ids.host}@{env.ids.pid}#{self._salt.hex()}"
+        self._lock_epoch = 0
         self.producer_group = producer_group
         self.compress = compress
         self.shutdown = Shutdown(env.clock, shutdown_timeout)
@@ -222,6 +223,12 @@ class ClientInstance:
                     await self.routes.refresh(topic)
                 except (NoRoute, RequestRefused) as error:
                     problems.append(str(error))
+
+    def lock_fence(self, *, is_release: bool) -> dict[str, object]:
+        """Return the header fields that keep a late release of queue locks from undoing a later request for them."""
+        fields = {"lockSession": self._salt.hex(), "lockEpoch": self._lock_epoch}
+        self._lock_epoch += is_release
+        return fields
 
     def settle_route(self, topic: str) -> None:
         """Refresh the topic's route in the background until every Raft group has a leader again."""
