@@ -27,9 +27,6 @@ class RequestModes:
         """Return the group's POP settings for the topic, or None if it pulls."""
         return self._modes.get((topic, group))
 
-    def all(self) -> dict[tuple[str, str], PopMode]:
-        return dict(sorted(self._modes.items()))
-
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change this table, by operation name.
 

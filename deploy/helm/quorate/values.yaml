@@ -26,8 +26,9 @@ brokers:
     size: 20Gi
     # The default is the cluster's default storage class.
     className: ""
+  # Enough memory for every table at its default limit. docs/guides/sizing.md has the formula.
   resources:
-    requests: {cpu: "1", memory: 1Gi}
+    requests: {cpu: "1", memory: 3Gi}
   # A stopping broker waits for its clients and for the quorum. This must be longer than that wait.
   terminationGracePeriodSeconds: 90
 
@@ -37,7 +38,7 @@ nameServers:
     size: 1Gi
     className: ""
   resources:
-    requests: {cpu: 100m, memory: 128Mi}
+    requests: {cpu: 100m, memory: 384Mi}
 
 groupAddress:
   # haproxy: each group's Service leads to HAProxy pods, which prefer the leader and fall back to any member.

@@ -111,3 +111,19 @@ async def test_parked_sends_leave_a_share(tmp_path: Path) -> None:
         await wait_until(lambda: any(responses))
         assert [each.code for one in responses for each in one] == [ResponseCode.SYSTEM_BUSY]
         assert (await rig.ask("topic-owner", send(f"{T}-new"))).code == ResponseCode.SERVICE_NOT_AVAILABLE
+
+
+async def test_windows_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def commit(user: str, topic: str, group: str, rows: int) -> str:
+        queue = {"topic": topic, "brokerName": "broker-a", "queueId": 0}
+        lock = {"consumerGroup": group, "clientId": user, "mqSet": [queue]}
+        ext = {**queue, "consumerGroup": group, "clientID": user, "writer": "w", "startOffset": 0, "serial": rows}
+        await rig.ok(user, Request(RequestCode.LOCK_BATCH_MQ, body=lock))
+        await rig.ok(user, Request(RequestCode.OPEN_WINDOW, ext))
+        window = {"end": 0, "retries": [[offset, 1, 0] for offset in range(rows)]}
+        return (await rig.ok(user, Request(RequestCode.COMMIT_WINDOW, ext, window))).ext["outcome"]
+
+    monkeypatch.setattr("broker.consume.windows.WINDOW_ROWS", LIMIT)
+    async with secured(tmp_path) as rig:
+        assert await commit("consumer", T, G, LIMIT) == await commit("other", U, H, 1) == "stored"
+        assert await commit("consumer", T, G, LIMIT + 1) == "offset only"

@@ -1,0 +1,315 @@
+"""Measures a broker whose tables are full: `uv run --frozen python -m benchmarks.full_tables [--scale 1]`.
+
+Requests fill one table after another to its default limit, in a broker process that is its Raft group's only member.
+Checkpoints and costly requests follow. For each step, the program prints the broker's memory, the longest pass of its
+event loop without garbage collections, and the longest collection, both in CPU time. It needs 2 GB of disk.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import json
+import multiprocessing
+import socket
+import tempfile
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from itertools import islice
+from multiprocessing.connection import Connection
+from typing import Any
+
+import trio
+
+from benchmarks.harness import kernel, wire
+from broker.config import BrokerConfig
+from broker.node import BrokerNode
+from dledger.config import GroupConfig
+from quorate import _limits
+from quorate.remoting.codes import HALF_TOPIC, TIMER_TOPIC
+from quorate.remoting.codes import RequestCode as Code
+from quorate.runtime import limits
+from quorate.runtime.clock import PlainTime
+from quorate.runtime.poller import start_poller
+from quorate.runtime.real import real_env
+
+ROWS = {
+    "queues": 40_000,
+    "locks": 32_768,
+    "window rows": _limits.WINDOW_ROWS,
+    "modes": _limits.REQUEST_MODES,
+    "pops": 200_000,
+    "transactions": 1_000_000,
+    "timers": 3_000_000,
+    "client bytes": _limits.CLIENT_TABLE_BYTES,
+    "polls": 2 * _limits.WAITING_POLLS,
+}
+"""The size of each table. Queues and locks have no limit."""
+HOUR_MS = 3_600_000
+OWNER = {"clientID": "10.0.0.1@12345#1234567890123", "invisibleTime": HOUR_MS}
+
+
+class Holds(trio.abc.Instrument):
+    """Finds the longest pass of the event loop, and the longest garbage collection."""
+
+    def __init__(self) -> None:
+        self.pass_s = self.collection_s = self._collecting_since = 0.0
+        self._since = time.thread_time()
+
+    def after_io_wait(self, timeout: float = 0.0) -> None:
+        now = time.thread_time()
+        self.pass_s, self._since = max(self.pass_s, now - self._since), now
+
+    def collecting(self, phase: str, _info: object) -> None:
+        now = time.thread_time()
+        if phase == "stop":
+            self.collection_s = max(self.collection_s, now - self._collecting_since)
+            self._since += now - self._collecting_since
+        self._collecting_since = now
+
+
+def rows_of(node: BrokerNode) -> dict[str, int]:
+    broker, state = node.broker, node.broker.state
+    return {
+        "window rows": state.tables.windows.shares.total,
+        "modes": state.tables.request_modes.shares.total,
+        "pops": state.tables.pop.in_flight,
+        "transactions": state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0)),
+        "timers": state.queues.max_offset(TIMER_TOPIC, 0),
+        "client bytes": broker.clients.shares.total,
+        "polls": len(broker.long_poll) + len(broker.pop_waits),
+    }
+
+
+async def _serve(folder: str, pipe: Connection) -> None:
+    env, holds = real_env(monotonic=PlainTime.current_time), Holds()
+    start_poller(holds.after_io_wait)
+    trio.lowlevel.add_instrument(holds)
+    gc.callbacks.append(holds.collecting)
+    port, peer = await env.net.listen("127.0.0.1", 0), await env.net.listen("127.0.0.1", 0)
+    names: dict[str, Any] = {"cluster": "DefaultCluster", "node_id": "n0"}
+    group = GroupConfig(
+        **names, group="broker-a", peers={"n0": peer.address}, data_dir=f"{folder}/raft", format_if_empty=True
+    )
+    names |= {"broker_name": "broker-a", "broker_id": 0, "listen": port.address, "advertised": port.address}
+    config = BrokerConfig(**names, namesrv=(), group=group, data_dir=folder, client_expiry_s=3_600)
+    node = BrokerNode(env, config, listener=port, peer_listener=peer)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(node.run)
+        limits.freeze_gc()
+        pipe.send(port.address[1])
+        while True:
+            await trio.lowlevel.wait_readable(pipe.fileno())
+            if pipe.recv() == "checkpoint":
+                await node.broker.state.checkpoint()
+            holds.after_io_wait()
+            pipe.send(
+                {"pass_ms": round(holds.pass_s * 1e3), "gc_ms": round(holds.collection_s * 1e3), "rows": rows_of(node)}
+            )
+            holds.pass_s = holds.collection_s = 0.0
+
+
+def serve(folder: str, pipe: Connection) -> None:
+    """Run a broker, tuned as by `quorate serve`, that reports its figures through `pipe`."""
+    kernel.die_with_parent()
+    limits.keep_freed_memory()
+    limits.raise_gc_threshold()
+    trio.run(_serve, folder, pipe, clock=PlainTime())
+
+
+def frame(code: int, ext: Mapping[str, object], body: object = b"") -> bytes:
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return wire.encode_request(code, 1, {name: str(value) for name, value in ext.items()}, data)
+
+
+PING = frame(Code.GET_MAX_OFFSET, {"topic": "empty", "queueId": 0})
+
+
+def create(topic: str, queues: int = 1) -> bytes:
+    return frame(
+        Code.UPDATE_AND_CREATE_TOPIC, {"topic": topic, "readQueueNums": queues, "writeQueueNums": queues, "perm": 6}
+    )
+
+
+def send(topic: str, queue: int = 0, properties: str = "", body: bytes = b"x", **ext: object) -> bytes:
+    return frame(Code.SEND_MESSAGE_V2, {**wire.send_fields(topic, queue, properties, "broker-a"), **ext}, body)
+
+
+def unique_sends(properties: str, numbers: range, **ext: object) -> Iterator[bytes]:
+    before, after = send("orders", 0, wire.send_properties("?" * 32) + properties, b"x", **ext).split(b"?" * 32)
+    return (b"%b%032X%b" % (before, number, after) for number in numbers)
+
+
+def pop(topic: str, group: str, **ext: object) -> bytes:
+    return frame(Code.POP_MESSAGE, {"consumerGroup": group, "topic": topic, "maxMsgNums": 1, **OWNER, **ext})
+
+
+def lock(queues: range) -> bytes:
+    rows = [{"topic": "wide", "brokerName": "broker-a", "queueId": queue} for queue in queues]
+    return frame(Code.LOCK_BATCH_MQ, {}, {"consumerGroup": "keyed", "clientId": "client", "mqSet": rows})
+
+
+def heartbeat(number: int, topics: int) -> bytes:
+    rows = [{"topic": f"subscribed-{each:06}", "subString": "*"} for each in range(topics)]
+    consumers = [{"groupName": f"members-{number}", "subscriptionDataSet": rows}]
+    return frame(Code.HEART_BEAT, {}, {"clientID": "client", "consumerDataSet": consumers})
+
+
+def expect_successes(connection: socket.socket, count: int = 1) -> None:
+    """Read responses, and skip the broker's own requests."""
+    while count:
+        size = int.from_bytes(connection.recv(4, socket.MSG_WAITALL))
+        data = connection.recv(size, socket.MSG_WAITALL)
+        if not size or len(data) < size:
+            raise wire.WireError("the broker closed the connection")
+        if data[4:14] == b'{"code":0,' or (response := wire.decode_response(data)[1]).code == wire.SUCCESS:
+            count -= 1
+        elif response.code != Code.NOTIFY_CONSUMER_IDS_CHANGED:
+            raise wire.Rejected("a request", response)
+
+
+class Broker:
+    """The broker's process, and the connections to it."""
+
+    def __init__(self, pid: int, pipe: Connection, opened: ExitStack) -> None:
+        self.pid, self._pipe, self._opened = pid, pipe, opened
+        self._port = pipe.recv()
+        self._connection = self.connect()
+
+    def connect(self) -> socket.socket:
+        connection = self._opened.enter_context(wire.connect(f"127.0.0.1:{self._port}", 60.0))
+        connection.settimeout(None)  # MSG_WAITALL needs a blocking socket
+        return connection
+
+    def ask(self, frames: Iterable[bytes], at_once: int = 100) -> None:
+        remaining = iter(frames)
+        while batch := list(islice(remaining, at_once)):
+            self._connection.sendall(b"".join(batch))
+            expect_successes(self._connection, len(batch))
+
+    def report(self, step: str) -> dict[str, Any]:
+        """Return the figures since the last report. The step "checkpoint" first takes one."""
+        self._pipe.send(step)
+        return {"step": step, **self._pipe.recv(), "memory_mb": round(kernel.anonymous_megabytes(self.pid))}
+
+
+@contextmanager
+def running_broker() -> Iterator[Broker]:
+    with tempfile.TemporaryDirectory(prefix="quorate-bench-") as folder, ExitStack() as opened:
+        own, other = multiprocessing.Pipe()
+        process = multiprocessing.get_context("spawn").Process(target=serve, args=(folder, other))
+        process.start()
+        other.close()
+        opened.callback(process.join)
+        opened.callback(process.kill)
+        assert process.pid is not None
+        yield Broker(process.pid, own, opened)
+
+
+def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
+    """Fill the tables, and yield the name of each."""
+    broker.ask([create("wide", rows["queues"]), create("orders"), create("empty"), create("large")], 1)
+    broker.ask(send("wide", queue) for queue in range(rows["queues"]))
+    yield "queues"
+    broker.ask([frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, {"groupName": "keyed"})])
+    broker.ask((lock(range(rows["locks"])[at : at + 512]) for at in range(0, rows["locks"], 512)), 1)
+    yield "locks"
+    window = {"end": 1, "retries": [[1_000 + each, 1, HOUR_MS] for each in range(2_000)]}
+    for queue in range(rows["window rows"] // 2_000):
+        ext = {"consumerGroup": "keyed", "topic": "wide", "queueId": queue, "writer": "w", "clientID": "client"}
+        broker.ask([frame(Code.OPEN_WINDOW, {**ext, "startOffset": 0})])
+        broker.ask([frame(Code.COMMIT_WINDOW, {**ext, "serial": 1}, window)])
+    yield "window rows"
+    modes = ({"topic": "orders", "consumerGroup": f"group-{each}", "mode": "POP"} for each in range(rows["modes"]))
+    broker.ask(frame(Code.SET_MESSAGE_REQUEST_MODE, {}, mode) for mode in modes)
+    yield "modes"
+    broker.ask(unique_sends("", range(rows["pops"] // 4)))
+    for group in range(4):
+        broker.ask(
+            pop("orders", f"workers-{group}", owner=f"{group:032}", popSerial=at) for at in range(rows["pops"] // 4)
+        )
+    yield "pops"
+    half = "TRAN_MSG\x01true\x02PGROUP\x01bench\x02"
+    broker.ask(unique_sends(half, range(1 << 32, 2 << 32)[: rows["transactions"]], f=4), 500)
+    yield "transactions"
+    for delay_s in range(3_600, 3_600 + rows["timers"] // 1_000):
+        broker.ask(
+            unique_sends(f"TIMER_DELAY_SEC\x01{delay_s}\x02", range(delay_s << 32, (delay_s << 32) + 1_000)), 500
+        )
+    yield "timers"
+    topics = _limits.HEARTBEAT_SUBSCRIPTIONS
+    broker.ask((heartbeat(number, topics) for number in range(rows["client bytes"] // (322 * topics))), 1)
+    yield "client bytes"
+    # A pop waits only while another one may be in flight, so one group gives its place up.
+    broker.ask([frame(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": "workers-3", "cleanOffset": "true"})])
+    yield "deleting a group with its pops"
+    broker.ask(pop("orders", "workers-4", owner="4" * 32, popSerial=at) for at in range(rows["pops"] // 4 - 250))
+    pull = {**wire.pull_fields("empty", "keyed", 0, 0, 1), "sysFlag": 6, "suspendTimeoutMillis": 30_000}
+    for group in range(rows["polls"] // 2_000):
+        connection, polls = (
+            broker.connect(),
+            frame(Code.PULL_MESSAGE, pull) + pop("empty", f"idle-{group}", pollTime=30_000),
+        )
+        connection.sendall(polls * 1_000 + PING)
+        expect_successes(connection)
+        broker.ask([PING])  # an idle connection would be closed, and its members with it
+    yield "polls"
+    yield "checkpoint"
+
+
+def fan_out(broker: Broker) -> None:
+    """Deliver one message of 4 MiB to 200 waiting POP groups."""
+    connections = [broker.connect() for _ in range(200)]
+    for number, connection in enumerate(connections):
+        connection.sendall(pop("large", f"readers-{number}", pollTime=30_000))
+    broker.ask([send("large", body=bytes(4 << 20))])
+    with ThreadPoolExecutor(len(connections)) as readers:
+        list(readers.map(expect_successes, connections))
+
+
+def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
+    """Make the costly requests, and yield the name of each."""
+    time.sleep(32)
+    yield "expiry of the polls"
+    time.sleep(3)
+    yield "idle"
+    yield "checkpoint"
+    fan_out(broker)
+    yield "4 MiB to 200 groups"
+    owned = [["orders", 0, list(range(rows["pops"] // 4))]]
+    confirmation = {
+        "owner": "0" * 32,
+        "next_pop": rows["pops"],
+        "pending_pops": [],
+        "unreadable_pops": [],
+        "messages": owned,
+    }
+    for name, request in {
+        "largest lock request": lock(range(min(rows["locks"], _limits.REQUEST_LOCKS))),
+        "confirming a group's pops": frame(Code.CONFIRM_OWNED, {"consumerGroup": "workers-0"}, confirmation),
+        "a group's progress": frame(Code.GET_CONSUME_STATS, {"consumerGroup": "workers-0"}),
+        "first pop from all queues": pop("wide", "late", queueId=-1),
+        "deleting the topic of all pops and modes": frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
+    }.items():
+        broker.ask([request])
+        yield name
+
+
+def main() -> None:
+    """Run the benchmark, and print a line of JSON for each step."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--scale", type=float, default=1.0, help="the part of each limit to fill, from 0.02 on")
+    scale = parser.parse_args().scale
+    rows = {name: int(count * scale) for name, count in ROWS.items()}
+    kernel.exit_on_sigterm()
+    with running_broker() as broker:
+        for steps in (["start"], fill(broker, rows), strain(broker, rows)):
+            for step in steps:
+                report = broker.report(step)
+                print(json.dumps({**report, "rows": report["rows"].get(step)}), flush=True)
+
+
+if __name__ == "__main__":
+    main()
