@@ -50,6 +50,7 @@ class PullResult:
     min_offset: int
     max_offset: int
     suggested_broker_id: int = 0
+    reset_id: int | None = None
 
 
 def subscription_of(topic: str, expression: Filter, version: int) -> SubscriptionData:
@@ -73,6 +74,7 @@ async def pull_from(
     max_messages: int,
     suspend_s: float,
     commit_offset: int | None = None,
+    reset_id: int | None = None,
     inflates: bool = True,
 ) -> PullResult:
     """Send one pull request to the broker at `address`, which waits up to `suspend_s` seconds for messages.
@@ -102,6 +104,7 @@ async def pull_from(
             "subscription": subscription.sub_string,
             "subVersion": subscription.sub_version,
             "expressionType": subscription.expression_type,
+            "resetId": reset_id,
         },
     )
     response = await client.attempts.invoke(
@@ -127,6 +130,7 @@ async def pull_from(
         optional(ext, "minOffset", int, 0),
         optional(ext, "maxOffset", int, 0),
         optional(ext, "suggestWhichBrokerId", int, 0),
+        optional(ext, "resetId", int, reset_id),
     )
 
 
@@ -295,17 +299,21 @@ async def update_offset(
     *,
     timeout: float = 3.0,
     unless: Callable[[], bool] | None = None,
+    reset_id: int | None = None,
+    is_first: bool = False,
 ) -> bool:
     """Commit a consumer group's offset in `queue`.
 
     Returns False if the broker ignored the commit because an operator has reset the group's offset. `unless` is an
-    optional callback that stops the retries by returning True.
+    optional callback that stops the retries by returning True. Quorate also ignores the commit if `reset_id` is
+    outdated, or if it `is_first` and the group has an offset.
     """
+    fence = {"resetId": reset_id, "isFirst": is_first or None}
     response = await client.call_group(
         queue.broker_name,
         queue.topic,
         RequestCode.UPDATE_CONSUMER_OFFSET,
-        {"consumerGroup": group, "commitOffset": offset, **_queue_fields(queue)},
+        {"consumerGroup": group, "commitOffset": offset, **_queue_fields(queue), **fence},
         timeout=timeout,
         unless=unless,
     )

@@ -111,11 +111,14 @@ class LeaderChecks:
 
         def checked(move: Move | Failure | None) -> None:
             if isinstance(move, Move):  # the leader keeps a reset until it has seen the next pull
-                self._checked.discard(position[:3])
+                self.make_due(position[:3])
             done(move)
 
         self._forwarder.submit(_Check(caller, position, checked))
         return True
+
+    def make_due(self, key: tuple[str, str, int]) -> None:
+        self._checked.discard(key)
 
     def _serve(self, caller: ForwardedConnection, payload: Payload) -> None:
         try:

@@ -84,7 +84,7 @@ class PendingResets:
         self._told: dict[QueueKey, list[tuple[str, bool]]] = {}
         """The latest addresses whose pulls have been redirected, and whether those had waited."""
         self.count = 0
-        """The number of resets so far. When the number changes, cached pulls must be validated again."""
+        """Grows whenever an offset may have been reset. Cached pulls must then be validated again."""
         self.in_progress: Counter[tuple[str, str]] = Counter()
         """The number of unfinished resets and clones, by (group, topic). The group pops nothing there meanwhile."""
 
@@ -135,6 +135,7 @@ class PendingResets:
         """Drop all pending offset resets. Call this when the node loses leadership."""
         self._offsets.clear()
         self._told.clear()
+        self.count += 1  # another leader may reset offsets
 
 
 class OffsetService:
@@ -191,13 +192,25 @@ class OffsetService:
             if (offset := self._state.offsets.query(*key)) is not None:
                 self.resets.put(*key, offset)
 
-    def redirect(self, key: QueueKey, peer: str, offset: int, *, has_waited: bool) -> int | None:
+    def redirect(self, key: QueueKey, peer: str, offset: int, reset_id: int | None, *, has_waited: bool) -> int | None:
         """Like `PendingResets.redirect`, but keep later leaders from repeating a reset that has been seen."""
+        if reset_id is not None and key[:2] in self.resets.in_progress and self._state.offsets.has_unlogged(*key):
+            return None  # it learns of the reset with its id, or it would be moved twice
         was_pending = self.resets.get(*key) is not None
+        if reset_id and key in self._state.tables.unseen_resets.rows and not self.tasks.is_changing(key):
+            self.resets.take(*key)  # the caller has checked the id, which any node may have told
         reset = self.resets.redirect(key, peer, offset, has_waited=has_waited)
         if was_pending and reset is None and not self._state.raft.older_members(UNSEEN_RESETS_SINCE):
             self._state.proposer.propose_op(("resets_seen", [list(key)]), ignore_result)
         return reset
+
+    def has_missed_reset(self, key: QueueKey, reset_id: int | None) -> bool:
+        """Return whether a request is from before the queue's latest reset. Stock clients send no id."""
+        if reset_id is None:
+            return False
+        latest = self._state.tables.reset_ids.rows.get(key, reset_id)
+        # A higher id is from before a deletion or a restore, unless this node lags.
+        return reset_id != latest if self._state.raft.is_ready_leader else reset_id < latest
 
     def evict(self) -> None:
         """Forget the groups' latest pull offsets if they are too many. Call this periodically."""
@@ -257,14 +270,24 @@ class OffsetService:
         return None
 
     def commit(
-        self, caller: Caller, group: str, topic: str, queue_id: int, offset: int, done: Callback[bool] | None
+        self,
+        caller: Caller,
+        group: str,
+        topic: str,
+        queue_id: int,
+        offset: int,
+        done: Callback[bool] | None,
+        *,
+        reset_id: int | None = None,
+        is_first: bool = False,
     ) -> None:
         """Commit a consumer offset.
 
         `done` receives True once the offset is replicated, or False if the offset is outdated and was ignored. If
-        `done` is None, the offset is kept in memory until the next periodic write of offsets to the log.
+        `done` is None, the offset is kept in memory until the next periodic write of offsets to the log. An offset that
+        `is_first` replaces no other.
         """
-        state = self._state
+        state, key = self._state, (group, topic, queue_id)
         outcome: bool | Failure
         if state.groups.get_pending(group) is None:
             outcome = Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")
@@ -272,6 +295,10 @@ class OffsetService:
             outcome = Failure(ErrorCode.TOPIC_NOT_FOUND, f"Topic {topic} not exist!")
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
+        elif self.has_missed_reset(key, reset_id) or (
+            is_first and (state.offsets.query(*key), state.offsets.uncommitted(*key)) != (None, None)
+        ):
+            outcome = False
         else:
             outcome = self.update(caller, group, topic, queue_id, offset)
         if done is None:
@@ -525,6 +552,7 @@ class OffsetService:
 
         def logged(failure: Failure | None) -> None:
             if failure is None:
+                self.resets.count += 1
                 self._long_poll.wake_topic(topic)
             for *_, queue_id, _offset in rows:
                 if failure is None:

@@ -82,6 +82,8 @@ class PullRequest(Struct, gc=False):
     expression_type: str | None = None
     subscription_version: int = 0
     is_lite: bool = False
+    reset_id: int | None = None
+    """The id that the consumer got with its latest redirect, at first 0. See `ResetIds`."""
     has_reported_filter: bool = False
     """Whether `expression` was taken from a heartbeat, which a later one may replace while the pull waits."""
     has_unknown_tags: bool = False
@@ -115,6 +117,7 @@ class PullResult(Struct, gc=False):
     units: bytes = b""
     """For a zero-copy response, the ConsumeQueue entries that locate the messages in the log."""
     suggested_broker_id: int = 0
+    reset_id: int | None = None
 
 
 class Filtering(Enum):
@@ -222,6 +225,8 @@ class PullService:
             done(failure)
             return None
         key = request.group, request.topic, request.queue_id
+        if self._redirect_outdated(pull, key):
+            return None
         self._offsets.pulled[key] = request.offset
         filters, subscribers = None, self._groups.subscribers
         if request.has_subscription and self._takes_tasks(caller, request):
@@ -241,6 +246,16 @@ class PullService:
         if self._raft.is_ready_leader or not self._ask_leader(pull, filters):
             self._attempt(pull)
         return Filtering.TAGS if pull.sql92 is None else Filtering.SQL92
+
+    def _redirect_outdated(self, pull: _Pull, key: QueueKey) -> bool:
+        """If the pull is from before a reset, respond with the group's offset and the reset's id, and return True."""
+        if not self._offsets.has_missed_reset(key, pull.request.reset_id):
+            return False
+        stored, latest = self._state.offsets.query(*key), self._state.tables.reset_ids.rows[key]
+        offsets = pull.request.offset if stored is None else stored, *self._queues.offsets_of(*key[1:])
+        self._leader_checks.make_due(key)  # or the leader would repeat the reset after some messages
+        pull.done(PullResult(PullStatus.MOVED, "OFFSET_RESET", *offsets, reset_id=latest))
+        return True
 
     def _takes_tasks(self, caller: Caller, request: PullRequest) -> bool:
         """Return whether a pull reads a work queue for a consumer whose offsets the broker keeps."""
@@ -456,8 +471,10 @@ class PullService:
         request, offsets = pull.request, self._offsets
         group, topic, queue_id, offset = request.group, request.topic, request.queue_id, request.offset
         low, high = pull.low, pull.high = self._queues.offsets_of(topic, queue_id)
+        if self._redirect_outdated(pull, key := (group, topic, queue_id)):
+            return
         if offsets.resets and self._raft.is_ready_leader:
-            reset = offsets.redirect((group, topic, queue_id), pull.caller.peer_text, offset, has_waited=waited)
+            reset = offsets.redirect(key, pull.caller.peer_text, offset, request.reset_id, has_waited=waited)
             if reset is not None:
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", reset))
                 return

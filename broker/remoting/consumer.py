@@ -107,13 +107,14 @@ class ConsumerProcessor:
         """Handle UPDATE_CONSUMER_OFFSET. One-way updates are batched; others are written to the log at once."""
         ext = request.ext
         queue, offset = _queue_of(request), require(ext, "commitOffset", int)
+        reset_id, is_first = optional(ext, "resetId", int, None), optional(ext, "isFirst", bool, False)
 
         def encode(is_stored: bool) -> bytes:
             remark = None if is_stored else "Offset has been previously reset"
             return encode_response(request, ResponseCode.SUCCESS, {}, remark=remark)
 
         done = None if request.is_oneway else respond_with(self._loop, request, conn, encode, {})
-        self._offsets.commit(conn, *queue, offset, done)
+        self._offsets.commit(conn, *queue, offset, done, reset_id=reset_id, is_first=is_first)
 
     def open_window(self, request: Command, conn: Client) -> None:
         """Handle OPEN_WINDOW. The response body is the window."""

@@ -77,6 +77,7 @@ class PullProcessor:
             header.expression_type,
             header.sub_version,
             header.code == _LITE_PULL,
+            header.reset_id,
         )
         response = _Response(self._broker, conn, header.opaque)
         filtering = self._fetch(conn, request, response.send, response)
@@ -109,6 +110,9 @@ class _Response(Struct):
         if isinstance(result, Failure):
             ext = {"forbiddenType": _FORBIDDEN_TYPES[result.scope]} if isinstance(result, Forbidden) else {}
             conn.write(encode_response(opaque, RESPONSE_CODES[result.code], ext, remark=result.message))
+        elif result.reset_id is not None:
+            ext = {"nextBeginOffset": result.next_offset, "resetId": result.reset_id}
+            conn.write(encode_response(opaque, _CODES[result.status], ext, remark=result.reason))
         else:
             conn.write(
                 format_pull_response_head(

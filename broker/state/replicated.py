@@ -32,7 +32,7 @@ from broker.state.pop_batches import PopTable
 from broker.state.pop_leases import PopLeases
 from broker.state.pop_order import PopOrder
 from broker.state.request_modes import RequestModes
-from broker.state.resets import UnseenResets
+from broker.state.resets import ResetIds, UnseenResets
 from broker.state.retry_limits import PopRetryLimits
 from broker.state.table import Operation, ReplicatedTable, materialized, nothing
 from broker.state.task_readers import TaskReaders
@@ -127,6 +127,7 @@ class ReplicatedTables:
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
+        self.reset_ids = self.add("reset_ids", ResetIds())
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

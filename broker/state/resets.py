@@ -11,7 +11,7 @@ from broker.state.table import LazyRows, Operation
 
 
 class _ByQueue:
-    """Rows by (group, topic, queue id), which end with the queue's next pop at the latest."""
+    """Rows by (group, topic, queue id), which by default end with the queue's next pop at the latest."""
 
     def __init__(self) -> None:
         self.rows: dict[QueueKey, Any] = {}
@@ -36,9 +36,9 @@ class UnseenResets(_ByQueue):
     """The queues whose stored offset was reset, and whose consumers may still be at the former one."""
 
     def operations(self) -> dict[str, Operation]:
-        """["resets_unseen", queues] follows the "offsets" of a reset, and ["resets_seen", queues] a redirected pull."""
+        """["resets_unseen", queues, time] follows a reset's "offsets", and ["resets_seen", queues] a redirect."""
         return super().operations() | {
-            "resets_unseen": Operation(apply=lambda _term, queues: self._add(queues)),
+            "resets_unseen": Operation(apply=lambda _term, queues, _wall_ms: self._add(queues)),
             "resets_seen": Operation(apply=self._forget),
             "offsets": Operation(apply=self._forget),
         }
@@ -52,6 +52,26 @@ class UnseenResets(_ByQueue):
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.rows = {}
         self._add(snapshot or [])
+
+
+class ResetIds(_ByQueue):
+    """A growing id for each offset's latest reset. A consumer repeats it, which shows if its request is from before."""
+
+    rows: dict[QueueKey, int]
+
+    def operations(self) -> dict[str, Operation]:
+        deletions = {name: each for name, each in super().operations().items() if name in ("topic_del", "group_del")}
+        return deletions | {"resets_unseen": Operation(apply=self._advance, has_timestamp=True)}
+
+    def _advance(self, _term: int, queues: list[list[Any]], wall_ms: int) -> None:
+        # The time keeps an id from recurring after a deletion or a restore.
+        self.rows |= {key: max(self.rows.get(key, 0) + 1, wall_ms) for key in map(tuple, queues)}
+
+    def snapshot(self) -> LazyRows:
+        return LazyRows.of(self.rows, lambda key, reset_id: [*key, reset_id])
+
+    def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self.rows = {(row[0], row[1], row[2]): row[3] for row in snapshot or ()}
 
 
 class InterruptedPops(_ByQueue):

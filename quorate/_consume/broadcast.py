@@ -125,6 +125,7 @@ class BroadcastMember(PullMember):
         return self._offsets[queue] if queue in self._offsets else await self._first_offset(queue)
 
     def _new_puller(self, state: AssignedQueue) -> QueuePuller:
+        state.reset_id = None  # the group's offset is not this member's
         puller = cast(BroadcastPuller, super()._new_puller(state))
         puller.was_disconnected, puller.pulled_at = state.queue in self._bookmarks, self._clock.monotonic()
         puller.bookmark = self._bookmarks.setdefault(state.queue, Bookmark(self._clock.wall_ms() + 1))

@@ -210,8 +210,9 @@ class Member(ABC):
         offset = await self._first_offset(queue)
         if self._start == "last" and queue.topic != self.retry_topic:
             # Store it now, so that messages sent from now on are consumed even if this member crashes.
-            await update_offset(self._client, self.group, queue, offset)
-        return offset
+            is_stored = await update_offset(self._client, self.group, queue, offset, is_first=True)
+            stored = None if is_stored else await query_offset(self._client, self.group, queue)
+        return offset if stored is None else stored
 
     async def _first_offset(self, queue: MessageQueue) -> int:
         """Return the offset at which a group without a stored offset starts in the queue."""

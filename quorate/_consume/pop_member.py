@@ -357,7 +357,7 @@ class PopMember(Member):
                 for queue in locked:
                     if await query_offset(self._client, self.group, queue) is None:
                         offset = await self._first_offset(queue)
-                        await update_offset(self._client, self.group, queue, offset)
+                        await update_offset(self._client, self.group, queue, offset, is_first=True)
             finally:
                 with trio.CancelScope(shield=True), self._clock.move_on_after(UNLOCK_S):
                     await self._unlock(locked)

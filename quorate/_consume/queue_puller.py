@@ -173,6 +173,7 @@ class QueuePuller:
                 max_messages=1 if is_probe else min(self._wanted, CACHE_MESSAGES),
                 suspend_s=0.0 if is_probe else SUSPEND_S,
                 commit_offset=self._commit(state),
+                reset_id=state.reset_id,
             )
         except LeaderChanged as error:
             client.log.debug("pull abandoned after a leader change", queue=str(queue), reason=str(error))
@@ -202,6 +203,7 @@ class QueuePuller:
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
             state.jump(result.next_offset)
+            state.reset_id = result.reset_id
         elif not is_probe:
             # Larger pulls are cheaper per message while there is a backlog. RocketMQ's brokers return at most 32.
             # A response may be short despite a backlog, because brokers also limit its size in bytes.

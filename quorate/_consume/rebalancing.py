@@ -411,12 +411,18 @@ class PullMember(Member):
         return await query_offset(self._client, self.group, state.queue, timeout=timeout, is_held=True)
 
     async def _commit(self, state: AssignedQueue, window: Window, timeout: float) -> bool:
-        def is_unsure() -> bool:  # offsets have no fence, so a repeated request could overwrite another member's
+        def is_unsure() -> bool:  # only resets are fenced, so a repeated request could overwrite another member's
             self.detect_pause()
             return not state.is_sure
 
         return await update_offset(
-            self._client, self.group, state.queue, window.offset, timeout=timeout, unless=is_unsure
+            self._client,
+            self.group,
+            state.queue,
+            window.offset,
+            timeout=timeout,
+            unless=is_unsure,
+            reset_id=state.reset_id,
         )
 
     def _log_commit_failure(self, queue: MessageQueue, error: Exception) -> None:

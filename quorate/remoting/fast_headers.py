@@ -59,6 +59,7 @@ class PullHeader(msgspec.Struct, gc=False, kw_only=True, rename="camel"):
     sub_version: Int64 = 0
     expression_type: str | None = None
     max_msg_bytes: Int32 | None = None
+    reset_id: Int64 | None = None
     code: int = msgspec.field(name=" code", default=0)
     opaque: int = msgspec.field(name=" opaque", default=0)
     flag: int = msgspec.field(name=" flag", default=0)
@@ -157,6 +158,7 @@ _KINDS: Final[dict[Any, dict[str, Any]]] = {
     Int32: {"kind": int, "bits": 32},
     Int32 | None: {"kind": int, "bits": 32},
     Int64: {"kind": int, "bits": 64},
+    Int64 | None: {"kind": int, "bits": 64},
 }
 """Maps the type of a header field to the keyword arguments for parsing it with `headers.require` or `optional`."""
 _FIELDS: Final = {

@@ -15,7 +15,7 @@ from broker.consume import long_poll
 from broker.consume.filters import UNITS_SCANNED_MAX
 from broker.state.staging import Staging
 from quorate.access.config import AccessConfig, AccessMode
-from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.codes import PULL_COMMIT_OFFSET, PULL_SUBSCRIPTION, RequestCode, ResponseCode
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.message_codec import encode_batch_item
@@ -235,6 +235,29 @@ async def test_the_pull_after_a_redirect_ends_the_reset(tmp_path: Path, client: 
     rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"group": "CG", "topic": "T", "queueId": 0, "offset": 0})
     assert [remarks(client.pull(rig, [frame])) for _ in range(2)] == [["OFFSET_RESET"], ["FOUND"]]
     assert not rig.broker.offsets.resets
+
+
+async def test_a_cached_pull_from_before_a_reset_neither_ends_nor_undoes_it(tmp_path: Path, client: Client) -> None:
+    rig = mapped_rig(tmp_path)
+    rig.create_topic("T", 1)
+    rig.ask(RequestCode.SEND_MESSAGE_V2, rig.send_ext("T"), b"x")
+
+    def pull_thrice(**fields: int) -> list[str]:
+        frame = rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, **fields))
+        return [remark for _ in range(3) for remark in remarks(client.pull(rig, [frame]))]
+
+    late = {"resetId": 0, "sysFlag": PULL_SUBSCRIPTION | PULL_COMMIT_OFFSET, "commitOffset": 1}
+    pull_thrice(**late)
+    rig.group.commit()
+    assert pull_thrice(**late) == ["FOUND"] * 3
+    assert rig.broker.paths.pulls["immediate"] == 2
+    rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"group": "CG", "topic": "T", "queueId": 0, "offset": 0})
+    assert pull_thrice(**late) == ["OFFSET_RESET"] * 3
+    assert rig.broker.offsets.resets
+    assert pull_thrice(resetId=rig.state.tables.reset_ids.rows["CG", "T", 0]) == ["FOUND"] * 3
+    assert rig.broker.paths.pulls["immediate"] == 4
+    assert pull_thrice(**late) == ["OFFSET_RESET"] * 3
+    assert not rig.state.offsets.has_unlogged("CG", "T", 0)
 
 
 @pytest.mark.parametrize("way", ["socket", "tls", "waiting"])

@@ -1,4 +1,4 @@
-"""A release that a stalled connection delivers late ends no lock that its client has taken since."""
+"""A request that a stalled connection delivers late undoes nothing that has happened since."""
 
 from copy import copy
 from functools import partial
@@ -7,11 +7,14 @@ import pytest
 import trio
 
 import quorate
+from quorate._consume.keyed_member import KeyedMember
+from quorate.pull import update_offset
 from tests.support.client.events import BY_KEY, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
 ORDERLY = {"group": "g", "start": "first", "orderly": True}
+PLAIN = ORDERLY | {"orderly": False}
 
 
 def stall(client, address):
@@ -25,6 +28,18 @@ def stall(client, address):
         pipe.release()
 
     return deliver
+
+
+def stall_at_first_call(function, client, address):
+    """Return a replacement for `function`, and a list that gets the result of `stall`."""
+    deliveries = []
+
+    async def stalled(*arguments, **options):
+        if not deliveries:
+            deliveries.append(stall(client, address))
+        return await function(*arguments, **options)
+
+    return stalled, deliveries
 
 
 def only_if_alone(_client_id, queues, members):
@@ -54,3 +69,79 @@ async def test_a_late_unlock_frees_no_queue_that_its_client_has_locked_again(tmp
                 await wait_until(lambda: seen.count == 2, limit=30)
             inbox.stop()
     assert (seen.overlaps, seen.calls) == (0, ["a1", "a2"])
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+@pytest.mark.parametrize("mode", [BY_KEY, ORDERLY, PLAIN], ids=["by key", "orderly", "plain"])
+async def test_a_late_commit_does_not_undo_a_reset(tmp_path, mode, has_election):
+    seen = Seen()
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        async with client.subscribe("events", **mode) as inbox:
+            for _ in range(9):
+                await (await inbox.receive()).ack()
+            message = await inbox.receive()
+            deliver = stall(client, cluster.address(leader := await cluster.leader()))
+            message.ack()
+        await mq.admin.reset_offsets("g", "events", "earliest")
+        async with mq.subscribe("events", **mode, strategy=lambda _id, queues, _members: list(queues)) as inbox:
+            assert (await inbox.receive(timeout=60)).body == b"a0"
+            await trio.sleep(1)
+            if has_election:
+                await cluster.nodes[leader].group.transfer_and_wait(min(cluster.nodes.keys() - {leader}))
+            await trio.sleep(6)
+            deliver()
+            await trio.sleep(1)
+        async with worker(namesrv, seen.handle, mode):
+            await trio.sleep(10)
+    assert seen.count == 10
+
+
+async def test_a_late_start_offset_does_not_undo_a_reset(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        stalled, deliveries = stall_at_first_call(update_offset, client, cluster.address(await cluster.leader()))
+        monkeypatch.setattr("quorate._consume.member.update_offset", stalled)
+        async with client.subscribe("events", group="g", start="last"):
+            await wait_until(lambda: deliveries)
+        await mq.admin.reset_offsets("g", "events", "earliest")
+        async with mq.subscribe("events", **PLAIN, strategy=lambda _id, queues, _members: list(queues)) as inbox:
+            assert (await inbox.receive(timeout=60)).body == b"a0"
+            await trio.sleep(6)
+            deliveries[0]()
+            await trio.sleep(1)
+            reader = mq.pull_consumer("g")
+            assert await reader.query(*await reader.queues("events")) == 0
+
+
+async def test_a_late_opening_of_a_window_does_not_undo_a_reset(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        stalled, deliveries = stall_at_first_call(KeyedMember._open, client, cluster.address(await cluster.leader()))
+        monkeypatch.setattr(KeyedMember, "_open", stalled)
+        async with client.subscribe("events", **BY_KEY, max_buffered_bytes=1) as inbox:
+            for _ in range(3):
+                await (await inbox.receive(timeout=60)).ack()
+            message = await inbox.receive(timeout=60)
+            await trio.sleep(1)
+            await mq.admin.reset_offsets("g", "events", "earliest")
+            deliveries[0]()
+            await trio.sleep(6)
+            message.ack()
+            assert (await inbox.receive(timeout=60)).body == b"a0"
+
+
+async def test_a_late_lock_of_a_closed_subscription_does_not_replace_that_of_the_next(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 3)
+        async with client.subscribe("events", **BY_KEY) as inbox:
+            await (await inbox.receive()).ack()
+            deliver = stall(client, cluster.address(await cluster.leader()))
+            await trio.sleep(1.1)
+        async with client.subscribe("events", **ORDERLY, strategy=only_if_alone) as inbox:
+            await inbox.receive(timeout=60)
+            deliver()
+            async with worker(namesrv, seen.handle, ORDERLY | {"strategy": lambda _id, queues, _members: list(queues)}):
+                await trio.sleep(25)
+    assert not seen.calls
