@@ -64,10 +64,18 @@ class WindowService:
         return max(low, offset) if offset <= high else self._offsets.resume_offset(*key, low, high)
 
     def commit(
-        self, caller: Caller, key: QueueKey, writer: str, serial: int, window: Window, done: Callback[Outcome]
+        self,
+        caller: Caller,
+        key: QueueKey,
+        writer: str,
+        serial: int,
+        window: Window,
+        done: Callback[Outcome],
+        reset_id: int | None = None,
     ) -> None:
         """Store a window and its offset, unless `writer` has already committed a later one."""
-        row = self._table.committed(key)
+        # A late request may have opened the window for `writer` again after a reset.
+        row = None if self._offsets.has_missed_reset(key, reset_id) else self._table.committed(key)
         if (failure := self._validate(key, writer)) is not None:
             done(failure)
         elif row is None or row.writer != writer or window.end > self._state.queues.max_offset(*key[1:]):

@@ -46,6 +46,7 @@ class ConsumerProcessor:
         self._groups = broker.consumers
         self._offsets = broker.offsets
         self._windows = broker.windows
+        self._reset_ids = broker.state.tables.reset_ids
         self._lost_pulls = broker.lost_pulls
         broker.consumers.on_rebalance.append(_notify_rebalance)
 
@@ -120,9 +121,10 @@ class ConsumerProcessor:
         """Handle OPEN_WINDOW. The response body is the window."""
         ext = request.ext
         opening = require(ext, "clientID", str), require(ext, "writer", str), require(ext, "startOffset", int)
+        fence = {"resetId": self._reset_ids.rows.get(_queue_of(request), 0)}
 
         def encode(window: Window) -> bytes:
-            return encode_response(request, ResponseCode.SUCCESS, body=msgspec.json.encode(window))
+            return encode_response(request, ResponseCode.SUCCESS, fence, msgspec.json.encode(window))
 
         self._windows.open(conn, _queue_of(request), *opening, respond_with(self._loop, request, conn, encode, {}))
 
@@ -134,7 +136,8 @@ class ConsumerProcessor:
         def encode(outcome: str) -> bytes:
             return encode_response(request, ResponseCode.SUCCESS, {"outcome": outcome})
 
-        self._windows.commit(conn, _queue_of(request), *commit, respond_with(self._loop, request, conn, encode, {}))
+        reset_id, done = optional(ext, "resetId", int, None), respond_with(self._loop, request, conn, encode, {})
+        self._windows.commit(conn, _queue_of(request), *commit, done, reset_id)
 
     # -------------------------------------------------------------------------------------------------------- locks
 

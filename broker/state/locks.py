@@ -127,6 +127,8 @@ class QueueLocks:
                 if holder.is_gone or self._holders.is_pending(key) or is_newer:
                     # The next leader might not honour this renewal. Log it, so that the response waits for the commit.
                     changes.append([*key, *asking._replace(epoch=epoch).fields])
+            elif holder is not None and holder.session == fence.session and fence.epoch < holder.epoch:
+                continue  # a late request of a subscription that the client has closed
             elif holder is None or (not holder.owner and self._is_free_for(client_id, key, holder, now)):
                 changes.append([*key, *asking.fields])
             else:

@@ -18,6 +18,7 @@ from quorate.rebalance import Strategy
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.fastjson import DECODE_ERRORS
+from quorate.remoting.headers import optional
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.windows import TEXT_CHARS, Window
 
@@ -83,6 +84,7 @@ class KeyedMember(PullMember):
         if response.code != ResponseCode.SUCCESS:
             self._warn_offsets_only(state.queue, "they are Apache's, or older than Quorate 0.6.0")
             return await super()._open(state, timeout)
+        state.reset_id = optional(response.ext, "resetId", int, None)
         try:
             return OpenWindow(msgspec.json.decode(response.body, type=Window), writer)
         except DECODE_ERRORS as error:
@@ -92,8 +94,10 @@ class KeyedMember(PullMember):
         if state.writer is None:
             return await super()._commit(state, window, timeout)
         self._serial += 1
-        fields, body = {"writer": state.writer, "serial": self._serial}, msgspec.json.encode(window)
-        response = await self._call(RequestCode.COMMIT_WINDOW, state.queue, fields, body, timeout)
+        fields = {"writer": state.writer, "serial": self._serial, "resetId": state.reset_id}
+        response = await self._call(
+            RequestCode.COMMIT_WINDOW, state.queue, fields, msgspec.json.encode(window), timeout
+        )
         outcome = response.ext.get("outcome", "ignored")
         if outcome == "offset only":
             self._warn_offsets_only(state.queue, "their table of windows is full")
