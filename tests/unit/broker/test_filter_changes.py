@@ -471,8 +471,8 @@ async def test_a_task_that_is_dropped_within_a_window_is_not_credited_to_a_later
         await declare(mq, 0, WORK, "g")
         await send_tagged(mq, "video", "mail")
         windows, key = cluster.nodes["n0"].broker.windows, ("g", "jobs", 0)
-        windows._log(key, "writer", 1, Window(2, [0]), Mock())
+        windows._log(Mock(principal=None), key, "writer", 1, Window(2, [0]), Mock())
         for tags in ("mail", "mail || video"):
             await mq.pull_consumer("g").pull(queue(0), 0, filter=tags)
-        windows.commit(Mock(), key, "writer", 2, Window(2), Mock())
+        windows.commit(Mock(principal=None), key, "writer", 2, Window(2), Mock())
         assert await expired(mq) == {"g": 1}
