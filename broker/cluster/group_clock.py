@@ -65,6 +65,8 @@ class GroupClock:
 
         It is set only when the leader had to guess the shared time from its own wall clock.
         """
+        self.corrections = 0
+        """How often a follower has set this clock. Nothing else can set it back while this node leads."""
         self._behind: list[float] = []
         """Candidate values for `_ahead_ms`, one for each consecutive leader broadcast that was behind this node's
         clock.
@@ -139,4 +141,5 @@ class GroupClock:
         if self._ahead_ms is None or now_s < self._guess_until_s:
             _kind, _version, _term, sent_ms = _MESSAGE.unpack(payload)
             self._ahead_ms = self._without_latency(sent_ms - now_s * 1000, None)
+            self.corrections += 1
             self._guess_until_s = 0.0

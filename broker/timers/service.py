@@ -111,6 +111,8 @@ class TimerService:
         """The committed position at which the delivered bytes in the timer queue were last estimated."""
         self._term = 0
         """The Raft term in which this node is the leader, or 0 while it is not the leader."""
+        self._corrections = 0
+        """The value of `GroupClock.corrections` for which `_taken` and `_complete_ms` are valid."""
         self._taken: list[Unit] = []
         """Due messages that were taken from the wheel and are delivered next."""
         self._staged = (0, 0)
@@ -273,24 +275,28 @@ class TimerService:
     # --------------------------------------------------------------------------------------------------- on the leader
 
     def _track_leadership(self) -> None:
-        """After a leadership change, put the messages that were selected for delivery back into the timer wheel."""
-        state = self._state
+        """After a leadership change, put the messages that were selected for delivery back into the timer wheel.
+
+        Do so after a correction of the clock too, because a new message may then be due before them.
+        """
+        state, corrections = self._state, self._due_times.clock.corrections
         term = state.term if state.is_ready_leader else 0
-        if term != self._term:
+        if (term, corrections) != (self._term, self._corrections):
             self._wheel.put_back(self._taken)
             self._taken = []
-            self._term = term
+            self._term, self._corrections = term, corrections
             self._complete_ms = 0
             self._staged = (0, 0)
 
     @property
     def _may_act(self) -> bool:
-        """Whether this node is still the leader, and no change of the timer table is waiting to be committed."""
+        """Whether this node still leads by the same clock, and no change of the timer table is uncommitted."""
         state = self._state
         return (
             state.is_ready_leader
             and state.term == self._term
             and state.runs == self._runs
+            and self._due_times.clock.corrections == self._corrections
             and not self._timers.is_pending
         )
 

@@ -25,7 +25,7 @@ WIDTHS_MS: Final = (300_000, 1_000, 1)
 AHEAD_MS: Final = (60_000, 1_000)
 """For each level, how long before its start time a bucket is split into finer buckets."""
 SPLIT_MAX: Final = 100_000
-"""Maximum number of messages in the one-millisecond buckets. At this limit, wider buckets wait to be split."""
+"""With this many messages in the one-millisecond buckets, only the earliest second may be split further."""
 NEVER_MS: Final = 1 << 62
 
 
@@ -189,7 +189,8 @@ class TimerWheel:
             wanted_ms = now_ms + ahead_ms
             if number:
                 wanted_ms = min(wanted_ms, self._split_to[0] - 1)
-                if following.count >= SPLIT_MAX:
+                # `take` returns nothing of a second that is split only in part, so waiting for that would never end.
+                if following.count >= SPLIT_MAX and following.numbers[0] < self._split_to[1]:
                     return False
             if self._split_to[number] > wanted_ms:
                 continue

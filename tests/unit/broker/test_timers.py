@@ -14,12 +14,13 @@ import pytest
 import trio
 from attrs import evolve
 
+from broker.cluster.group_clock import GroupClock
 from broker.state.table import materialized
 from broker.state.timers import TimerTable
 from broker.storage.records import UNIT, decode_record
 from broker.timers.delay_service import DelayService
 from broker.timers.service import TimerService
-from broker.timers.wheel import NEVER_MS, TimerWheel
+from broker.timers.wheel import NEVER_MS, SPLIT_MAX, TimerWheel
 from quorate.remoting.codes import TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import Message, properties_to_string, string_to_properties
@@ -29,6 +30,7 @@ from tests.support.broker.node_rig import cluster_of
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.state_kit import START_MS, Node, copy_entries, make_node, send_fields
 from tests.support.broker.trims import SEGMENT_BYTES
+from tests.support.env import wait_until
 
 PROPERTIES = (
     "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "DELAY", "REAL_TOPIC", "REAL_QID",
@@ -102,6 +104,20 @@ async def test_a_message_comes_when_it_is_due(tmp_path: Path, properties: str, s
         await trio.sleep(seconds - 0.01)
         assert not bodies(node)
         assert await seconds_until(node, 1) <= 0.15
+
+
+@pytest.mark.parametrize("span_ms", [1, 1_000])
+def test_any_number_of_messages_can_be_due_in_one_second(span_ms: int) -> None:
+    units = [(position, 1, 5_000 + position % span_ms) for position in range(SPLIT_MAX + 10_000)]
+    units.append((len(units), 1, 7_000))
+    wheel, taken = TimerWheel(len(units)), []
+    wheel.add(b"".join(UNIT.pack(*unit) for unit in units), (0, -1))
+    for now_ms in range(0, 8_000, 500):
+        while wheel.prepare(now_ms, 4_096):
+            pass
+        taken += wheel.take(now_ms, len(units))
+    assert len(taken) == len(units)
+    assert taken == sorted(units, key=lambda unit: unit[2])
 
 
 def test_forty_days_ahead(node: Node) -> None:
@@ -227,6 +243,20 @@ async def test_a_restart_of_all_nodes_is_not_early_if_the_group_clock_lags(tmp_p
     await trio.sleep(1)
     async with running(node):
         assert 3.0 <= await seconds_until(node, 1) <= 3.15
+
+
+async def test_none_is_skipped_if_a_follower_sets_a_restarted_leaders_clock_back(tmp_path: Path) -> None:
+    clock, follower = HostClock(), GroupClock(HostClock())
+    node = node_of(tmp_path, clock)
+    for number in range(4):  # each delivery takes an entry of its own
+        node.send_now("T", bytes(600_000), f"TIMER_DELAY_SEC\x01{number + 2}\x02")
+    clock.ahead_ms = 10_000
+    node.due_times.clock.__init__(clock)  # type: ignore[misc]
+    async with running(node):
+        await wait_until(lambda: node.state.timers.delivering[0], every=0.001)
+        node.due_times.clock.from_follower(follower.encode())
+        assert node.send_now("T", b"later", REMINDER % 3).code == ResponseCode.SUCCESS
+        await wait_until(lambda: node.state.queues.max_offset("T", 0) == 5, limit=20)
 
 
 async def test_the_clock_is_not_logged_during_a_rolling_upgrade(tmp_path: Path) -> None:
