@@ -126,7 +126,8 @@ class LogAges:
         if self._start and self._start_gap_ms and not is_manual and self._monotonic < self._start[1] + DOUBT_SECONDS:
             before_ms = self._start[0] - self._start[1] * 1000
             offset_ms = min(offset_ms, before_ms if self._majority_offset_ms > before_ms + JUMP_MS else inf)
-        return round(max(0, self._now_ms - self._monotonic * 1000 - offset_ms))
+        skew_ms = SKEW_MS if len(self.voters()) > 1 else 0
+        return round(max(skew_ms, self._now_ms - self._monotonic * 1000 - offset_ms))
 
     async def save_jump(self, env: Env, folder: str) -> None:
         """Record for `started` that the clock was set ahead, since the messages that it stamps seem to confirm it."""

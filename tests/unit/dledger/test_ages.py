@@ -119,6 +119,14 @@ def test_a_majority_of_the_voters_bounds_ages_and_store_times(
     assert 0 <= right_ms + stamped * HOUR_MS - ages.stamp_ms() <= SKEW_MS
 
 
+def test_a_message_from_a_slightly_slow_leader_has_no_age_when_it_is_stored() -> None:
+    ages, clock = some_ages()
+    ages.voters = lambda: ("", "n0", "n1")
+    for peer in ("n0", "n1"):
+        ages.heard(peer, clock.wall_ms() + 2 * SKEW_MS)
+    assert ages.now_ms() - ages.lag_ms(HOUR_MS) <= ages.stamp_ms()
+
+
 async def test_a_leader_whose_clock_is_ahead_trims_only_expired_segments(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, retention_hours=1.0) as toy:
         right, wrong = toy.env, toy.nodes["n1"]
