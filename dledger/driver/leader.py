@@ -45,8 +45,8 @@ COMMIT_UPDATE_SECONDS = SPARE_PAUSE_SECONDS
 Such a message and its reply cost as much as an entry, so a shorter wait would double the cost of a moderate load.
 """
 T = TypeVar("T")
-TRANSFER_DELAY_SECONDS_MAX = 1.25
-"""Longer than a send that creates its topic waits for the name servers."""
+TRANSFER_DELAY_SECONDS_MAX = 0.75
+"""Together with a transfer that times out, this is less than the 2 s for which new sends wait."""
 COLLECTED_BYTES_MAX = 128 * 1024
 """Proposals below this size may wait for the commit of the entry in flight (see `Leadership.is_collecting`)."""
 QUICK_COMMIT_VALID_SECONDS = 0.1
