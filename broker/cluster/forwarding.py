@@ -93,6 +93,10 @@ class Operation(Protocol):
     def is_send(self) -> bool: ...
 
     @property
+    def is_ordered(self) -> bool:
+        """Whether it is a send, or another request that no later send may overtake."""
+
+    @property
     def retry(self) -> Retry: ...
 
     @property
@@ -415,7 +419,7 @@ class Forwarder:
             return False
         if not operation.is_oneway:
             self._await_response(request_id, pending)
-        elif operation.is_send:
+        elif operation.is_ordered:
             self._window.add(request_id, pending, pending.nbytes)
             self._send_barrier_if_due()
         return True

@@ -57,6 +57,7 @@ class _Check:
 
     principal = None
     is_oneway = False
+    is_ordered = False
     is_send = False
     retry = Retry.IDEMPOTENT
     time_limits_s = (0.0, BUDGET_S)  # a pull never waits for an election

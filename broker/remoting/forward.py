@@ -30,6 +30,8 @@ After this time, the node responds with its own copy of the offset, which may be
 _SENDS: Final = frozenset(
     map(int, (RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE))
 )
+ORDERED: Final = _SENDS | {int(RequestCode.END_TRANSACTION)}
+"""The requests that must keep their connection's order. Stock producers do not wait for the result of a commit."""
 _WITH_SEND_FIELDS: Final = _SENDS | {RequestCode.SEND_REPLY_MESSAGE, RequestCode.SEND_REPLY_MESSAGE_V2}
 """The request codes whose responses must carry the header fields of a send response, even for an error.
 
@@ -75,6 +77,7 @@ class RemotingOperation:
         "_state",
         "caller",
         "is_oneway",
+        "is_ordered",
         "is_send",
         "payload",
         "principal",
@@ -100,6 +103,7 @@ class RemotingOperation:
         self.principal = conn.principal
         self.payload = frame
         self.is_oneway = request.is_oneway
+        self.is_ordered = request.code in ORDERED
         self.is_send = request.code in _SENDS
         self.time_limits_s = (
             (OFFSET_QUERY_S, OFFSET_QUERY_S) if request.code == _OFFSET_QUERY else (LEADER_WAIT_S, BUDGET_S)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 from broker.cluster.forward_server import BatchConnection
 from broker.cluster.forward_wire import BATCH_ENCODING, Payload
 from broker.cluster.forwarding import Retry
-from broker.remoting.forward import RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
+from broker.remoting.forward import ORDERED, RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
 from broker.remoting.responses import RESPONSE_CODES, Client, DirectClient
@@ -190,12 +190,12 @@ class Router:
             with _RequestBoundary(self, code, frames[at], conn):
                 if code in self._pulls:
                     count = self._handle_pull(self._pulls[code], frames[at], cast(DirectClient, conn))
-                elif code not in self._sends:
-                    count = self._handle_others(code, frames, at, conn, is_leader)
-                elif is_leader and (not can_pause or self._forwarder.is_caught_up()):
+                elif code in ORDERED and not (is_leader and (not can_pause or self._forwarder.is_caught_up())):
+                    count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
+                elif code in self._sends:
                     count = self._handle_sends(code, frames, at, conn, can_pause)
                 else:
-                    count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
+                    count = self._handle_others(code, frames, at, conn, is_leader)
             if not count:
                 return frames[at:]
             at += count
@@ -234,7 +234,7 @@ class Router:
         return 1
 
     def _handle_sends_on_follower(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
-        """Forward sends to the leader, as one batch if possible."""
+        """Forward sends to the leader, as one batch if possible, or the end of a transaction."""
         if can_pause and self._forwarder.is_congested(is_oneway(frames[at])):
             cast(DirectClient, conn).pause(PAUSE_S)
             return 0
@@ -267,7 +267,7 @@ class Router:
         Raises ValueError if the request is malformed.
         """
         try:
-            if peek_code(frame) in self._sends:
+            if peek_code(frame) in ORDERED:
                 self._execute(conn, frame, None)
             else:
                 self._turns.take(conn.principal, partial(self._execute, conn, frame), len(frame[1]) + len(frame[2]))

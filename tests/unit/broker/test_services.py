@@ -144,6 +144,7 @@ class Echo:
     payload: Payload = (ENCODING, b"", b"ping")
     is_oneway: bool = False
     is_send: bool = False
+    is_ordered: bool = False
     retry: Retry = Retry.NEVER
     time_limits_s: tuple[float, float] = (LEADER_WAIT_S, BUDGET_S)
     results: list[bytes | Failure] = Factory(list)
