@@ -48,9 +48,13 @@ class ResponseMemory:
         total = self.reserved.total
         if not is_large:
             return own < 2 * USER_POP_BYTES and total < UNSENT_BYTES
+        reading = Shares()
         for connection, nbytes in self.unsent.reading_since(since):
-            total += nbytes
-            own += nbytes if user_of(connection.principal) in (user, "") else 0  # a node relays for any user
+            reading.add(user_of(connection.principal), nbytes)
+        for reader, nbytes in reading.by_user.items():
+            # Other responses do not wait, so one user can fill the pool with them.
+            total += min(nbytes, 2 * USER_POP_BYTES)
+            own += nbytes if reader in (user, "") else 0  # a node relays for any user
         return own < USER_POP_BYTES and total < UNSENT_BYTES - USER_POP_BYTES
 
     async def run(self) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import tracemalloc
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
 
 from broker.pop.memory import STALLED_S
-from quorate._limits import UNSENT_BYTES
-from quorate.remoting.codes import ResponseCode
+from quorate._limits import LARGE_POP_BYTES, UNSENT_BYTES, USER_POP_BYTES
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import encode_command
-from tests.support.broker.secured import H, U, create_topic, pop, secured, send
+from quorate.runtime.env import Stream
+from tests.support.broker.processor_rig import position_of
+from tests.support.broker.secured import H, Request, T, U, create_topic, pop, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, messages_in, receive_request, send_request
 
@@ -80,3 +83,23 @@ async def test_an_idle_connection_does_not_keep_its_last_response(tmp_path: Path
         finally:
             tracemalloc.stop()
         assert sum(trace.size for trace in kept.traces) < len(BODY)
+
+
+async def test_slow_readers_of_one_user_do_not_stop_the_large_pops_of_another(tmp_path: Path) -> None:
+    async def read_slowly(stream: Stream) -> None:
+        with suppress(trio.BrokenResourceError):
+            while await stream.receive_some():
+                await env.clock.sleep(STALLED_S / 10)
+
+    async with secured(tmp_path, group=LOG) as rig:
+        env, memory = rig.cluster.env, rig.broker().pops.memory
+        await rig.ok("other", pop(U, H))
+        await rig.ok("other", send(U, body=bytes(2 * LARGE_POP_BYTES)))
+        position = position_of(await rig.ok("producer", send(body=BODY)))
+        view = Request(RequestCode.VIEW_MESSAGE_BY_ID, {"topic": T, "offset": position})
+        for _ in range(GROUPS):
+            stream = await env.net.dial(*rig.broker().config.listen)
+            await stream.send_parts([encode_command(await rig.signed("consumer", view))])
+            rig.nursery.start_soon(read_slowly, stream)
+        await wait_until(lambda: memory.unsent.nbytes > UNSENT_BYTES - USER_POP_BYTES)
+        await rig.ok("other", pop(U, H))
