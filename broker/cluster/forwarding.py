@@ -40,6 +40,7 @@ from broker.cluster.oneway_window import OnewayWindow
 from broker.peer_messages import BARRIER, BARRIER_PASSED, FORWARDING, REQUEST, RESPONSE, first_request_id
 from broker.peer_versions import BARRIERS_SINCE, FORWARDED_BATCHES_SINCE
 from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
+from broker.shares import Shares, user_of
 from quorate.access.control import Principal
 
 if TYPE_CHECKING:
@@ -205,6 +206,10 @@ def _is_send(sent: _Pending | _SentBatch) -> bool:
     return isinstance(sent, _SentBatch) or sent.operation.is_send
 
 
+def _user(sent: _Pending | _SentBatch) -> str:
+    return user_of((sent.batch if isinstance(sent, _SentBatch) else sent.operation).principal)
+
+
 class Forwarder:
     """Forwards client requests to the leader, and passes those that other nodes forward here to `server`.
 
@@ -231,10 +236,9 @@ class Forwarder:
         self._queued: deque[_Pending] = deque()
         self._queued_bytes = 0
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
-        self.in_flight = 0
-        """The number of forwarded requests that await a response."""
-        self._sends_in_flight = 0
-        self._in_flight_bytes = 0
+        self._in_flight_count = Shares()
+        self._sends_in_flight = self._send_bytes_in_flight = 0
+        self._in_flight_bytes = Shares()
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
         self._work = trio.Event()
@@ -248,6 +252,11 @@ class Forwarder:
     @property
     def queued(self) -> int:
         return len(self._queued) + self.server.held
+
+    @property
+    def in_flight(self) -> int:
+        """The number of forwarded requests that await a response."""
+        return self._in_flight_count.total
 
     def _wake(self) -> None:
         self._work.set()
@@ -295,7 +304,7 @@ class Forwarder:
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
             or self._sends_in_flight >= IN_FLIGHT_MAX // 2
-            or self._queued_bytes + self._in_flight_bytes >= QUEUED_BYTES_MAX // 2
+            or self._queued_bytes + self._send_bytes_in_flight >= QUEUED_BYTES_MAX // 2
         ):
             return True
         if not is_oneway or not self._window.is_full:
@@ -446,15 +455,16 @@ class Forwarder:
         return True
 
     def _has_capacity(self, sent: _Pending | _SentBatch) -> bool:
-        return (
-            self.in_flight + sent.count <= IN_FLIGHT_MAX and self._in_flight_bytes + sent.nbytes <= IN_FLIGHT_BYTES_MAX
-        )
+        user = _user(sent)
+        has_place = sent.count <= self._in_flight_count.room(user, IN_FLIGHT_MAX)
+        return has_place and sent.nbytes <= self._in_flight_bytes.room(user, IN_FLIGHT_BYTES_MAX)
 
     def _await_response(self, request_id: int, sent: _Pending | _SentBatch) -> None:
         self._in_flight[request_id] = sent
-        self.in_flight += sent.count
+        self._in_flight_count.add(_user(sent), sent.count)
         self._sends_in_flight += sent.count * _is_send(sent)
-        self._in_flight_bytes += sent.nbytes
+        self._send_bytes_in_flight += sent.nbytes * _is_send(sent)
+        self._in_flight_bytes.add(_user(sent), sent.nbytes)
         self._wake()
 
     def _take_in_flight(self, *request_ids: int) -> list[tuple[_Pending, Operation]]:
@@ -462,9 +472,10 @@ class Forwarder:
         unanswered: list[tuple[_Pending, Operation]] = []
         for request_id in request_ids:
             sent = self._in_flight.pop(request_id)
-            self.in_flight -= sent.count
+            self._in_flight_count.add(_user(sent), -sent.count)
             self._sends_in_flight -= sent.count * _is_send(sent)
-            self._in_flight_bytes -= sent.nbytes
+            self._send_bytes_in_flight -= sent.nbytes * _is_send(sent)
+            self._in_flight_bytes.add(_user(sent), -sent.nbytes)
             if isinstance(sent, _SentBatch):
                 unanswered += [(sent.pending(index, operation), operation) for index, operation in sent.batch.split()]
             else:

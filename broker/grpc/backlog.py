@@ -11,6 +11,7 @@ from broker.cluster.forwarding import Retry
 from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure
+from broker.shares import Shares, user_of
 from quorate.grpc import messages as pb
 
 CALLS_MAX: Final = 50_000
@@ -27,11 +28,12 @@ Withdrawn = Callable[[Rpc], Failure | None]
 class Pending:
     """One call in a `Backlog`. `number` is the id under which the call is in flight, or 0 while it is queued."""
 
-    __slots__ = ("_backlog", "maybe_done", "nbytes", "number", "order", "rpc")
+    __slots__ = ("_backlog", "maybe_done", "nbytes", "number", "order", "rpc", "user")
 
     def __init__(self, backlog: Backlog, rpc: Rpc, order: int) -> None:
         self._backlog = backlog
         self.rpc = rpc
+        self.user = user_of(rpc.principal)
         self.order = order
         self.number = 0
         sender = rpc.sender
@@ -59,7 +61,7 @@ class Backlog:
         self._on_abandoned = on_abandoned
         self.queued: dict[int, Pending] = {}
         self.in_flight: dict[int, Pending] = {}
-        self._nbytes = 0
+        self._count, self._bytes = Shares(), Shares()
         self._arrivals = 0
         self._losses = 0
         self.via = "/0"
@@ -72,10 +74,12 @@ class Backlog:
         """Queue a call, or reject it if the backlog is full."""
         self._arrivals += 1
         pending = Pending(self, rpc, self._arrivals)
-        if len(self.queued) + len(self.in_flight) >= CALLS_MAX or self._nbytes + pending.nbytes > IN_FLIGHT_BYTES_MAX:
+        user = pending.user
+        if not self._count.room(user, CALLS_MAX) or pending.nbytes > self._bytes.room(user, IN_FLIGHT_BYTES_MAX):
             rpc.reject(pb.Code.TOO_MANY_REQUESTS, "too many calls are being forwarded; nothing was stored, try again")
             return
-        self._nbytes += pending.nbytes
+        self._count.add(user, 1)
+        self._bytes.add(user, pending.nbytes)
         self.queued[pending.order] = pending
         rpc.on_cancel = pending.cancel
 
@@ -95,7 +99,8 @@ class Backlog:
             del self.in_flight[pending.number]
         else:
             del self.queued[pending.order]
-        self._nbytes -= pending.nbytes
+        self._count.add(pending.user, -1)
+        self._bytes.add(pending.user, -pending.nbytes)
         pending.rpc.on_cancel = None
         return pending.rpc
 

@@ -14,6 +14,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from broker.cluster import forwarding
 from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
 from broker.service import Failure, ignore_result
@@ -24,7 +25,8 @@ from quorate.remoting.codes import RequestCode
 from quorate.remoting.message import MessageQueue
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.secured import G, Request, T, secured
+from tests.support.broker.secured import G, H, Request, T, U, pop, secured, send
+from tests.support.env import wait_until
 
 
 async def test_a_report_on_a_group_shows_messages_only_to_readers_of_their_topic(tmp_path: Path) -> None:
@@ -135,3 +137,33 @@ async def test_one_user_cannot_take_all_background_jobs(env: Env) -> None:
             assert sum(start(user="careless") for _ in range(JOBS_MAX)) == JOBS_MAX // 2
             assert start(user="other") and start()
             nursery.cancel_scope.cancel()
+
+
+async def test_one_user_cannot_take_all_room_for_forwarded_requests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "IN_FLIGHT_MAX", 40)
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", pop())
+        for _ in range(60):
+            rig.in_background("consumer", pop(pollTime=20_000), rig.follower)
+        await wait_until(lambda: len(rig.broker().pop_waits) == 40)
+        await rig.ok("other", send(U), rig.follower, via="other")
+        await rig.ok("other", pop(U, H), rig.follower, via="other")
+
+
+async def test_one_users_forwarded_requests_do_not_pause_the_sends_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def poll() -> None:
+        while True:
+            await rig.ask("consumer", pop(pollTime=20_000, exp="t" * 60_000, expType="TAG"), rig.follower)
+
+    monkeypatch.setattr(forwarding, "QUEUED_BYTES_MAX", 400_000)
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", pop())
+        for _ in range(8):
+            rig.nursery.start_soon(poll)
+        await wait_until(lambda: len(rig.broker().pop_waits) == 8)
+        with trio.fail_after(3):
+            await rig.ok("other", send(U), rig.follower, via="other")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -303,3 +304,13 @@ async def test_a_broker_without_the_access_table_asks_for_a_retry(tmp_path: Path
     async with grpc_rig(tmp_path, mode=ENFORCE) as rig:
         rig.broker().access_control.table = None
         assert await code_of(rig, "SendMessage", send_request(), "", "from-the-table") == pb.Code.HA_NOT_AVAILABLE
+
+
+async def test_one_users_waiting_receives_leave_room_for_the_forwarded_calls_of_another(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3, mode=ENFORCE) as rig:
+        client, front = await rig.client(rig.follower), await rig.front(rig.follower)
+        with patch("broker.grpc.backlog.CALLS_MAX", 16):
+            for _ in range(20):
+                client.start("ReceiveMessage", receive_request(wait_s=20), headers=headers_of("consumer"))
+            await wait_until(lambda: len(front.forwarder.backlog.in_flight) == 16)
+            assert await code_of(rig, "SendMessage", send_request(), rig.follower, "producer") == OK
