@@ -224,8 +224,7 @@ class BrokerNode:
         self.address = listener.address
         async with trio.open_nursery() as nursery:
             self.broker.jobs.attach(nursery)
-            nursery.start_soon(self.broker.loop.turns.run, self.router.on_read_done)
-            self._start_all(nursery, self._security_tasks())
+            self._start_all(nursery, [self._serve_turns, *self._security_tasks()])
             await self._start_group(nursery)
             await nursery.start(Maintenance(self.state).run)
             nursery.start_soon(self.broker.grpc.run, self._build_grpc_front)
@@ -238,6 +237,9 @@ class BrokerNode:
             await self._stop_wanted.wait()
             await self._leave(server)
             nursery.cancel_scope.cancel()
+
+    async def _serve_turns(self) -> None:
+        await self.broker.loop.turns.run(self.router.on_read_done)
 
     def _start_all(self, nursery: trio.Nursery, tasks: Iterable[Task]) -> None:
         """Start background tasks that are restarted after an exception. The log and its checkpoints are not such."""
