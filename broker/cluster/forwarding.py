@@ -234,7 +234,7 @@ class Forwarder:
         self._is_failing = False
         """Whether sends time out. Backpressure would then only delay the errors."""
         self._queued: deque[_Pending] = deque()
-        self._queued_bytes = 0
+        self._queued_count, self._queued_bytes = Shares(), Shares()
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self._in_flight_count = Shares()
         self._sends_in_flight = self._send_bytes_in_flight = 0
@@ -304,7 +304,7 @@ class Forwarder:
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
             or self._sends_in_flight >= IN_FLIGHT_MAX // 2
-            or self._queued_bytes + self._send_bytes_in_flight >= QUEUED_BYTES_MAX // 2
+            or self._queued_bytes.total + self._send_bytes_in_flight >= QUEUED_BYTES_MAX // 2
         ):
             return True
         if not is_oneway or not self._window.is_full:
@@ -428,7 +428,7 @@ class Forwarder:
             return False
         if not operation.is_oneway:
             self._await_response(request_id, pending)
-        elif operation.is_ordered:
+        elif operation.is_ordered or not self._window.is_full:  # no backpressure bounds the others
             self._window.add(request_id, pending, pending.nbytes)
             self._send_barrier_if_due()
         return True
@@ -483,25 +483,39 @@ class Forwarder:
         return unanswered
 
     def _enqueue(self, pending: _Pending) -> None:
-        if len(self._queued) >= QUEUED_REQUESTS_MAX or self._queued_bytes + pending.nbytes > QUEUED_BYTES_MAX:
+        user = _user(pending)
+        has_place = self._queued_count.room(user, QUEUED_REQUESTS_MAX)
+        if not has_place or pending.nbytes > self._queued_bytes.room(user, QUEUED_BYTES_MAX):
             self._give_up(pending)
             return
         self._queued.append(pending)
-        self._queued_bytes += pending.nbytes
+        self._count_queued(pending, 1)
         self._wake()
+
+    def _count_queued(self, pending: _Pending, sign: int) -> None:
+        self._queued_count.add(_user(pending), sign)
+        self._queued_bytes.add(_user(pending), sign * pending.nbytes)
+
+    def _drop_queued(self, is_dropped: Callable[[_Pending], bool]) -> None:
+        kept: deque[_Pending] = deque()
+        for pending in self._queued:
+            if is_dropped(pending):
+                self._count_queued(pending, -1)
+            else:
+                kept.append(pending)
+        self._queued = kept
 
     def _queue_again(self, pending: _Pending) -> None:
         """Put a request back among those that wait for a leader, at the position given by its arrival time."""
         if self._is_rejected(pending):
             return
         insort(self._queued, pending, key=attrgetter("order"))
-        self._queued_bytes += pending.nbytes
+        self._count_queued(pending, 1)
         self._wake()
 
     def reject_withdrawn(self) -> None:
         """Fail the queued requests that are no longer authorized. Call this when permissions change."""
-        self._queued = deque([pending for pending in self._queued if not self._is_rejected(pending)])
-        self._queued_bytes = sum(pending.nbytes for pending in self._queued)
+        self._drop_queued(self._is_rejected)
 
     def _is_rejected(self, pending: _Pending) -> bool:
         """Fail the request and return True if the client's permission for it has been revoked."""
@@ -546,11 +560,11 @@ class Forwarder:
             self._is_failing |= any(each.wait_s >= LEADER_WAIT_S for each in expired)
             self._queued = deque(pending for pending in self._queued if pending.wait_until > now)
             for pending in expired:
-                self._queued_bytes -= pending.nbytes
+                self._count_queued(pending, -1)
                 self._give_up(pending)
 
     def _take_first(self) -> None:
-        self._queued_bytes -= self._queued.popleft().nbytes
+        self._count_queued(self._queued.popleft(), -1)
 
     def _give_up(self, pending: _Pending) -> None:
         """Stop waiting for a leader, and fail the request."""
@@ -567,11 +581,7 @@ class Forwarder:
 
     def forget(self, caller: Caller) -> None:
         """Drop the waiting requests of a closed connection. One-way requests are kept, as they need no response."""
-        if not self._queued:
-            return
-        keep = [pending for pending in self._queued if pending.caller is not caller or pending.operation.is_oneway]
-        self._queued = deque(keep)
-        self._queued_bytes = sum(pending.nbytes for pending in keep)
+        self._drop_queued(lambda pending: pending.caller is caller and not pending.operation.is_oneway)
 
     async def run(self) -> None:
         """Retry and expire pending operations until cancelled. Cancel-safe."""

@@ -3,6 +3,7 @@
 One-way sends have no responses, so the follower cannot tell how far behind the leader is. To find out, the follower
 periodically sends a marker message, called a barrier. The leader echoes the barrier once all earlier sends are
 committed, which confirms those sends. While too many sends are unconfirmed, the follower accepts no more.
+Other one-way requests are kept here too, so that the next leader gets those that a transfer returns.
 """
 
 from __future__ import annotations

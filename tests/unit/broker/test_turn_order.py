@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from broker import turns
-from quorate.remoting.codes import FLAG_ONEWAY
+from broker.cluster.forwarding import QUEUED_REQUESTS_MAX
+from quorate.remoting.codes import FLAG_ONEWAY, RequestCode
 from quorate.remoting.command import encode_command
-from tests.support.broker.secured import Request, Secured, T, end_transaction, pull, secured, send
+from tests.support.broker.secured import H, Request, Secured, T, U, commit, end_transaction, pop, pull, secured, send
 from tests.support.env import wait_until
 
 
@@ -18,6 +19,13 @@ def use_up_slices(rig: Secured) -> None:
     """Act as if another user kept the nodes busy. Requests take no virtual time."""
     for node in rig.cluster.nodes:
         rig.broker(node).loop.turns._slices.spent = math.inf
+
+
+async def begin_transfer(rig: Secured) -> None:
+    raft = rig.broker().raft
+    raft.before_transfer(print)
+    raft.transfer_leadership(rig.follower)
+    await wait_until(lambda: not raft.takes_requests)
 
 
 async def encoded(rig: Secured, request: Request, flag: int = 0) -> bytes:
@@ -39,13 +47,30 @@ async def test_no_send_overtakes_a_one_way_commit(
         if event == "overload":
             monkeypatch.setattr(turns, "WAIT_MAX_S", 0)
         if "transfer" in event:
-            raft = rig.broker().raft
-            raft.before_transfer(print)
-            raft.transfer_leadership(rig.follower)
-            await wait_until(lambda: not raft.takes_requests)
+            await begin_transfer(rig)
         await stream.send_parts([await encoded(rig, end, FLAG_ONEWAY) + await encoded(rig, send(body=b"second"))])
         await stream.receive_some()
         await rig.find_leader()
         await rig.settle()
         stored = bytes((await rig.ok("root", pull())).body)
         assert 0 < stored.find(b"first") < stored.find(b"second")
+
+
+async def test_a_transfer_drops_no_forwarded_one_way_request(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        stream = await rig.cluster.env.net.dial(*rig.broker(rig.follower).config.listen)
+        await begin_transfer(rig)
+        await stream.send_parts([await encoded(rig, commit(offset=1), FLAG_ONEWAY) + await encoded(rig, send())])
+        await stream.receive_some()
+        await rig.find_leader()
+        await rig.settle()
+        assert (await rig.ok("root", Request(RequestCode.QUERY_CONSUMER_OFFSET, commit().ext))).ext["offset"] == "1"
+
+
+async def test_one_user_cannot_take_all_room_for_requests_that_wait_for_a_transfer(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        stream = await rig.cluster.env.net.dial(*rig.broker().config.listen)
+        await begin_transfer(rig)
+        await stream.send_parts([await encoded(rig, commit()) * (QUEUED_REQUESTS_MAX + 1)])
+        await wait_until(lambda: rig.broker().forwarder.queued == QUEUED_REQUESTS_MAX)
+        await rig.ok("other", pop(U, H))
