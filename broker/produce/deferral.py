@@ -6,6 +6,7 @@ call for each kind that it meets, and then does for each message what `Destinati
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.cluster.group_clock import BROADCAST_ON_SEND_S
@@ -47,6 +48,8 @@ class Terms(NamedTuple):
     longest_ms: int = 0
     """The longest delay that a message may have."""
     broker_name: bytes = b""
+    has_recall: Callable[[bytes, int, bytes], bool] | None = None
+    """`TimerTable.has_recall`, unless there are no recalls. A message that matches one needs the slow path."""
 
 
 class Deferral:
@@ -85,4 +88,5 @@ class Deferral:
             state.timers.delivering[0],
             state.config.timer_max_delay_s * 1000,
             state.config.broker_name.encode(),
+            state.timers.has_recall if state.timers.has_recalls else None,
         )

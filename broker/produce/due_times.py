@@ -237,11 +237,14 @@ class DueTimes:
         self.broadcast_time(BROADCAST_ON_SEND_S)
         # Add 1 ms, because part of the current millisecond has already passed.
         due_ms = max(now_ms + 1 + delay_ms, earliest_ms + 1, self._timers.delivering[0])
+        unique = pairs.get(b"UNIQ_KEY", b"")
+        # Clients keep the id of a message object that they send again, and its earlier recall must not match.
+        while self._timers.has_recall(topic, due_ms, unique):
+            due_ms += 1
         pairs[b"TIMER_OUT_MS"] = b"%d" % due_ms
         pairs[b"TIMER_ENQUEUE_MS"] = b"%d" % now_ms
         pairs[b"REAL_TOPIC"] = topic
         pairs[b"REAL_QID"] = b"%d" % queue_id
-        unique = pairs.get(b"UNIQ_KEY", b"")
         target = Target(_TIMER, 0, join_properties(pairs), queue_id, unique)
         target.recall_handle = recall_handle_of(pairs, self._config.broker_name)
         return target

@@ -94,9 +94,13 @@ class TimerTable:
 
     def is_recalled(self, topic: bytes, properties: bytes) -> bool:
         """Return whether a timer message was recalled (cancelled), even if the recall is not committed yet."""
-        unique = (find_property(properties, b"UNIQ_KEY\x01") or b"").decode("utf-8", "replace")
         due_ms = time_of(find_property(properties, b"TIMER_OUT_MS\x01"))
-        return self._recalled.get_pending(recall_key(topic.decode(), due_ms, unique)) is not None
+        return self.has_recall(topic, due_ms, find_property(properties, b"UNIQ_KEY\x01") or b"")
+
+    def has_recall(self, topic: bytes, due_ms: int, unique: bytes) -> bool:
+        """Like `is_recalled`, for a message with this due time and UNIQ_KEY."""
+        key = recall_key(topic.decode(), due_ms, unique.decode("utf-8", "replace"))
+        return self._recalled.get_pending(key) is not None
 
     def count_delivered(self, units: bytes) -> int:
         """Return how many timer messages at the start of `units` are already delivered.

@@ -158,10 +158,10 @@ static const Terms *terms_of(Deferrer *deferrer, int kind)
         deferrer->known |= 1u << kind;
         Py_ssize_t topic = 0, broker_name = 0;
         if (terms->owner != Py_None
-            && !PyArg_ParseTuple(terms->owner, "y#IinLLLLLLy#", &terms->topic.start, &topic, &terms->seed, &terms->queue_id,
+            && !PyArg_ParseTuple(terms->owner, "y#IinLLLLLLy#O", &terms->topic.start, &topic, &terms->seed, &terms->queue_id,
                                  &terms->properties_max, &terms->delay_ms, &terms->now_ms, &terms->wall_ms,
                                  &terms->offset_ms, &terms->earliest_ms, &terms->longest_ms, &terms->broker_name.start,
-                                 &broker_name))
+                                 &broker_name, &terms->has_recall))
             return NULL;
         terms->topic.length = topic;
         terms->broker_name.length = broker_name;
@@ -192,6 +192,18 @@ static int64_t timer_due_ms(const Terms *terms, const Pair *request)
         due_ms += delay_ms;
     }
     return number > 0 && delay_ms > 0 && delay_ms <= terms->longest_ms ? Py_MAX(due_ms, terms->earliest_ms) : 0;
+}
+
+/* Return 1 if an earlier recall would match a new timer message, and on error. */
+static int matches_recall(const Terms *terms, Text topic, long long due_ms, Text unique)
+{
+    if (terms->has_recall == Py_None)
+        return 0;
+    PyObject *result = PyObject_CallFunction(terms->has_recall, "y#Ly#", topic.start, (Py_ssize_t)topic.length, due_ms,
+                                             unique.length ? (const char *)unique.start : "", (Py_ssize_t)unique.length);
+    int matches = result != Py_False;
+    Py_XDECREF(result);
+    return matches;
 }
 
 /* Set the recall handle, like `recall_handle_of` in broker/produce/due_times.py. Returns 0 if it is too long. */
@@ -238,6 +250,7 @@ int defer(Deferrer *deferrer, Text properties, Text topic, int64_t queue_id, uin
         Text due = spell(deferrer->due_ms, digits[0]);
         if (deferrer->due_ms <= 0 || due.length > 15 || !set_pair(&pairs, TEXT("TIMER_OUT_MS"), due)
             || !set_pair(&pairs, TEXT("TIMER_ENQUEUE_MS"), spell(terms->now_ms, digits[1]))
+            || matches_recall(terms, topic, deferrer->due_ms, unique)
             || !set_recall_handle(deferrer, topic, due, value_of(&pairs, TEXT("__CHOSEN_ID")).length ? TEXT("") : unique))
             return 0;
     }

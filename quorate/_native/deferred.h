@@ -14,6 +14,7 @@
 /* Where one kind of message is deferred, and on which terms. See `Terms` in broker/produce/deferral.py. */
 typedef struct {
     PyObject *owner; /* keeps the texts alive; None if this kind needs the slow path */
+    PyObject *has_recall; /* borrowed from `owner` */
     Text topic, broker_name;
     unsigned int seed;
     int queue_id;

@@ -15,6 +15,7 @@ import trio
 from attrs import evolve
 
 from broker.cluster.group_clock import GroupClock
+from broker.produce.recall import RecallService
 from broker.state.table import materialized
 from broker.state.timers import TimerTable
 from broker.storage.records import UNIT, decode_record
@@ -28,9 +29,9 @@ from quorate.remoting.message_codec import encode_batch
 from tests.support.broker.clocks import HOUR_MS, HostClock, node_of, seconds_until
 from tests.support.broker.node_rig import cluster_of
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
-from tests.support.broker.state_kit import START_MS, Node, copy_entries, make_node, send_fields
+from tests.support.broker.state_kit import START_MS, Node, copy_entries, frame_of, make_node, send_fields
 from tests.support.broker.trims import SEGMENT_BYTES
-from tests.support.env import wait_until
+from tests.support.env import needs_extension, wait_until
 
 PROPERTIES = (
     "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "DELAY", "REAL_TOPIC", "REAL_QID",
@@ -436,6 +437,30 @@ async def test_a_recalled_message_can_be_sent_again_with_another_time(tmp_path: 
             while not rig.state.queues.max_offset("T", 0):
                 await trio.sleep(0.1)
                 rig.group.commit()
+
+
+@pytest.mark.parametrize("is_fast", [False, pytest.param(True, marks=needs_extension)])
+async def test_a_recalled_message_can_be_corrected_and_sent_for_the_same_time(tmp_path: Path, is_fast: bool) -> None:
+    node = node_of(tmp_path, HostClock())
+    fields = send_fields("T", f"TIMER_DELIVER_MS\x01{START_MS + 5_000}\x02UNIQ_KEY\x01K\x02")
+    recalls, recalled = RecallService(node.state, node.due_times), []
+    for _ in range(2):  # the fast path takes only topics that it knows
+        node.send_now("T", b"plain")
+    for body in (b"wrong", b"wrong again", b"right"):
+        frame = frame_of(RequestCode.SEND_MESSAGE_V2, 1, fields, body)
+        if not (is_fast and node.send.store_fast([frame], 0, node.conn).sends):
+            assert recalled or not is_fast
+            node.send.handle_send(frame, node.conn)
+        node.settle()
+        (answer,) = node.answers().values()
+        assert answer.code == ResponseCode.SUCCESS
+        if body != b"right":
+            recalls.recall(node.conn, "T", answer.ext["recallHandle"], recalled.append)
+            node.settle()
+    assert recalled == ["K", "K"]
+    async with running(node):
+        await wait_until(lambda: node.state.timers.oldest_position(node.state.queues) is None, limit=6)
+    assert bodies(node)[2:] == [b"right"]
 
 
 async def test_a_send_repeated_after_a_lost_response_can_be_recalled(tmp_path: Path) -> None:
