@@ -147,7 +147,7 @@ class DueTimes:
             return None if self.is_default_level(min(level, len(self.levels))) else self._check_capacity()
         if b"TIMER_DEL_UNIQKEY" in pairs:
             return Failure(ErrorCode.INVALID_MESSAGE, "a waiting message is recalled with its recall handle")
-        if _timer_property(pairs) is None:
+        if timer_property(pairs) is None:
             return None
         delay_ms = self._delay_ms(pairs)
         longest_s = self._config.timer_max_delay_s
@@ -183,7 +183,7 @@ class DueTimes:
 
         Returns 0 if they request no delay or delivery time, and None if the requested value is not a number.
         """
-        found = _timer_property(pairs)
+        found = timer_property(pairs)
         if found is None:
             return 0
         _name, text, factor = found
@@ -204,7 +204,7 @@ class DueTimes:
             for name in [name for name in pairs if name.startswith(b"TIMER_DEL")]:
                 del pairs[name]
             return self.at_level(topic, queue_id, level, pairs)
-        requested, delay_ms = _timer_property(pairs), self._delay_ms(pairs)
+        requested, delay_ms = timer_property(pairs), self._delay_ms(pairs)
         # A message that has only just become due still goes through the timer queue, because it may repeat or follow an
         # earlier send that is still there.
         if requested is None or delay_ms is None or delay_ms <= -max(1, self._config.dedup_window_ms):
@@ -256,7 +256,7 @@ def recall_handle_of(pairs: dict[bytes, bytes], broker_name: str) -> str:
     return recall_handle(pairs[b"REAL_TOPIC"], broker_name, time_of(pairs[b"TIMER_OUT_MS"]), unique)
 
 
-def _timer_property(pairs: dict[bytes, bytes]) -> tuple[bytes, bytes, int] | None:
+def timer_property(pairs: dict[bytes, bytes]) -> tuple[bytes, bytes, int] | None:
     """Find the message property that sets the due time, such as TIMER_DELAY_SEC.
 
     Returns (name, value, milliseconds per unit of the value), or None if there is no such property. The last item is 0

@@ -7,6 +7,7 @@ A send with a repeated UNIQ_KEY counts as a new message in these cases:
 
 - The client has certainly received the first response (see `AcknowledgedSends`), so it had no reason to retry.
 - A consumer is resending a message that it received. Such a message has properties that are added on delivery.
+- The first message was recalled, and the send asks for another time.
 - The send is one-way. Clients never retry one-way sends.
 - The application chose the id, and the first message has been discarded, for example by a purge.
 
@@ -20,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from broker.produce.due_times import recall_handle_of
+from broker.produce.due_times import recall_handle_of, timer_property
 from broker.produce.request import IncomingSend, RestartSend, SendResult
 from broker.service import Failure
 from broker.state.topics import HALF_TOPIC
@@ -150,6 +151,8 @@ class Duplicates:
                 # Only the newest matching message matters.
                 if send.request.has_chosen_id and self._is_discarded(records[0]):
                     return False
+                if self._is_rescheduled(send, records[0]):
+                    return False
                 if position < send.committed and self._was_acknowledged(send, records[0]):
                     return False
                 self._repeat_result(send, records, keys)
@@ -188,6 +191,12 @@ class Duplicates:
     def _has_same_topic(send: IncomingSend, original: Record) -> bool:
         """Return False if `original` waits in a system topic for another topic than that of `send`."""
         return destination_of(original.topic, original.properties) in (b"", send.request.topic.encode())
+
+    def _is_rescheduled(self, send: IncomingSend, original: Record) -> bool:
+        """Return whether `original` was recalled, and `send` asks for another time, as a late retry would not."""
+        asked = timer_property(properties_dict(original.properties)) if original.topic == _TIMER else None
+        is_changed = asked is not None and asked != timer_property(send.pairs)
+        return is_changed and self._state.timers.is_recalled(send.request.topic.encode(), original.properties)
 
     def _is_discarded(self, original: Record) -> bool:
         """Return whether a rollback, a purge, a limit or a deletion may have kept `original` from consumers."""

@@ -471,6 +471,20 @@ async def test_a_send_repeated_after_a_lost_response_can_be_recalled(tmp_path: P
     assert again.ext == first.ext and first.ext["recallHandle"]
 
 
+@pytest.mark.parametrize(("delay_s", "stored"), [(120, 1), (20, 2)])
+async def test_only_a_send_for_the_same_time_is_a_retry_of_a_recalled_one(
+    tmp_path: Path, delay_s: int, stored: int
+) -> None:
+    rig = ProcessorRig(tmp_path)
+    first = rig.ask(RequestCode.SEND_MESSAGE_V2, send_fields("T", REMINDER % 120), b"reminder")
+    recall = {"topic": "T", "recallHandle": first.ext["recallHandle"]}
+    assert rig.ask(RequestCode.RECALL_MESSAGE, recall).code == ResponseCode.SUCCESS
+    for port in (50_002, 50_003):  # the second is a retry of the first
+        fields, conn = send_fields("T", REMINDER % delay_s), RigConnection(("127.0.0.1", port))
+        assert rig.ask(RequestCode.SEND_MESSAGE_V2, fields, b"reminder", conn=conn).code == ResponseCode.SUCCESS
+    assert rig.state.queues.max_offset(TIMER_TOPIC, 0) == stored
+
+
 async def test_delay_levels_can_be_changed(tmp_path: Path) -> None:
     """What waits keeps its time."""
     node = node_of(tmp_path, HostClock(), delay_levels="1s 2s 1h")
