@@ -132,9 +132,11 @@ class AssignedQueue(MessageSource):
         self.lanes = {key: lane for key, lane in self.lanes.items() if lane.in_flight}
         self.progress.forget(due_times)
 
-    def jump(self, offset: int) -> None:
+    def jump(self, offset: int, *, is_reset: bool = False) -> None:
         """Continue at `offset`. If that is due to a reset, a window must be opened again, which a commit shows."""
         self._discard()
+        if is_reset:  # unlike an expiry, it also repeats the finished messages from `offset` on
+            self.progress.jump(0)
         self.progress.jump(offset)
         self._has_jumped, self._is_current = True, False
         if self.writer is not None:

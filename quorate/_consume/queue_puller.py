@@ -103,7 +103,7 @@ class QueuePuller:
 
     def jump(self, offset: int) -> None:
         """Drop the cached messages and continue pulling at `offset`."""
-        self.state.jump(offset)
+        self.state.jump(offset, is_reset=True)
         self.restart()
 
     def restart(self) -> None:
@@ -202,7 +202,7 @@ class QueuePuller:
         if result.status == "OFFSET_ILLEGAL":
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
-            state.jump(result.next_offset)
+            state.jump(result.next_offset, is_reset=offset >= result.min_offset)
             state.reset_id = result.reset_id
         elif not is_probe:
             # Larger pulls are cheaper per message while there is a backlog. RocketMQ's brokers return at most 32.

@@ -42,6 +42,10 @@ def stall_at_first_call(function, client, address):
     return stalled, deliveries
 
 
+def everything(_client_id, queues, _members):
+    return list(queues)
+
+
 def only_if_alone(_client_id, queues, members):
     return list(queues) if len(members) == 1 else []
 
@@ -62,7 +66,7 @@ async def test_a_late_unlock_frees_no_queue_that_its_client_has_locked_again(tmp
             await wait_until(lambda: seen.calls, limit=60)
             if has_election:
                 await cluster.nodes[leader].group.transfer_and_wait(min(cluster.nodes.keys() - {leader}))
-            async with worker(namesrv, seen.handle, mode | {"strategy": lambda _id, queues, _members: list(queues)}):
+            async with worker(namesrv, seen.handle, mode | {"strategy": everything}):
                 await trio.sleep(3)
                 assert seen.calls == ["a1"]
                 deliver()
@@ -84,7 +88,7 @@ async def test_a_late_commit_does_not_undo_a_reset(tmp_path, mode, has_election)
             deliver = stall(client, cluster.address(leader := await cluster.leader()))
             message.ack()
         await mq.admin.reset_offsets("g", "events", "earliest")
-        async with mq.subscribe("events", **mode, strategy=lambda _id, queues, _members: list(queues)) as inbox:
+        async with mq.subscribe("events", **mode, strategy=everything) as inbox:
             assert (await inbox.receive(timeout=60)).body == b"a0"
             await trio.sleep(1)
             if has_election:
@@ -105,7 +109,7 @@ async def test_a_late_start_offset_does_not_undo_a_reset(tmp_path, monkeypatch):
         async with client.subscribe("events", group="g", start="last"):
             await wait_until(lambda: deliveries)
         await mq.admin.reset_offsets("g", "events", "earliest")
-        async with mq.subscribe("events", **PLAIN, strategy=lambda _id, queues, _members: list(queues)) as inbox:
+        async with mq.subscribe("events", **PLAIN, strategy=everything) as inbox:
             assert (await inbox.receive(timeout=60)).body == b"a0"
             await trio.sleep(6)
             deliveries[0]()
@@ -142,6 +146,6 @@ async def test_a_late_lock_of_a_closed_subscription_does_not_replace_that_of_the
         async with client.subscribe("events", **ORDERLY, strategy=only_if_alone) as inbox:
             await inbox.receive(timeout=60)
             deliver()
-            async with worker(namesrv, seen.handle, ORDERLY | {"strategy": lambda _id, queues, _members: list(queues)}):
+            async with worker(namesrv, seen.handle, ORDERLY | {"strategy": everything}):
                 await trio.sleep(25)
     assert not seen.calls
