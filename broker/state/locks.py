@@ -118,6 +118,9 @@ class QueueLocks:
         for queue in queues:
             key = (group, queue.topic, queue.queue_id)
             holder = self._holders.get_pending(key)
+            is_foreign = holder is not None and fence.session and holder.session not in ("", fence.session)
+            if is_foreign and self._leases.get(key, 0.0) > now:
+                continue  # even under one client id, because this may be a late request of the former process
             if holder is not None and holder[:2] == asking[:2]:
                 self._leases[key] = until
                 if key in self.owned.get(asking.owner, ()):

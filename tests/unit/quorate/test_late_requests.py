@@ -149,3 +149,25 @@ async def test_a_late_lock_of_a_closed_subscription_does_not_replace_that_of_the
             async with worker(namesrv, seen.handle, ORDERLY | {"strategy": everything}):
                 await trio.sleep(25)
     assert not seen.calls
+
+
+async def test_late_requests_of_a_former_client_with_the_same_id_free_no_queue(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 3)
+        async with quorate.connect(namesrv, client_id="pod-0") as old, old.subscribe("events", **ORDERLY) as inbox:
+            await (await inbox.receive()).ack()
+            await trio.sleep(19)
+            deliver = stall(old, cluster.address(await cluster.leader()))
+            await trio.sleep(1.1)
+        async with (
+            quorate.connect(namesrv, client_id="pod-0") as new,
+            new.subscribe("events", **ORDERLY, strategy=only_if_alone) as inbox,
+        ):
+            assert (await inbox.receive(timeout=90)).body == b"a1"
+            async with worker(namesrv, seen.handle, ORDERLY | {"strategy": everything}):
+                await trio.sleep(3)
+                assert not seen.calls
+                deliver()
+                await trio.sleep(10)
+    assert not seen.calls
