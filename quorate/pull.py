@@ -301,14 +301,15 @@ async def update_offset(
     unless: Callable[[], bool] | None = None,
     reset_id: int | None = None,
     is_first: bool = False,
+    lock: dict[str, object] | None = None,
 ) -> bool:
     """Commit a consumer group's offset in `queue`.
 
     Returns False if the broker ignored the commit because an operator has reset the group's offset. `unless` is an
     optional callback that stops the retries by returning True. Quorate also ignores the commit if `reset_id` is
-    outdated, or if it `is_first` and the group has an offset.
+    outdated, if it `is_first` and the group has an offset, or if the header fields in `lock` are not the holder's.
     """
-    fence = {"resetId": reset_id, "isFirst": is_first or None}
+    fence = {"resetId": reset_id, "isFirst": is_first or None, **(lock or {})}
     response = await client.call_group(
         queue.broker_name,
         queue.topic,

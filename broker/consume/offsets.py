@@ -30,6 +30,7 @@ from broker.service import (
     is_backpressure,
 )
 from broker.settings import BrokerSettings
+from broker.state.locks import Fence
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
 from broker.state.pop_batches import QueueKey
@@ -280,12 +281,13 @@ class OffsetService:
         *,
         reset_id: int | None = None,
         is_first: bool = False,
+        lock: tuple[str, Fence] | None = None,
     ) -> None:
         """Commit a consumer offset.
 
         `done` receives True once the offset is replicated, or False if the offset is outdated and was ignored. If
         `done` is None, the offset is kept in memory until the next periodic write of offsets to the log. An offset that
-        `is_first` replaces no other.
+        `is_first` replaces no other. `lock` has the client id and the fence of a consumer that locks the queue.
         """
         state, key = self._state, (group, topic, queue_id)
         outcome: bool | Failure
@@ -295,6 +297,8 @@ class OffsetService:
             outcome = Failure(ErrorCode.TOPIC_NOT_FOUND, f"Topic {topic} not exist!")
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
+        elif lock is not None and not state.locks.is_current(key, *lock):
+            outcome = False  # a later holder may have repeated only some of the messages before this offset
         elif self.has_missed_reset(key, reset_id) or (
             is_first and (state.offsets.query(*key), state.offsets.uncommitted(*key)) != (None, None)
         ):

@@ -115,7 +115,8 @@ class ConsumerProcessor:
             return encode_response(request, ResponseCode.SUCCESS, {}, remark=remark)
 
         done = None if request.is_oneway else respond_with(self._loop, request, conn, encode, {})
-        self._offsets.commit(conn, *queue, offset, done, reset_id=reset_id, is_first=is_first)
+        lock = (require(ext, "clientID", str), _fence_of(request)) if "lockSession" in ext else None
+        self._offsets.commit(conn, *queue, offset, done, reset_id=reset_id, is_first=is_first, lock=lock)
 
     def open_window(self, request: Command, conn: Client) -> None:
         """Handle OPEN_WINDOW. The response body is the window."""

@@ -189,7 +189,7 @@ class QueueLocks:
         for queue in queues:
             key = (group, queue.topic, queue.queue_id)
             # An uncommitted unlock is logged again, so that the response waits for the commit.
-            if self._may_unlock(key, client_id, fence) or self._holders.is_being_deleted(key):
+            if self.is_current(key, client_id, fence) or self._holders.is_being_deleted(key):
                 changes.append([*key, None])
         if not changes:
             done(None)
@@ -204,13 +204,13 @@ class QueueLocks:
         """
         locked = dict.fromkeys([*self._keys.get(("client", group, client_id), ()), *self._holders.pending_keys()])
         changes: list[LockRow] = [
-            [*key, None] for key in locked if key[0] == group and self._may_unlock(key, client_id, fence)
+            [*key, None] for key in locked if key[0] == group and self.is_current(key, client_id, fence)
         ]
         if changes:
             self._propose(changes, ignore_result)
 
-    def _may_unlock(self, key: LockKey, client_id: str, fence: Fence) -> bool:
-        """Return whether the client has the lock, and has not asked for it again since it sent this release."""
+    def is_current(self, key: LockKey, client_id: str, fence: Fence) -> bool:
+        """Return whether the client has the lock, and has not asked for it again since it sent this request."""
         holder = self._holders.get_pending(key)
         if holder is None or holder.client_id != client_id:
             return False

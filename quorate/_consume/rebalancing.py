@@ -359,6 +359,8 @@ class PullMember(Member):
         Returns None if the offset is unchanged, or if the queue may have been reassigned to another member.
         """
         self.detect_pause()
+        if state.is_exclusive:  # a pull does not name its lock
+            return None
         return state.offset_to_send() if state.dirty and state.is_sure else None
 
     async def _synchronize(self, assignment: QueuePuller, timeout: float, *, is_commit_due: bool) -> bool:
@@ -411,19 +413,26 @@ class PullMember(Member):
         return await query_offset(self._client, self.group, state.queue, timeout=timeout, is_held=True)
 
     async def _commit(self, state: AssignedQueue, window: Window, timeout: float) -> bool:
-        def is_unsure() -> bool:  # only resets are fenced, so a repeated request could overwrite another member's
+        def is_unsure() -> bool:  # without a lock, a repeated request could overwrite another member's
             self.detect_pause()
             return not state.is_sure
 
-        return await update_offset(
-            self._client,
+        client = self._client
+        fence, was_locked = client.lock_fence(is_release=False), state.is_exclusive and state.locked_until > 0
+        is_stored = await update_offset(
+            client,
             self.group,
             state.queue,
             window.offset,
             timeout=timeout,
             unless=is_unsure,
             reset_id=state.reset_id,
+            lock={"clientID": client.client_id, **fence} if was_locked else None,
         )
+        if was_locked and not is_stored and fence != client.lock_fence(is_release=False):
+            state.doubt()  # so that even the last commit of a queue is repeated
+            raise Unavailable("a renewal of the lock may have overtaken the commit", maybe_done=True)
+        return is_stored
 
     def _log_commit_failure(self, queue: MessageQueue, error: Exception) -> None:
         """Log a failed offset commit.

@@ -171,3 +171,43 @@ async def test_late_requests_of_a_former_client_with_the_same_id_free_no_queue(t
                 deliver()
                 await trio.sleep(10)
     assert not seen.calls
+
+
+async def test_a_late_commit_of_a_former_holder_makes_an_orderly_group_skip_nothing(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        async with client.subscribe("events", **ORDERLY) as inbox:
+            for _ in range(8):
+                (await inbox.receive()).ack()
+            addresses = set(map(cluster.address, cluster.nodes))
+            for address in addresses:
+                await client.remoting.connect(address)
+            deliveries = [stall(client, address) for address in sorted(addresses)]
+        async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            message = await inbox.receive(timeout=90)
+            assert message.body == b"a0"
+            message.ack()
+            await inbox.persist_now()
+            for deliver in deliveries:
+                deliver()
+            await trio.sleep(1)
+        async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            assert (await inbox.receive(timeout=90)).body == b"a1"
+
+
+async def test_a_commit_that_a_renewal_of_its_lock_overtakes_is_repeated(tmp_path, monkeypatch):
+    async def overtaken(*arguments, **options):
+        monkeypatch.setattr("quorate._consume.rebalancing.update_offset", update_offset)
+        async with mq.subscribe("events", **ORDERLY | {"group": "other"}):
+            pass  # leaving begins a new epoch
+        await trio.sleep(2)
+        return await update_offset(*arguments, **options)
+
+    async with whole_cluster(tmp_path) as (mq, _namesrv, _cluster):
+        await send_events(mq, "a", 2)
+        async with mq.subscribe("events", **ORDERLY) as inbox:
+            message = await inbox.receive()
+            await trio.sleep(19)
+            message.ack()
+            monkeypatch.setattr("quorate._consume.rebalancing.update_offset", overtaken)
+            assert await inbox.persist_now()
