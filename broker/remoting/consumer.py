@@ -163,7 +163,8 @@ class ConsumerProcessor:
 
 
 def _fence_of(request: Command) -> Fence:
-    return Fence(request.ext.get("lockSession") or "", optional(request.ext, "lockEpoch", int, 0))
+    epoch, is_renewal = optional(request.ext, "lockEpoch", int, 0), optional(request.ext, "isRenewal", bool, False)
+    return Fence(request.ext.get("lockSession") or "", epoch, is_renewal)
 
 
 def _queue_of(request: Command) -> QueueKey:

@@ -42,6 +42,8 @@ class Fence(NamedTuple):
     """Tells apart the processes that have used one client id."""
     epoch: int = 0
     """The number of releases that the client has begun before this request."""
+    is_renewal: bool = False
+    """Whether the request takes no free lock. If it came late, that would validate the commits behind it."""
 
 
 NO_FENCE: Final = Fence()
@@ -130,8 +132,8 @@ class QueueLocks:
                 if holder.is_gone or self._holders.is_pending(key) or is_newer:
                     # The next leader might not honour this renewal. Log it, so that the response waits for the commit.
                     changes.append([*key, *asking._replace(epoch=epoch).fields])
-            elif holder is not None and holder.session == fence.session and fence.epoch < holder.epoch:
-                continue  # a late request of a subscription that the client has closed
+            elif fence.is_renewal or (holder and holder.session == fence.session and fence.epoch < holder.epoch):
+                continue  # a late request, for example of a subscription that the client has closed
             elif holder is None or (not holder.owner and self._is_free_for(client_id, key, holder, now)):
                 changes.append([*key, *asking.fields])
             else:

@@ -494,7 +494,9 @@ class PullMember(Member):
         """Lock `queues`, and renew this member's other locks in the Raft group of the queue `via`."""
         held = {queue: each.state for queue, each in self._assignments.items() if queue.broker_name == via.broker_name}
         valid_s = OWNED_VALID_S if self._owner else LOCK_VALID_S
-        granted = await self._request_locks(next(iter(held), via), list({*queues, *held}), self._owner, valid_s)
+        is_renewal = not queues and all(self._clock.monotonic() < state.locked_until for state in held.values())
+        fields = {**self._owner, "isRenewal": is_renewal or None}
+        granted = await self._request_locks(next(iter(held), via), list({*queues, *held}), fields, valid_s)
         self.detect_pause()
         for queue, state in held.items():
             if queue in granted:

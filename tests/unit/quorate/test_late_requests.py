@@ -211,3 +211,22 @@ async def test_a_commit_that_a_renewal_of_its_lock_overtakes_is_repeated(tmp_pat
             message.ack()
             monkeypatch.setattr("quorate._consume.rebalancing.update_offset", overtaken)
             assert await inbox.persist_now()
+
+
+async def test_a_late_renewal_does_not_validate_the_commit_behind_it(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        async with client.subscribe("events", **ORDERLY) as inbox:
+            await trio.sleep(19)
+            deliver = stall(client, cluster.address("n0"))
+            await trio.sleep(1.2)
+            for _ in range(8):
+                (await inbox.receive()).ack()
+        async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            message = await inbox.receive(timeout=90)
+            assert message.body == b"a0"
+            message.ack()
+        deliver()
+        await trio.sleep(1)
+        async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            assert (await inbox.receive(timeout=90)).body == b"a1"
