@@ -127,7 +127,8 @@ class RetryMigration:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
         for topic in self._state.tables.departures.groups:
             for group, name in self._state.holds.departed_retries(topic):
-                yield from ((queue, 0.0) for queue in self._backlogs(group, name))
+                if self._state.groups.get_pending(group) is None:
+                    yield from ((queue, 0.0) for queue in self._backlogs(group, name))
 
     def _backlogs(self, group: str, topic: str) -> list[QueueKey]:
         queues = self._state.queues

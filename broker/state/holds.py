@@ -222,9 +222,12 @@ class Holds:
         return topic in self.topics or (topic == retry_topic(group) and self.is_holder(group))
 
     def departed(self, topic: str) -> list[str]:
-        """Return the deleted groups whose unfinished messages a work queue keeps, for as long as it is held."""
+        """Return the deleted groups whose unfinished messages a work queue keeps, for as long as it is held.
+
+        Like `subscribers`, this follows the committed state, so that a group is always in one of the two.
+        """
         groups = self._tables.departures.groups.get(topic, ()) if topic in self.topics else ()
-        return [group for group in groups if self._tables.groups.get_pending(group) is None]
+        return [group for group in groups if self._tables.groups.get(group) is None]
 
     def departed_retries(self, topic: str) -> Iterator[tuple[str, str]]:
         """Yield each (group, retry topic) in which the `departed` groups may have left messages of a work queue."""
@@ -242,7 +245,8 @@ class Holds:
 
     def leaves_tasks(self, group: str, topic: str) -> bool:
         """Return whether a group's unfinished tasks return to a work queue when the group is deleted."""
-        exists = self._tables.groups.get_pending(group) is not None
+        groups = self._tables.groups
+        exists = groups.get(group) or groups.get_pending(group)  # an uncommitted deletion has recorded no departure
         return self.is_work_queue(topic) if exists else self.is_last_of_work_queue(group, topic)
 
     def keeps_progress(self, group: str) -> bool:
@@ -306,11 +310,9 @@ class Holds:
         offsets, groups = self._tables.offsets, []
         is_new, may_be_late = not offsets.has_offsets(group, topic), False
         if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or not is_new):
-            # Unlike `departed`, this includes a group whose re-creation is not committed yet.
-            departed = self._tables.departures.groups.get(topic, [])
             groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
             may_be_late = is_new and not is_declared
-            groups = groups or departed[-READERS_SAMPLED:] or list(islice(offsets.groups_of(topic), 1))
+            groups = groups or self.departed(topic)[-READERS_SAMPLED:] or list(islice(offsets.groups_of(topic), 1))
             groups += [group] * (not is_new)
         found = {}
         for queue_id in queue_ids:
@@ -445,7 +447,7 @@ class Holds:
         holders = dict.fromkeys(tables.claims.committed)
         for topic in list(self.topics):
             yield from add(topic, (yield from self.first_needed(topic)))
-            for group in chain(self.subscribers(topic), self.departed(topic)):
+            for group in (*self.subscribers(topic), *self.departed(topic)):  # at once, since one may be deleted
                 holders[group] = None
                 for name in retry_topics_of(tables, group, topic):
                     yield from add(name, (yield from self._unfinished(name, iter([group]))))

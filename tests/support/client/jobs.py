@@ -12,6 +12,7 @@ from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._consume.pop import pop
 from quorate.pull import subscription_of
 from quorate.remoting.codes import RequestCode
+from quorate.remoting.command import encode_command
 from tests.support.broker.node_rig import Cluster
 from tests.support.env import wait_until
 
@@ -88,6 +89,15 @@ async def send_retry(mq, cluster, attempts=1, level=0, group="g", body=b"0", ori
     send = {"a": "p", "b": f"%RETRY%{group}", "c": "TBW102", "d": 4, "e": queue_id, "f": 0, "g": 0, "h": 0, "l": 3}
     send |= {"i": f"RETRY_TOPIC\x01{origin}\x02" + f"DELAY\x01{level}\x02" * bool(level), "j": attempts}
     await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send, body)
+
+
+async def request_at_once(mq, cluster, *requests):
+    """Let the leader read all (code, fields) before it commits any."""
+    remoting = mq._instance.remoting
+    connection = await remoting.connect(cluster.address(await cluster.leader()))
+    connection.write(b"".join(encode_command(remoting.request(*each)) for each in requests))
+    connection.flush()
+    await trio.sleep(1)
 
 
 async def expired(mq):

@@ -24,6 +24,7 @@ from tests.support.client.jobs import (
     finish_all,
     receive,
     reject,
+    request_at_once,
     send_tagged,
     work,
 )
@@ -691,15 +692,6 @@ async def test_a_backlog_is_kept_or_counted_if_only_moves_have_passed_it(tmp_pat
             deletions = [(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": each}) for each in ("g", "ahead")]
             await request_at_once(mq, cluster, *deletions)
             assert len(await finish_all(mq, "new")) == 3
-
-
-async def request_at_once(mq, cluster, *requests):
-    """Let the leader read all (code, fields) before it commits any."""
-    remoting = mq._instance.remoting
-    connection = await remoting.connect(cluster.address(await cluster.leader()))
-    connection.write(b"".join(encode_command(remoting.request(*each)) for each in requests))
-    connection.flush()
-    await trio.sleep(1)
 
 
 async def test_a_deletion_behind_a_groups_first_filter_finishes_no_skipped_task(tmp_path):
