@@ -14,7 +14,7 @@ from chaos.sim.full.deletion_check import DELETED
 from chaos.sim.full.groups import GroupSystem
 from chaos.sim.full.phases import run_phases
 from chaos.sim.full.plan import NAME_LENGTH_MIN, TENANT, FullPlan, draw_plan
-from chaos.sim.full.tenant.system import TenantSystem
+from chaos.sim.full.tenant.shared_cluster import TenantSystem
 from chaos.sim.full.transfers import TransferSystem
 from chaos.sim.full.world import World
 from chaos.sim.machines.clock import VirtualTime, collecting_later, probe_scheduler, run_virtually
