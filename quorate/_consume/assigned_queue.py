@@ -67,6 +67,9 @@ class AssignedQueue(MessageSource):
         """Sent with pulls and commits, so that none undoes a later reset. A redirect or an opened window sets it."""
         self.busy_key: Hashable = None
         self._by_key = by_key
+        self._start = start
+        """The offset of the assignment, or of the latest jump."""
+        self._has_lost_lock = False
         self._sent = deque([start], maxlen=16)
         """The latest offsets that this member may have stored."""
         self._is_changed = False
@@ -138,6 +141,7 @@ class AssignedQueue(MessageSource):
         if is_reset:  # unlike an expiry, it also repeats the finished messages from `offset` on
             self.progress.jump(0)
         self.progress.jump(offset)
+        self._start = offset
         self._has_jumped, self._is_current = True, False
         if self.writer is not None:
             self._withhold()
@@ -187,7 +191,20 @@ class AssignedQueue(MessageSource):
         self.is_exclusive, self.locked_until = True, 0.0
         self.suspend()
 
+    def may_have_lost_lock(self, now: float) -> bool:
+        """Return whether to ask the broker about that. With a window, the next commit shows any replacement."""
+        was_locked = self.locked_until > 0 and not self._has_lost_lock
+        return was_locked and self.writer is None and (now >= self.locked_until or not self.is_confirmed)
+
+    def lose_lock(self) -> None:
+        """Forget the progress that is not stored. A replacement may have repeated a part of it, and left no trace."""
+        self.jump(self._start if self.progress.persisted is None else self.progress.persisted, is_reset=True)
+        self._sent.clear()
+        self._has_lost_lock = True
+        self.suspend()
+
     def renewed(self, now: float, until: float) -> None:
+        self._has_lost_lock = False
         if now >= self.locked_until:  # another member may have held the lock in between
             self.suspend()
         self.locked_until = max(self.locked_until, until)

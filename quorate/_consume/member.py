@@ -232,12 +232,12 @@ class Member(ABC):
 
         Returns a mapping from each locked queue to the monotonic time until which the consumer may rely on the lock.
         """
-        return await self._request_locks(queues[0], queues, {}, LOCK_VALID_S)
+        return await self._request_locks(queues[0], queues, {}, LOCK_VALID_S) or {}
 
     async def _request_locks(
         self, via: MessageQueue, queues: list[MessageQueue], fields: Mapping[str, object], valid_s: float
-    ) -> dict[MessageQueue, float]:
-        """Send LOCK_BATCH_MQ with the header `fields` to the Raft group of the queue `via`."""
+    ) -> dict[MessageQueue, float] | None:
+        """Send LOCK_BATCH_MQ with the header `fields` to the Raft group of the queue `via`. Return None on failure."""
         until, body = self._clock.monotonic() + valid_s, self._lock_body(queues)
         fence = self._client.lock_fence(is_release=False)
         try:
@@ -247,10 +247,13 @@ class Member(ABC):
             return dict.fromkeys(decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set, until)
         except (RequestRefused, Unavailable, BodyError) as error:
             self._client.log.debug("locks not granted", broker=via.broker_name, reason=str(error))
-            topics = sorted({queue.topic for queue in queues}) if isinstance(error, AccessDenied) else []
+            if not isinstance(error, AccessDenied):
+                return None
+        topics = sorted({queue.topic for queue in queues})
         granted: dict[MessageQueue, float] = {}
         for topic in topics if len(topics) > 1 else ():  # the missing right may be that on only one of them
-            granted |= await self._request_locks(via, [each for each in queues if each.topic == topic], fields, valid_s)
+            of_topic = [each for each in queues if each.topic == topic]
+            granted |= await self._request_locks(via, of_topic, fields, valid_s) or {}
         return granted
 
     async def _unlock(self, queues: list[MessageQueue]) -> None:

@@ -492,16 +492,35 @@ class PullMember(Member):
 
     async def _lock_with_held(self, via: MessageQueue, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
         """Lock `queues`, and renew this member's other locks in the Raft group of the queue `via`."""
+        if not await self._find_lost_locks(via.broker_name):
+            return {}
         held = {queue: each.state for queue, each in self._assignments.items() if queue.broker_name == via.broker_name}
         valid_s = OWNED_VALID_S if self._owner else LOCK_VALID_S
         is_renewal = not queues and all(self._clock.monotonic() < state.locked_until for state in held.values())
         fields = {**self._owner, "isRenewal": is_renewal or None}
-        granted = await self._request_locks(next(iter(held), via), list({*queues, *held}), fields, valid_s)
+        granted = await self._request_locks(next(iter(held), via), list({*queues, *held}), fields, valid_s) or {}
         self.detect_pause()
         for queue, state in held.items():
             if queue in granted:
                 state.renewed(self._clock.monotonic(), granted[queue])
         return granted
+
+    async def _find_lost_locks(self, name: str) -> bool:
+        """Learn which locks in a Raft group are lost, which taking them again would hide. Return False on failure."""
+        self.detect_pause()
+        now = self._clock.monotonic
+        held = {queue: each for queue, each in self._assignments.items() if queue.broker_name == name}
+        if not any(each.state.may_have_lost_lock(now()) for each in held.values()):
+            return True
+        kept = await self._request_locks(next(iter(held)), list(held), {**self._owner, "isRenewal": True}, 0.0)
+        if kept is None:
+            return False
+        for queue, each in held.items():
+            if queue not in kept and each.state.may_have_lost_lock(now()):
+                self._client.lock_fence(is_release=True)  # or the next lock would validate this one's late commits
+                each.state.lose_lock()
+                each.restart()
+        return True
 
     async def _renew_locks(self, via: MessageQueue) -> None:
         """Renew the locks in one Raft group. A request without queues releases those whose grant got lost."""

@@ -85,7 +85,8 @@ class Link:
         return gated
 
     def pause(self) -> None:
-        self._running = trio.Event()
+        if self._running.is_set():
+            self._running = trio.Event()
 
     def resume(self) -> None:
         self._running.set()

@@ -9,7 +9,7 @@ import trio
 import quorate
 from quorate._consume.keyed_member import KeyedMember
 from quorate.pull import update_offset
-from tests.support.client.events import BY_KEY, Seen, send_events, worker
+from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -228,5 +228,55 @@ async def test_a_late_renewal_does_not_validate_the_commit_behind_it(tmp_path):
             message.ack()
         deliver()
         await trio.sleep(1)
+        async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            assert (await inbox.receive(timeout=90)).body == b"a1"
+
+
+@pytest.mark.parametrize("mode", [ORDERLY, BY_KEY], ids=["orderly", "by key"])
+@pytest.mark.parametrize(("replacement", "expected"), [("none", b"a8"), ("stops", b"a3"), ("is killed", b"a0")])
+async def test_a_member_that_regains_its_lock_skips_nothing_after_a_replacement(tmp_path, mode, replacement, expected):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        link = Link(client)
+        async with client.subscribe("events", **mode, strategy=everything) as inbox:
+            await trio.sleep(4.5)
+            link.pause()  # the commit after three messages gets lost
+            for count in (3, 5):
+                for _ in range(count):
+                    (await inbox.receive(timeout=1)).ack()
+                await trio.sleep(1)
+            link.kill()
+            await trio.sleep(70)
+            if replacement != "none":
+                async with quorate.connect(namesrv) as other, other.subscribe("events", **mode) as second:
+                    for number in range(3):
+                        message = await second.receive(timeout=60)
+                        assert message.body == b"a%d" % number
+                        message.ack()
+                    if replacement == "is killed":
+                        Link(other).kill()
+            link.resume()
+            assert (await inbox.receive(timeout=120)).body == expected
+
+
+async def test_a_late_commit_is_ignored_after_its_member_has_lost_and_regained_the_lock(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        link = Link(client)
+        async with client.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            for _ in range(8):
+                (await inbox.receive()).ack()
+            deliver = stall(client, cluster.address(await cluster.leader()))
+            with trio.move_on_after(0.01):
+                await inbox.persist_now()
+            link.kill()
+            async with mq.subscribe("events", **ORDERLY, strategy=everything) as second:
+                message = await second.receive(timeout=90)
+                assert message.body == b"a0"
+                message.ack()
+            link.resume()
+            assert (await inbox.receive(timeout=90)).body == b"a1"
+            deliver()
+            await trio.sleep(1)
         async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
             assert (await inbox.receive(timeout=90)).body == b"a1"
