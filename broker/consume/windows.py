@@ -32,6 +32,11 @@ class WindowService:
         self._offsets = offsets
         self._table = state.tables.windows
 
+    def complete_writer(self, key: QueueKey, prefix: str) -> str:
+        """Return the current writer if it has `prefix`, or a new name, so that a late opening revives no writer."""
+        row = self._table.committed(key)
+        return row.writer if row and row.writer.startswith(prefix) else prefix + self._state.env.ids.salt(4).hex()
+
     def open(
         self, caller: Caller, key: QueueKey, client_id: str, writer: str, start: int, done: Callback[Window]
     ) -> None:

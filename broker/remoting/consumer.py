@@ -121,8 +121,11 @@ class ConsumerProcessor:
     def open_window(self, request: Command, conn: Client) -> None:
         """Handle OPEN_WINDOW. The response body is the window."""
         ext = request.ext
-        opening = require(ext, "clientID", str), require(ext, "writer", str), require(ext, "startOffset", int)
-        fence = {"resetId": self._reset_ids.rows.get(_queue_of(request), 0)}
+        writer = require(ext, "writer", str)
+        if optional(ext, "isPrefix", bool, False):
+            writer = self._windows.complete_writer(_queue_of(request), writer)
+        opening = require(ext, "clientID", str), writer, require(ext, "startOffset", int)
+        fence = {"writer": writer, "resetId": self._reset_ids.rows.get(_queue_of(request), 0)}
 
         def encode(window: Window) -> bytes:
             return encode_response(request, ResponseCode.SUCCESS, fence, msgspec.json.encode(window))

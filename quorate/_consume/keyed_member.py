@@ -80,13 +80,13 @@ class KeyedMember(PullMember):
     async def _open(self, state: AssignedQueue, timeout: float) -> OpenWindow | int | None:
         writer = self._client.env.ids.salt(12).hex()
         fields = {"writer": writer, "clientID": self._client.client_id, "startOffset": state.progress.committed}
-        response = await self._call(RequestCode.OPEN_WINDOW, state.queue, fields, b"", timeout)
+        response = await self._call(RequestCode.OPEN_WINDOW, state.queue, {**fields, "isPrefix": True}, b"", timeout)
         if response.code != ResponseCode.SUCCESS:
             self._warn_offsets_only(state.queue, "they are Apache's, or older than Quorate 0.6.0")
             return await super()._open(state, timeout)
         state.reset_id = optional(response.ext, "resetId", int, None)
         try:
-            return OpenWindow(msgspec.json.decode(response.body, type=Window), writer)
+            return OpenWindow(msgspec.json.decode(response.body, type=Window), response.ext.get("writer") or writer)
         except DECODE_ERRORS as error:
             raise RequestRefused(response.code, f"unreadable window: {error}", state.queue.broker_name) from error
 

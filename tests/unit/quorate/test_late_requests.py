@@ -280,3 +280,31 @@ async def test_a_late_commit_is_ignored_after_its_member_has_lost_and_regained_t
             await trio.sleep(1)
         async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
             assert (await inbox.receive(timeout=90)).body == b"a1"
+
+
+async def test_a_late_opening_validates_no_late_commit_of_a_former_window(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        link, leader = Link(client), cluster.address(await cluster.leader())
+        stalled, deliveries = stall_at_first_call(KeyedMember._open, client, leader)
+        monkeypatch.setattr(KeyedMember, "_open", stalled)
+        async with client.subscribe("events", **BY_KEY, strategy=everything) as inbox:
+            for _ in range(8):
+                (await inbox.receive()).ack()
+            others = set(map(cluster.address, cluster.nodes)) & set(client.remoting.connected_addresses())
+            deliveries += [stall(client, address) for address in sorted(others)]
+            await trio.sleep(1)
+            link.kill()
+            async with mq.subscribe("events", **BY_KEY, strategy=everything) as second:
+                message = await second.receive(timeout=90)
+                assert message.body == b"a0"
+                message.ack()
+            link.resume()
+            message = await inbox.receive(timeout=90)
+            assert message.body == b"a1"
+            for deliver in deliveries:
+                deliver()
+                await trio.sleep(0.1)
+            await trio.sleep(10)
+            message.ack()
+            assert (await inbox.receive(timeout=90)).body in (b"a1", b"a2")
