@@ -138,9 +138,11 @@ class TaskReads:
         connected = self._clients.consumer_group(group)
         is_committer = connected is not None and caller in connected.members and (group, topic) not in self._popped
         is_reader = is_committer or caller.peer_text in self._reads.get(key, ())
-        if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`
-            return self._log(self.skipping(key, offset, is_clone=bool(self._state.holds.departed(topic))))
-        is_filtered = self._state.holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
+        holds = self._state.holds
+        is_filtered = holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
+        if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`, whose source may have skipped tasks
+            has_source = is_filtered and any(each != group for each in holds.subscribers(topic))
+            return self._log(self.skipping(key, offset, is_clone=has_source or bool(holds.departed(topic))))
         if not (is_changing or is_filtered) or offset <= (start := self._reached(key)):
             return None
         reads, present = self._reads.get(key, {}), hash(str(self._subscribers.filter_of(group, topic)))

@@ -662,6 +662,16 @@ async def test_mqadmin_clone_group_offset_counts_the_backlog_although_a_member_p
         assert (await expired(mq), await finish_all(mq, "g")) == ({"g": 3}, [])
 
 
+async def test_mqadmin_clone_group_offset_counts_what_the_source_has_skipped_by_its_filter(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "old", "g")
+        await send_tagged(mq, "other", "a")
+        assert await finish_all(mq, "old", filter="a") == [b"a"]
+        await commit_at(mq, cluster.address("n0"), 2)
+        await trio.sleep(30)
+        assert await expired(mq) == {"old": 1, "g": 1}
+
+
 async def test_no_pop_moves_its_group_past_the_task_of_a_pop_that_a_deletion_rejects(tmp_path):
     async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g")
