@@ -48,6 +48,7 @@ class VisibleChecker:
         self._shown: dict[int, int] = {}
         """For each position that a leader has shown and none has hidden yet, an applied index at which it did."""
         self._hidden: dict[int, int] = {}
+        self._shortened: set[str] = set()
         self._short_of_space: set[str] = set()
         """The nodes that may have deleted retained files to make room for an install."""
         world.log_listeners[NO_SPACE] = lambda name, _fields: self._short_of_space.add(name)
@@ -127,7 +128,8 @@ class VisibleChecker:
     def excess_bytes(self) -> int:
         """Return by how much a member's files exceed twice its visible bytes plus `SPARE_SEGMENTS`, or 0.
 
-        Call this when the work queues have no lag: of their messages, only the pinned ones count as visible.
+        Call this when the work queues have no lag: of their messages, only the pinned ones count as visible. Members
+        compact at different times, so each must have met the bound in some call since the last result of 0.
         """
         excess = 0
         for name in self._system.members():
@@ -136,5 +138,9 @@ class VisibleChecker:
             if node is not None and self._system.is_usable(name) and node.group.is_serving:
                 visible = visible_on(node, node.state.holds.is_work_queue)
             bound = 2 * sum(each[3] for each in visible.values()) + SPARE_SEGMENTS * self._world.plan.segment_bytes
-            excess = max(excess, self._system.log_bytes(name).total() - bound)
+            if (own := self._system.log_bytes(name).total() - bound) <= 0:
+                self._shortened.add(name)
+            excess = max(excess, 0 if name in self._shortened else own)
+        if not excess:
+            self._shortened.clear()
         return excess
