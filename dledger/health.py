@@ -111,7 +111,9 @@ class HealthRule:
         self._hysteresis = Hysteresis(RECOVERY_SECONDS)
         self._worse_rounds = 0
         self._better: dict[str, float] = {}
-        """The commit time of each voter that was much healthier and clearly faster in the latest round."""
+        """The commit time of each voter that was much healthier in the latest round."""
+        self._no_gain: set[str] = set()
+        """Those of them that would not be clearly faster. 0.6.0 reports no commit time, and is never here."""
         self._faster_rounds: dict[str, int] = {}
         """For how many consecutive rounds each voter would have committed clearly faster."""
         self._acted_at = self._slow_until = -inf
@@ -124,10 +126,9 @@ class HealthRule:
         self._faster_rounds = {name: self._faster_rounds.get(name, 0) + 1 for name in faster}
         healthier = {name: voters[name] for name in excess if excess[name] > 1}
         self._better = {
-            name: other.commit or sum(other.delays(is_sync=self._is_sync).values())
-            for name, other in healthier.items()
-            if name in faster or other.commit is None  # 0.6.0 reports no commit time
+            name: other.commit or sum(other.delays(is_sync=self._is_sync).values()) for name, other in healthier.items()
         }
+        self._no_gain = {name for name in healthier if name not in faster and voters[name].commit is not None}
         is_good = max(excess.values(), default=0.0) < 0.5
         if voters:  # the fault itself may hold back the reports
             self._worse_rounds = 0 if is_good else self._worse_rounds + bool(healthier)
@@ -152,7 +153,9 @@ class HealthRule:
         """
         costs = {name: delay + distances[name] for name, delay in self._better.items() if name in distances}
         successor = min(costs, key=costs.__getitem__, default=None)
-        return successor if successor and not self._hysteresis.is_stable and self.take_attempt(now) else None
+        if successor is None or successor in self._no_gain or self._hysteresis.is_stable:
+            return None
+        return successor if self.take_attempt(now) else None
 
     def take_faster(self, now: float, available: Iterable[str]) -> str | None:
         """Return the voter to which a leader that replaced a slow one should transfer leadership now, if any."""

@@ -145,3 +145,12 @@ def test_a_delay_is_blamed_on_its_cause_alone() -> None:
 
 def test_an_unknown_delay_is_shown_as_unknown() -> None:
     assert Health(loop=0.0012).text == "disk writes unknown, disk syncs unknown, event loop 1.2 ms, network unknown"
+
+
+def test_a_distant_voter_is_not_chosen_because_its_estimate_is_the_first_to_be_clearly_faster() -> None:
+    rule, own, distances = HealthRule(is_sync=False), health(write=0.1, commit=0.145), {"far": 0.08, "near": 0.001}
+    for now in range(5):
+        rule.update(now, own, {"far": health(commit=0.108), "near": health(commit=0.113)})
+    assert rule.take_successor(5, distances) is None
+    rule.update(6, own, {"far": health(commit=0.108), "near": health(commit=0.110)})
+    assert rule.take_successor(6, distances) == "near"
