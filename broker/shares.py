@@ -7,13 +7,15 @@ control the user is "", who has no part in the reserve.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import Generic, TypeVar
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Final, Generic, TypeVar
 
 from quorate._limits import RESERVE_PERCENT
 from quorate.access.control import Principal
 
 K = TypeVar("K", bound=Hashable)
+_SWEPT_ROWS: Final = 16
 
 
 def user_of(principal: Principal | None) -> str:
@@ -61,3 +63,38 @@ class KeyedShares(Shares, Generic[K]):
             self.add(self._users.get(key, ""), -held)
             self.add(user, held)
             self._users[key] = user
+
+
+class Reserve:
+    """The reserve of a table whose rows cannot be traced to a user, such as those that the C extension adds.
+
+    It counts only what this process has admitted beyond the limit, so the user who filled the table gets a share too.
+    """
+
+    def __init__(self) -> None:
+        self._shares = Shares()
+        self._rows: OrderedDict[Hashable, tuple[str, int, Callable[[], object]]] = OrderedDict()
+
+    def take(
+        self, user: str, limit: int, key: Hashable, exists: Callable[[], object], amount: int = 1, total: int = 0
+    ) -> bool:
+        """Return whether the user may add the row `key` to the full table. It counts for as long as it `exists`.
+
+        `total` is the size of the table, if known, which includes what other processes have admitted.
+        """
+        for _ in range(min(len(self._rows), _SWEPT_ROWS)):
+            oldest, row = self._rows.popitem(last=False)
+            if row[2]():
+                self._rows[oldest] = row
+            else:
+                self._shares.add(row[0], -row[1])
+        if key in self._rows and self._rows[key][0] == user:
+            return True
+        left = limit * RESERVE_PERCENT // 100 - max(self._shares.total, total - limit)
+        if not user or 2 * amount > left - self._shares.by_user.get(user, 0):
+            return False
+        former, freed, _exists = self._rows.get(key, (user, 0, exists))
+        self._shares.add(former, -freed)
+        self._shares.add(user, amount)
+        self._rows[key] = user, amount, exists
+        return True

@@ -82,6 +82,8 @@ CONNECTION_GROUPS: Final = 10_000
 """The consumer groups that one connection has joined, and likewise its producer groups."""
 RESERVE_PERCENT: Final = 25
 """How far a full table may exceed its limit for the users that have little in it, if access control is on."""
+CATALOG_BYTES: Final = 256 * 1024 * 1024
+"""The estimated memory of the topics, queues, groups, offsets and locks that users other than administrators add to."""
 WAITING_POLLS: Final = 100_000
 """The pulls that wait for messages on one broker, and likewise the pops. Further ones do not wait."""
 WAITING_FILTER_CHARS: Final = 128

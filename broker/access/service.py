@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker.access.catalog import Catalog
+from broker.access.catalog import Right as Right
 from broker.service import ErrorCode, Failure
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
 from broker.state.topics import HALF_TOPIC
@@ -29,9 +31,6 @@ from quorate.remoting.codes import (
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
-
-Right = tuple[Action, Kind, str]
-"""A right that a request needs: any one of the actions, on the resource with this type and name."""
 
 
 class _Implied(NamedTuple):
@@ -69,6 +68,7 @@ class AccessService:
         self.is_on = control.is_on
         self.is_enforcing = control.mode is AccessMode.ENFORCE
         self._state = state
+        self._catalog = Catalog(state)
         self._owners: dict[str, tuple[str, float]] = {}
         """Maps a client id to its user and the monotonic time at which that claim expires. The oldest comes first."""
         self._owned: Counter[str] = Counter()
@@ -98,12 +98,16 @@ class AccessService:
     # ------------------------------------------------------------------------------------------------------- rights
 
     def check(self, principal: Principal | None, rights: Iterable[Right]) -> Failure | None:
-        """Check that the principal has all of the rights."""
+        """Check that the principal has all of the rights, and room for what it may create with them."""
         if not self.is_on:
             return None
         principal = principal or _NOBODY
-        denial = self._denial(principal, rights)
-        return None if denial is None else self._reject(principal, *denial)
+        if is_limited := self._catalog.is_full() and not self.control.is_super(principal):
+            rights = list(rights)
+        if (denial := self._denial(principal, rights)) is not None:
+            return self._reject(principal, *denial)
+        excess = self._catalog.denial(principal.user, rights) if is_limited else None
+        return None if excess is None else self._reject(principal, excess)
 
     def check_unnamed(self, principal: Principal | None, rights: Iterable[Right], what: str) -> Failure | None:
         """Check rights on resources that the request has not named. Only the audit log names them."""
@@ -248,7 +252,7 @@ class AccessService:
         The right to consume `topic` as a member of `group` is also enough.
         """
         if self.is_on and self.allows(principal, self.group_rights(action, group, [topic])):
-            return None
+            return self.check(principal, self.group_rights(action, group, [topic]))
         return self.check_consume(principal, group, [topic])
 
     def check_stored(

@@ -15,6 +15,7 @@ from broker.peer_messages import TIME
 from broker.peer_versions import TIMERS_SINCE
 from broker.produce.target import Target, delayed
 from broker.service import ErrorCode, Failure
+from broker.shares import Reserve
 from broker.state.machine import BrokerState
 from broker.storage.records import find_property, int_or_zero, join_properties, time_of
 from quorate.remoting.codes import TIMER_TOPIC
@@ -33,6 +34,9 @@ The factor converts the property's value to a delay in milliseconds. It is 0 if 
 """
 _DIGITS_MAX: Final = 18
 """A timer property with more digits than this is invalid."""
+_STORED_EXTRA_BYTES: Final = 256
+_RESERVE_PARTS: Final = 400_000
+"""A message takes at least this part of the limit from the reserve, which bounds the memory for tracking it."""
 _OFFSET_RISE_MS: Final = 5
 _OFFSET_FALL_MS: Final = 20
 """Smallest decrease of the clock offset that `DueTimes.offset_ms` follows. Smaller ones are ignored as jitter.
@@ -63,6 +67,7 @@ class DueTimes:
         self.levels = parse_levels(state.config.delay_levels)
         self.is_full = False
         """True if undelivered timer messages take up all of `retention_bytes`. Set only on the leader."""
+        self._reserve = Reserve()
         loop.peer_messages.subscribe(self._receive_time, TIME)
 
     def now_ms(self) -> int:
@@ -140,11 +145,11 @@ class DueTimes:
 
     # --------------------------------------------------------------------------------------------------------- sending
 
-    def validate(self, pairs: dict[bytes, bytes]) -> Failure | None:
+    def validate(self, pairs: dict[bytes, bytes], user: str, nbytes: int) -> Failure | None:
         """Return an error message if the message properties `pairs` request an unacceptable delay, else None."""
-        level = int_or_zero(pairs.get(b"DELAY"))
+        level = min(int_or_zero(pairs.get(b"DELAY")), len(self.levels))
         if level > 0:
-            return None if self.is_default_level(min(level, len(self.levels))) else self._check_capacity()
+            return None if self.is_default_level(level) else self._check_capacity(user, nbytes, self.levels[level - 1])
         if b"TIMER_DEL_UNIQKEY" in pairs:
             return Failure(ErrorCode.INVALID_MESSAGE, "a waiting message is recalled with its recall handle")
         if timer_property(pairs) is None:
@@ -157,10 +162,14 @@ class DueTimes:
                 f"timer message illegal, the delay time should not be bigger than the max delay {longest_s * 1000}ms; "
                 "or if set del msg, the delay time should be bigger than the current time",
             )
-        return self.check_upgraded() or (self._check_capacity() if delay_ms > 0 else None)
+        return self.check_upgraded() or (self._check_capacity(user, nbytes, delay_ms) if delay_ms > 0 else None)
 
-    def _check_capacity(self) -> Failure | None:
+    def _check_capacity(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
         if not self.is_full:
+            return None
+        limit, due_s = self._config.group.retention_bytes or 0, self._clock.monotonic() + delay_ms / 1000
+        nbytes = max(nbytes + _STORED_EXTRA_BYTES, limit // _RESERVE_PARTS)
+        if self._reserve.take(user, limit, object(), lambda: self._clock.monotonic() < due_s, nbytes):
             return None
         return Failure(
             ErrorCode.OVERLOADED,

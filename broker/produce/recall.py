@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from broker.service import Callback, Caller, ErrorCode, Failure
+from broker.shares import Reserve, user_of
 from broker.state.timers import recall_key
+from quorate._limits import NAME_CHARS
 from quorate.remoting.codes import PERM_WRITE
 from quorate.remoting.recall_handle import read_recall_handle
 
@@ -21,13 +23,14 @@ class RecallService:
         self._config = state.config
         self._state = state
         self._due_times = due_times
+        self._reserve = Reserve()
 
     def recall(self, caller: Caller, topic: str, handle: str, done: Callback[str]) -> None:
         """Cancel the timer message that `handle` identifies. `done` receives the message's UNIQ_KEY.
 
         As in RocketMQ, success does not prove that such a message exists.
         """
-        found = self._validate(topic, handle)
+        found = self._validate(user_of(caller.principal), topic, handle)
         if isinstance(found, Failure):
             done(found)
             return
@@ -35,7 +38,7 @@ class RecallService:
         op = ("timer_recalled", due_ms, recall_key(topic, due_ms, unique))
         self._state.proposer.propose_op(op, lambda failure: done(unique if failure is None else failure))
 
-    def _validate(self, topic: str, handle: str) -> tuple[int, str] | Failure:
+    def _validate(self, user: str, topic: str, handle: str) -> tuple[int, str] | Failure:
         """Return the (due time, UNIQ_KEY) of the timer message that `handle` identifies, or a Failure."""
         state = self._state
         if not state.broker_permission & PERM_WRITE:
@@ -48,6 +51,8 @@ class RecallService:
             return Failure(ErrorCode.INVALID_OPERATION, "recall handle is invalid")
         if not unique:
             return _failed(ErrorCode.INVALID_OPERATION, "a message that was sent with a message_id cannot be recalled")
+        if len(unique) > NAME_CHARS:
+            return _failed(ErrorCode.INVALID_OPERATION, f"the message's id is longer than {NAME_CHARS} characters")
         if of_topic != topic:
             return _failed(ErrorCode.INVALID_OPERATION, "topic not match")
         if broker_name != self._config.broker_name:
@@ -58,8 +63,11 @@ class RecallService:
         unsupported = self._due_times.check_upgraded()
         if unsupported is not None:
             return unsupported
-        if state.timers.recalled_count >= self._config.max_recalled:
-            return _failed(ErrorCode.OVERLOADED, f"{self._config.max_recalled} recalled messages have yet to be due")
+        count, limit = state.timers.recalled_count, self._config.max_recalled
+        if count >= limit and not self._reserve.take(
+            user, limit, (topic, due_ms, unique), lambda: due_ms >= state.timers.delivered[0], total=count
+        ):
+            return _failed(ErrorCode.OVERLOADED, f"{limit} recalled messages have yet to be due")
         return due_ms, unique
 
 

@@ -16,6 +16,7 @@ from broker.produce.policy import invalid_size
 from broker.produce.spent_properties import ERROR_TEXT, ERROR_TYPE, pairs_of_retry
 from broker.produce.target import Target, delayed
 from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
+from broker.shares import user_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.storage.records import (
@@ -301,7 +302,7 @@ class SendBackService:
             if queue_id is None:
                 state.proposer.ensure_topic(topic, ready)  # it is being deleted
                 return
-            target = self._target(record, request, queue_id, level, dead=dead)
+            target = self._target(user_of(principal), record, request, queue_id, level, dead=dead)
             if isinstance(target, Failure):
                 finish(target)
             else:
@@ -332,7 +333,9 @@ class SendBackService:
             f"use a name of up to {limit} characters, or newer clients"
         )
 
-    def _target(self, record: Record, request: SendBack, queue_id: int, level: int, *, dead: bool) -> Target | Failure:
+    def _target(
+        self, user: str, record: Record, request: SendBack, queue_id: int, level: int, *, dead: bool
+    ) -> Target | Failure:
         """Return where to store a failed message: the dead-letter topic if `dead` is set, else a delay queue.
 
         From the delay queue, the message goes to the group's retry topic when it is due. The request's `delay_ms`
@@ -352,15 +355,17 @@ class SendBackService:
         pairs |= added
         if delay_ms is None:
             return self._due_times.at_level(topic, queue_id, level, pairs)
-        return self._after(topic, queue_id, delay_ms, pairs)
+        return self._after(topic, queue_id, delay_ms, pairs, user, record.size)
 
-    def _after(self, topic: bytes, queue_id: int, delay_ms: int, pairs: dict[bytes, bytes]) -> Target | Failure:
+    def _after(
+        self, topic: bytes, queue_id: int, delay_ms: int, pairs: dict[bytes, bytes], user: str, nbytes: int
+    ) -> Target | Failure:
         """Return where a message waits for `delay_ms`. While timer messages are rejected, round up to a delay level."""
         # The queues of the schedule topic always have the default delays, whatever `delay_levels` says.
         if delay_ms not in DELAYS_MS:
             timed = {key: value for key, value in pairs.items() if key != b"DELAY" and not key.startswith(b"TIMER_")}
             timed[b"TIMER_DELAY_MS"] = b"%d" % max(1, delay_ms)
-            failure = self._due_times.validate(timed)
+            failure = self._due_times.validate(timed, user, nbytes)
             if failure is None and (target := self._due_times.target_of(topic, queue_id, timed)) is not None:
                 return target
             if failure is not None and delay_ms > DELAYS_MS[-1]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from broker.peer_versions import TRANSACTIONS_SINCE
-from broker.produce.destinations import is_half
+from broker.produce.destinations import HALF, is_half
 from broker.produce.policy import SendPolicy
 from broker.produce.request import IncomingSend
 from broker.service import ErrorCode, Failure
+from broker.shares import Reserve, user_of
 from broker.state.topics import HALF_TOPIC, is_forbidden_to_send, topic_config_text
 from broker.storage.records import SYS_TRANSACTION_MASK, SYS_TRANSACTION_PREPARED, int_or_zero
 from quorate.remoting.codes import PERM_WRITE, RETRY_TOPIC_PREFIX
@@ -26,6 +28,7 @@ class SendValidator:
         self._state = state
         self._due_times = due_times
         self._config = state.config
+        self._reserve = Reserve()
 
     def validate_topic(self, name: str) -> Failure | None:
         """Check that this node is the leader and accepts writes, and that the topic name is valid.
@@ -62,11 +65,11 @@ class SendValidator:
             group = request.topic[len(RETRY_TOPIC_PREFIX) :]
             if self._state.groups.find(group) is None:
                 return Failure(ErrorCode.GROUP_NOT_FOUND, f"subscription group not exist, {group}: create it first")
-        pairs = send.pairs
+        pairs, user = send.pairs, user_of(send.caller.principal)
         level = int_or_zero(pairs.get(b"DELAY"))
         half = is_half(send)
         if half:
-            failure = self.validate_half()
+            failure = self.validate_half(user)
             if failure is not None:
                 return failure
         elif request.sys_flag & SYS_TRANSACTION_MASK == SYS_TRANSACTION_PREPARED and b"TRAN_MSG" not in pairs:
@@ -78,9 +81,9 @@ class SendValidator:
                 ErrorCode.INVALID_MESSAGE,
                 "batch messages cannot be transactional, delayed or sent to a retry topic",
             )
-        return self._due_times.validate(pairs)
+        return self._due_times.validate(pairs, user, len(request.body) + len(request.properties))
 
-    def validate_half(self) -> Failure | None:
+    def validate_half(self, user: str = "") -> Failure | None:
         """Return a failure if the broker cannot accept a new transaction now, else None."""
         state = self._state
         if self._config.reject_transactions:
@@ -94,7 +97,12 @@ class SendValidator:
                 ErrorCode.UNAVAILABLE,
                 f"{', '.join(older)} cannot keep transactions yet: upgrade all nodes of the raft group first",
             )
-        if state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0)) >= self._config.max_transactions:
+        count = state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0))
+        if count < self._config.max_transactions:
+            return None
+        transaction = state.queues.pending_queue(HALF, 0).next_offset
+        is_open = partial(state.transactions.is_open, transaction)
+        if not self._reserve.take(user, self._config.max_transactions, transaction, is_open, total=count):
             return Failure(
                 ErrorCode.OVERLOADED,
                 f"[OVERLOAD]{self._config.max_transactions} transactions are open: commit or roll back some first",

@@ -54,6 +54,7 @@ PULLED_AT_ONCE_BYTES: Final = 65_536
 """If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 SIGNED_AT_ONCE: Final = 256
 """The most requests whose signatures are verified together."""
+_COMMIT_CODE: Final = int(RequestCode.UPDATE_CONSUMER_OFFSET)
 _QUERY_OFFSET_CODE: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)
 
 
@@ -275,7 +276,9 @@ class Router:
             raise ValueError(str(error)) from error
 
     def _execute(self, conn: Client, frame: Frame, failure: Failure | None) -> None:
-        if failure is None or peek_code(frame) == _QUERY_OFFSET_CODE:  # clients take an error for "no offset"
+        # Clients take an error for "no offset", and would not learn that a one-way commit was rejected.
+        code = peek_code(frame)
+        if failure is None or code == _QUERY_OFFSET_CODE or (code == _COMMIT_CODE and is_oneway(frame)):
             self._handle_all(conn, [frame], can_pause=False)
         else:
             self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)

@@ -98,6 +98,10 @@ class QueueLocks:
         self._keys: dict[tuple[str, ...], dict[LockKey, None]] = {}
         """The committed locks under each of their `_labels`, so that no request scans the whole table."""
 
+    @property
+    def count(self) -> int:
+        return len(self._holders.committed)
+
     def lock(
         self,
         group: str,

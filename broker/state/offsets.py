@@ -11,6 +11,7 @@ consumers may still use the old offsets after the topic is recreated.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 from broker.errors import InvariantBroken
@@ -134,6 +135,9 @@ class OffsetTable:
         queues = self._committed.get(group, _NO_TOPICS).get(topic)
         offset = queues.get(queue_id, BEGUN) if queues is not None else BEGUN
         return offset if offset >= 0 else None
+
+    def count(self) -> int:
+        return sum(map(len, chain.from_iterable(map(dict.values, self._committed.values()))))
 
     def has_begun(self, group: str, topic: str, queue_id: int) -> bool:
         """Return whether the consumer group has started on this queue, according to the committed state.

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker.access.service import real_topic
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
@@ -236,7 +237,14 @@ class CheckBackScheduler:
         if half is None and self._resolver.is_lost(transaction):
             self._state.log.warning("a half message was removed to free the disk", transaction=transaction)
             self._resolver.settle(transaction, b"", Decision.ROLL_BACK, ignore_result)
+        elif half is not None and self._is_topic_deleted(half):
+            # No outcome can deliver it, and without a producer it would stay open for ever.
+            self._resolver.settle(transaction, b"", Decision.ROLL_BACK, ignore_result)
+            return None
         return half
+
+    def _is_topic_deleted(self, half: Record) -> bool:
+        return half.physical_offset < (self._state.tables.fences.get(real_topic(half)) or 0)
 
     def _is_due(self, transaction: int, half: Record) -> bool:
         """Return whether the transaction is old enough for a check-back, honoring any delay that its producer set."""

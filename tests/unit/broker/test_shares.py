@@ -8,10 +8,27 @@ from pathlib import Path
 import pytest
 
 from broker.consume.sessions import Report
-from broker.shares import KeyedShares, Shares
+from broker.shares import KeyedShares, Reserve, Shares
+from broker.state.topics import HALF_TOPIC
 from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.support.broker.secured import G, H, Request, Secured, T, U, heartbeat, pop, pull, secured, send
+from tests.support.broker.secured import (
+    G,
+    H,
+    Request,
+    Secured,
+    T,
+    U,
+    commit,
+    create_topic,
+    end_transaction,
+    heartbeat,
+    pop,
+    pull,
+    secured,
+    send,
+    user,
+)
 from tests.support.env import wait_until
 
 LIMIT = 16
@@ -19,9 +36,9 @@ LIMIT = 16
 
 def test_the_first_user_gets_the_limit_and_each_newcomer_half_of_the_remaining_reserve() -> None:
     shares = Shares()
-    for user in ("first", "", "second", "third", "first"):
-        while shares.room(user, 800):
-            shares.add(user, 1)
+    for name in ("first", "", "second", "third", "first"):
+        while shares.room(name, 800):
+            shares.add(name, 1)
     assert shares.by_user == {"first": 800, "second": 100, "third": 50}
 
 
@@ -36,9 +53,9 @@ def test_rows_count_for_the_last_user_of_their_key_until_they_have_gone() -> Non
     assert not any(vars(shares).values())
 
 
-async def accepted(rig: Secured, request: Callable[[int], Request]) -> int:
+async def accepted(rig: Secured, request: Callable[[int], Request], who: str = "root") -> int:
     """Return how many requests of one user succeed, of twice as many as the limit."""
-    return [(await rig.ask("root", request(n))).code for n in range(2 * LIMIT)].count(ResponseCode.SUCCESS)
+    return [(await rig.ask(who, request(n))).code for n in range(2 * LIMIT)].count(ResponseCode.SUCCESS)
 
 
 async def test_pops_in_flight_leave_a_share_also_under_a_new_leader(tmp_path: Path) -> None:
@@ -127,3 +144,71 @@ async def test_windows_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyP
     async with secured(tmp_path) as rig:
         assert await commit("consumer", T, G, LIMIT) == await commit("other", U, H, 1) == "stored"
         assert await commit("consumer", T, G, LIMIT + 1) == "offset only"
+
+
+def test_a_new_process_admits_only_half_of_what_is_left_of_a_reserve() -> None:
+    reserve, total = Reserve(), 900
+    while reserve.take("first", 800, total, lambda: True, total=total):
+        total += 1
+    assert total == 950
+    assert not reserve.take("", 800, total, lambda: True, total=total)
+
+
+async def test_open_transactions_leave_a_share_that_a_commit_returns(tmp_path: Path) -> None:
+    async with secured(tmp_path, max_transactions=LIMIT) as rig:
+        assert await accepted(rig, lambda _n: send(T, "TRAN_MSG\x01true\x02", f=4)) == LIMIT + 2
+        for _ in range(LIMIT):
+            await rig.ok("other", end_transaction(await rig.half(U, "other")))
+
+
+async def test_deleting_a_topic_ends_its_open_transactions(tmp_path: Path) -> None:
+    async with secured(tmp_path, transaction_check_interval_ms=1_000, transaction_timeout_ms=1_000) as rig:
+        state = rig.broker().state
+        for topic in (U, T):
+            await rig.half(topic)
+        await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": T}))
+        await wait_until(lambda: list(state.transactions.open_before(state.queues.max_offset(HALF_TOPIC, 0))) == [0])
+
+
+async def test_recalls_leave_a_share(tmp_path: Path) -> None:
+    async def is_recalled(who: str, topic: str, properties: str = "") -> bool:
+        sent = await rig.ok(who, send(topic, f"TIMER_DELAY_SEC\x013600\x02{properties}"))
+        ext = {"topic": topic, "recallHandle": sent.ext["recallHandle"]}
+        return (await rig.ask(who, Request(RequestCode.RECALL_MESSAGE, ext))).code == ResponseCode.SUCCESS
+
+    async with secured(tmp_path, max_recalled=LIMIT) as rig:
+        assert not await is_recalled("producer", T, f"UNIQ_KEY\x01{'k' * 30_000}\x02")
+        assert sum([await is_recalled("producer", T) for _ in range(2 * LIMIT)]) == LIMIT + 2
+        assert await is_recalled("other", U)
+
+
+async def test_delayed_messages_leave_a_share(tmp_path: Path) -> None:
+    def delayed(topic: str) -> Request:
+        return send(topic, "TIMER_DELAY_SEC\x013600\x02", bytes(1_000))
+
+    async with secured(tmp_path) as rig:
+        object.__setattr__(rig.broker().config.group, "retention_bytes", 100_000)
+        rig.broker().due_times.is_full = True
+        assert await accepted(rig, lambda _n: delayed(T), "producer") == 9
+        await rig.ok("other", delayed(U))
+
+
+@pytest.mark.parametrize(
+    "adding",
+    [lambda n: send(f"{T}{n}"), lambda n: create_topic(f"{T}{n}"), lambda n: pop(T, f"{G}{n}")],
+    ids=["send", "create", "pop"],
+)
+async def test_new_topics_and_groups_leave_a_share(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adding: Callable[[int], Request]
+) -> None:
+    monkeypatch.setattr("broker.access.catalog.CATALOG_BYTES", 300_000)
+    monkeypatch.setattr("broker.access.catalog.MEASURE_S", 0)
+    async with secured(tmp_path) as rig:
+        rig.set_users(user("tenant", f"All Topic:{T}*", f"All Group:{G}*"))
+        responses = [await rig.ask("tenant", adding(n)) for n in range(300)]
+        assert responses[50].code == ResponseCode.SUCCESS
+        assert "CATALOG_BYTES" in responses[-1].remark
+        await rig.ok("tenant", send())
+        await rig.ok("other", commit(U, H))
+        await rig.ok("topic-owner", send(f"{T}-new"))
+        await rig.ok("root", adding(299))

@@ -74,3 +74,12 @@ async def test_one_user_cannot_take_all_room_for_requests_that_wait_for_a_transf
         await stream.send_parts([await encoded(rig, commit()) * (QUEUED_REQUESTS_MAX + 1)])
         await wait_until(lambda: rig.broker().forwarder.queued == QUEUED_REQUESTS_MAX)
         await rig.ok("other", pop(U, H))
+
+
+async def test_overload_drops_no_forwarded_one_way_offset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with secured(tmp_path) as rig:
+        stream = await rig.cluster.env.net.dial(*rig.broker(rig.follower).config.listen)
+        use_up_slices(rig)
+        monkeypatch.setattr(turns, "WAIT_MAX_S", 0)
+        await stream.send_parts([await encoded(rig, commit(U, H, 1), FLAG_ONEWAY)])
+        await wait_until(lambda: rig.broker().state.offsets.query(H, U, 0) == 1)

@@ -1,0 +1,77 @@
+"""Bounds the topics, consumer groups, offsets and locks that users without administrator rights can add.
+
+Many kinds of request add them as a side effect, but each needs rights on the names. So the limit applies to those.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from broker.shares import Reserve
+from quorate._limits import CATALOG_BYTES
+from quorate.access.model import Action, Kind
+
+if TYPE_CHECKING:
+    from broker.state.machine import BrokerState
+
+Right = tuple[Action, Kind, str]
+"""A right that a request needs: any one of the actions, on the resource with this type and name."""
+
+NAME_BYTES, QUEUE_BYTES, LOCK_BYTES, OFFSET_BYTES = 1_000, 2_000, 600, 100
+MEASURE_S: Final = 2.0
+CREATION_S: Final = 60.0
+"""An admitted name counts for this long even if it does not exist, because its creation may be on its way."""
+_ADDING: Final = (Action.PUB, Action.SUB, Action.CREATE, Action.UPDATE)
+
+
+class Catalog:
+    """Decides whether a user may add to these tables. What exists stays usable."""
+
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self._monotonic = state.env.clock.monotonic
+        self._reserve = Reserve()
+        self._measured_at, self._nbytes = -math.inf, 0
+
+    def is_full(self) -> bool:
+        state, now = self._state, self._monotonic()
+        if now >= self._measured_at + MEASURE_S:
+            self._measured_at = now
+            self._nbytes = (
+                NAME_BYTES * (len(state.topics.committed) + len(state.groups.committed))
+                + QUEUE_BYTES * sum(map(len, state.queues.pending.values()))
+                + LOCK_BYTES * state.locks.count
+                + OFFSET_BYTES * state.offsets.count()
+            )
+        return self._nbytes >= CATALOG_BYTES
+
+    def denial(self, user: str, rights: Iterable[Right]) -> str | None:
+        """Charge the user for what a request with these rights may add. Return an error message if it has no room."""
+        until = self._monotonic() + CREATION_S
+        for key, nbytes, exists in self._additions(rights):
+            if not self._reserve.take(user, CATALOG_BYTES, key, partial(self._counts, exists, until), nbytes):
+                return (
+                    f"User:{user} has used up its share of the topics, groups and offsets of this Raft group "
+                    "(CATALOG_BYTES): delete unused ones, or ask an administrator to create these."
+                )
+        return None
+
+    def _counts(self, exists: Callable[[], object], until: float) -> bool:
+        return self._monotonic() < until or bool(exists())
+
+    def _additions(self, rights: Iterable[Right]) -> Iterator[tuple[Hashable, int, Callable[[], object]]]:
+        """Yield a key, a size and a test of existence for each new name, and for each new topic of a group."""
+        state, group = self._state, ""
+        for action, kind, name in rights:
+            table = state.groups if kind is Kind.GROUP else state.topics
+            if kind is not Kind.CLUSTER and action in _ADDING and table.get(name) is None:
+                queues = 1 if kind is Kind.GROUP else state.config.default_topic_queues
+                yield (kind, name), NAME_BYTES + QUEUE_BYTES * queues, partial(table.get, name)
+            if kind is Kind.GROUP and action in _ADDING:
+                group = name
+            topic = state.topics.get(name) if group and kind is Kind.TOPIC else None
+            if topic is not None and not state.offsets.has_offsets(group, name):
+                yield (group, name), (LOCK_BYTES + OFFSET_BYTES) * topic.read_queue_nums, partial(table.get, name)
