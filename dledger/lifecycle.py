@@ -438,7 +438,8 @@ class LifeCycle:
         def give_up_log(driver: Driver, reason: str, is_optional: bool) -> None:
             self._lacks_tables = True
             if is_optional:  # the driver may acknowledge more before it stops
-                verified = driver.core.verified_index
+                # Until the current leader has compared the logs, any entry may have been acknowledged.
+                verified = max(driver.core.verified_index or log.store.last_index, driver.applier.applied_index)
                 self._acknowledged_index = lambda: max(verified, driver.core.verified_index)
             driver.reopen(reason)
 
@@ -460,6 +461,7 @@ class LifeCycle:
             self._log,
             own,
             replaced=log.store,
+            committed=log.recovered.commit_hint if own is None else 0,  # `adds_to` protects a log that serves
             failed_installs=self._failed_installs,
             retained=lambda: log.store.retained.files,
             needs_space=needs_space,

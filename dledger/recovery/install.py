@@ -123,6 +123,7 @@ class Installer:
         own: LogStore | None = None,
         *,
         replaced: LogStore | None = None,
+        committed: int = 0,
         failed_installs: int = 0,
         retained: Callable[[], Sequence[RetainedFile]] = tuple,
         needs_space: Callable[[Manifest], Awaitable[None]] | None = None,
@@ -130,6 +131,7 @@ class Installer:
         """Prepare to fetch segments into `folder`.
 
         - `own` is this node's log, if it is readable. `replaced` is that log, even if it is damaged.
+        - `committed` is the index up to which the source must have the entries of `replaced`.
         - `failed_installs` is the number of consecutive downloads that have failed verification. After each failure,
           the next peer is tried. After two or more, the data downloaded so far is discarded.
         - `retained()` returns this node's retained files.
@@ -143,6 +145,7 @@ class Installer:
         self._log = log
         self._own = own
         self._replaced = replaced
+        self._committed = committed
         self._failed_installs = failed_installs
         self._needs_space = needs_space
         self._retained = retained
@@ -230,6 +233,9 @@ class Installer:
         response = await self._client.ask(source, FetchKind.MANIFEST)
         self._check_keeps_needed(response.identity)
         offered = self._offer_in(response)
+        await self._check_has_committed(source, offered)
+        if begun is not None:
+            self._check_resumable(begun.manifest, offered, wanted_index)
         pulled = begun if begun is not None else self._validate_offer(FetchedLog(offered, fresh), wanted_index)
         own = {file.info for file in self._retained()}
         needed = pulled.manifest.nbytes - sum(info.nbytes for info in pulled.manifest.retained if info in own)
@@ -275,6 +281,30 @@ class Installer:
                 "it lacks old messages that may be needed, so this node keeps its own: "
                 "start a member that has all of them, or set delete_when_full = true to give them up"
             )
+
+    async def _check_has_committed(self, source: str, offered: Manifest) -> None:
+        """Raise _Failed if the source lags behind the intact, committed entries of the local log."""
+        if (old := self._replaced) is None:
+            return
+        index = min(self._committed, old.last_index)
+        for fault in reversed(old.faults):
+            if fault.first_index <= index <= (fault.last_index or index) + 1:
+                index = fault.first_index - 1
+        if offered.segments[-1].last_index >= index:
+            return
+        crc = old.head_crc_at(index - 1)  # without a leader, it may have entries that it does not know to be committed
+        if crc is None or not (await self._client.ask(source, FetchKind.ENTRIES, index, index, crc)).is_ok:
+            raise _Failed(
+                f"it lacks the committed entry {index}, so this node keeps its own log: "
+                "start a member that has it, or replace this node's data directory to give that log up"
+            )
+
+    def _check_resumable(self, begun: Manifest, offered: Manifest, wanted_index: int) -> None:
+        """Raise _Failed if a download omits more than this source has trimmed, because that may be needed by now."""
+        old = self._replaced
+        if old is not None and begun.retained_range[0] > max(old.begin_position, offered.retained_range[0]):
+            failure = _Outdated if offered.segments[-1].last_index >= wanted_index else _Failed
+            raise failure("the interrupted download lacks old messages that this source has not trimmed")
 
     def _release_leases(self) -> None:
         """Tell all peers, because one may still hold a lease that this node took before it restarted."""

@@ -1,6 +1,7 @@
 """A node that has deleted old segments on its own makes no consumer skip messages unnoticed."""
 
 import shutil
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,9 @@ from attrs import evolve
 
 import quorate
 from broker.state.topics import HALF_TOPIC
+from dledger.install_space import InstallSpace
+from dledger.recovery.fetch import LogSource
+from dledger.recovery.install import FetchedLog, SegmentCatchUp
 from dledger.store.log_store import LogStore
 from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans, flip_byte
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
@@ -463,3 +467,53 @@ async def test_it_does_not_exchange_its_log_for_a_shorter_one(tmp_path, monkeypa
         await cluster.start(first)
         await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()), limit=300)
         assert len(await finish_all(mq, "g")) == 120
+
+
+async def test_it_keeps_entries_that_no_current_leader_has_compared(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        name, lagging = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, HELD, "g")
+        await cluster.kill(lagging)
+        await interleave(cluster.nodes[first], 1, jobs=5)
+        await restart(cluster, {}, [lagging, name], "unneeded")  # like a change of term, this resets `verified_index`
+        monkeypatch.setattr(InstallSpace, "adopt", lambda space, driver, _: space._give_up_log(driver, "full", True))
+        cluster.nodes[name].group._driver.retention._catch_up._adopt({})
+        await after_scans(lambda: any(each.group.is_ready_leader for each in cluster.nodes.values()))
+        assert len(await finish_all(mq, "g")) == 5
+
+
+@pytest.mark.parametrize("install", ["repair", "resumed"])
+async def test_a_member_far_behind_does_not_justify_replacing_the_last_copy(tmp_path, monkeypatch, install):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        first = await cluster.leader()
+        keeper, behind = (each for each in cluster.nodes if each != first)
+        await declare(mq, 0, HELD, "g")
+        await cluster.kill(behind)
+        await interleave(cluster.nodes[first], 20, jobs=10)
+        await trio.sleep(12)
+        position = cluster.nodes[first].state.queues.first_position("jobs", 0, 0)
+        await restart(cluster, foreign, [first], True)
+        await trim_alone(foreign, cluster.nodes[first])
+        short = cluster.nodes[first].group._driver.store.manifest()
+        monkeypatch.setattr(SegmentCatchUp, "need", lambda *_: None)
+        await restart(cluster, foreign, [first, behind, keeper], "unneeded")
+        node, path = cluster.nodes[keeper], Path(cluster.configs[keeper].group.data_dir, "log", f"{0:020d}")
+        if install == "repair":
+            flip_byte(path, position)
+            assert not node.group.is_intact([position])
+            await trio.sleep(90)  # longer than the group waits for a complete member
+            assert cluster.env.files.exists(str(path.with_name(f"{2 * SEGMENT_BYTES:020d}")))
+        else:
+            installer = node.group._driver.retention._catch_up._make_installer()
+            monkeypatch.setattr(installer, "_begun", lambda: FetchedLog(short, None))
+            monkeypatch.setattr(LogSource, "_manifest", partialmethod(offer_up_to, LogSource._manifest, 2))
+            with trio.move_on_after(20):
+                assert await installer.pull(lambda: short.base.index, lambda: True) is None
+
+
+async def offer_up_to(source, offer, index):
+    """Offer a log as a member does that lags."""
+    source._committed = lambda: index
+    return await offer(source)
