@@ -32,12 +32,12 @@ from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
 from broker.state.deletions import group_of
-from broker.state.origins import possible_origins
 from broker.state.topics import one_queue_topic
 from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
 from broker.storage.records import SYS_TRANSACTION_MASK
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.grpc.namespaces import possible_origins
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes

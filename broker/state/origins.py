@@ -4,16 +4,7 @@ from __future__ import annotations
 
 from broker.state.claims import Claims
 from broker.state.offsets import OffsetTable
-from quorate.grpc.namespaces import in_namespace
-
-
-def possible_origins(group: str, named: str) -> list[str]:
-    """Return the topics that the RETRY_TOPIC of a group's retry may mean.
-
-    Java's orderly consumer leaves out the namespace, with which the group's name begins too.
-    """
-    namespace, separator, _rest = group.partition("%")
-    return list(dict.fromkeys((named, in_namespace(named, namespace)))) if separator and named else [named]
+from quorate.grpc.namespaces import possible_origins
 
 
 def origin_of(offsets: OffsetTable, claims: Claims, group: str, named: str) -> str:

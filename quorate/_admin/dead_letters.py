@@ -33,6 +33,7 @@ from quorate._celery_format import Task, label_of, queue_name
 from quorate._session.arguments import Text, Time, ms_of, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, SendRefused
+from quorate.grpc.namespaces import possible_origins
 from quorate.producer import Producer
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, ResponseCode
@@ -316,7 +317,7 @@ class _LetterReader(ClusterReader):
                     raw
                     for raw in result.messages
                     if raw.queue_offset < end
-                    and (topic is None or origin_of(raw) == topic)
+                    and (topic is None or topic in possible_origins(group, origin_of(raw)))
                     and (wanted_key is None or wanted_key in raw.keys.split(" "))
                 ]
                 if page:

@@ -31,6 +31,15 @@ def in_namespace(name: str, namespace: str) -> str:
     return f"{prefix}{namespace}%{rest.removeprefix(f'{namespace}%')}"
 
 
+def possible_origins(group: str, named: str) -> list[str]:
+    """Return the topics that the RETRY_TOPIC of a group's retry may mean.
+
+    Java's orderly consumer leaves out the namespace, with which the group's name begins too.
+    """
+    namespace, separator, _rest = group.partition("%")
+    return list(dict.fromkeys((named, in_namespace(named, namespace)))) if separator and named else [named]
+
+
 def local_name(name: str, namespace: str) -> str:
     """Return the name by which a client in `namespace` knows the stored topic or group `name`."""
     prefix, rest = _split(name)

@@ -81,7 +81,8 @@ async def test_a_dead_letter_whose_origin_lacks_its_namespace_returns_to_its_que
         await mq.send("ns%jobs", "0")
         await take(mq, "ns%g", "ns%jobs")
         await send_retry(mq, cluster, attempts=4, group="ns%g")
-        assert await mq.admin.resend_dead_letters("ns%g") == 1
+        assert len(await mq.admin.dead_letters("ns%g", topic="ns%jobs")) == 1
+        assert await mq.admin.resend_dead_letters("ns%g", topic="ns%jobs") == 1
         await trio.sleep(RETURN_S)
         await mq.admin.delete_group("ns%g")
         await trio.sleep(RETURN_S)
