@@ -116,7 +116,7 @@ class SubscriptionExchange:
 
     def unheld(self, topics: Iterable[str]) -> list[str]:
         holds = self._state.holds
-        return [each for each in topics if not (holds.topics if each == ANY_TOPIC else each in holds)]
+        return [each for each in topics if not (holds.topics if each == ANY_TOPIC else holds.may_hold(each))]
 
     def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
         """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
@@ -178,6 +178,7 @@ class SubscriptionExchange:
         # A name server that lacks this Raft group has just started, and may lack others too.
         is_complete = brokers.pop(state.config.broker_name, None) is not None
         up = {name for name, each in brokers.items() if each.cluster == state.config.cluster and each.broker_addrs}
+        state.holds.are_others_listed = bool(up)
         before, self.missing = self.missing, state.tables.raft_groups.names - up
         for name in sorted(self.missing - before):
             state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
@@ -257,7 +258,8 @@ class SubscriptionExchange:
 
     async def _claim(self, subscribed: Subscribed) -> bool:
         """Claim a group's topics that only others hold, for the copies from before that. Return False if that fails."""
-        ops = self._state.holds.claim(subscribed.config.group_name, self.unheld(subscribed.held))
+        holds = self._state.holds
+        ops = holds.claim(subscribed.config.group_name, [each for each in subscribed.held if each not in holds])
         return not ops or await is_committed(partial(self._state.proposer.propose_ops, ops))
 
     async def _learn(self, subscribed: Subscribed) -> bool:

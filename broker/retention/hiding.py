@@ -43,6 +43,8 @@ class Hider:
         self._state = state
         self.waited_s = 0.0
         """How long `log` has waited for commits, in total."""
+        self.started: dict[str, dict[int, int]] = {}
+        """The value of `Holds.started` before the last scan."""
 
     def ends(self, topic: str) -> Floors:
         """Return the ends of a topic's queues, including the uncommitted messages."""
@@ -81,7 +83,7 @@ class Hider:
         if topic == TIMER_TOPIC:
             return state.timers.oldest_offset(state.queues)
         if topic == HALF_TOPIC:
-            return state.transactions.frontier
+            return state.transactions.frontier if state.tables.pins.is_enabled else state.transactions.oldest_copy()
         hold, owner = holds.found.get((topic, queue_id)), owner_of(topic)
         if owner is None:
             return 0 if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
@@ -158,7 +160,7 @@ class Hider:
                 pins.append([queue_id, offset, queues.units(topic, queue_id, offset, 1)])
         return pins
 
-    def popped_meanwhile(self, operation: Operation) -> Iterator[tuple[int, int]]:
+    def _popped_meanwhile(self, operation: Operation) -> Iterator[tuple[int, int]]:
         """Yield the (queue id, offset) of the visible messages in flight that a floor operation does not pin.
 
         They were popped after its pins were chosen, or their pop is not committed yet.
@@ -174,7 +176,7 @@ class Hider:
                 popped += [(key.queue_id, offset) for offset in offsets_of(key.start, batch.bits)]
         return (each for each in popped if each not in pinned and each[1] >= state.queues.min_offset(topic, each[0]))
 
-    def lowered(self, operation: Operation, limits: Iterable[tuple[int, int]]) -> Operation:
+    def _lowered(self, operation: Operation, limits: Iterable[tuple[int, int]]) -> Operation:
         """Return a floor operation that hides nothing from the (queue id, offset) pairs in `limits` on."""
         _name, topic, rows, is_finished, *pins = operation
         floors = dict(rows)
@@ -184,15 +186,34 @@ class Hider:
         kept = [pin for pin in chain(*pins) if pin[1] < floors[pin[0]]]
         return floor_operation(topic, floors, is_purge=is_finished, pins=kept)
 
-    async def log(self, operations: list[Operation]) -> bool:
-        """Log `operations` in one entry, and return whether they were committed."""
-        clock = self._state.env.clock
-        begun_s = clock.monotonic()
-        floors = (op for op in operations if op[0] == "topic_floor")
-        self._state.holds.rising = {(op[1], queue_id): to for op in floors for queue_id, to in op[2]}
+    def _still_valid(self, floors: list[Operation], *, is_finished: bool) -> Iterator[Operation]:
+        """Yield what remains of floor operations at the end of the log, where more may be needed than they assumed."""
+        state, holds, needs = self._state, self._state.holds, self._state.holds.pending_needs()
+        for operation in floors:
+            topic = operation[1]
+            if topic in holds.needed_again or topic in needs.topics or state.topics.is_pending(topic):
+                continue
+            # A finished task is popped only after a start or a rewind, which saves a search of all pops.
+            starts = (row for each in (self.started, holds.started) for row in each.get(topic, {}).items())
+            taken = starts if is_finished else self._popped_meanwhile(operation)
+            yield self._lowered(operation, chain(taken, needs.offsets.get(topic, ())))
+
+    async def hide(self, floors: list[Operation], *, is_finished: bool = False) -> bool:
+        """Log floor operations that were chosen since `Holds.needed_again` was cleared, as far as they are still valid.
+
+        Returns whether all of them were committed unchanged.
+        """
+        valid = list(self._still_valid(floors, is_finished=is_finished)) if floors else []
+        self._state.holds.rising = {(op[1], queue_id): to for op in valid for queue_id, to in op[2]}
         try:
-            is_done = not operations or await is_committed(partial(self._state.proposer.propose_ops, operations))
+            return await self.log(valid) and valid == floors
         finally:
             self._state.holds.rising = {}
+
+    async def log(self, operations: list[Operation]) -> bool:
+        """Log `operations` in one entry, and return whether they were committed. Use `hide` to hide messages."""
+        clock = self._state.env.clock
+        begun_s = clock.monotonic()
+        is_done = not operations or await is_committed(partial(self._state.proposer.propose_ops, operations))
         self.waited_s += clock.monotonic() - begun_s
         return is_done

@@ -97,8 +97,6 @@ class TopicRetention:
         """The monotonic time of the last check of each topic that has a retention time."""
         self._keeping = ""
         """The topic that kept the oldest message at the last scan, and probably still does."""
-        self._started: dict[str, dict[int, int]] = {}
-        """The value of `Holds.started` before the last scan."""
         self._expiry: tuple[int, int] | None = None
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
         self.sizes: dict[str, int] | None = None
@@ -151,7 +149,7 @@ class TopicRetention:
     async def _scan(self) -> None:
         state, holds = self._state, self._state.holds
         expiry, self._expiry = self._expiry, None
-        self._started, holds.started = holds.started, {}
+        self._hider.started, holds.started = holds.started, {}
         holds.needed_again.clear()
         if state.raft.is_serving:
             await holds.refresh()
@@ -225,38 +223,21 @@ class TopicRetention:
         self, topics: Iterable[str], wanted: Callable[[str], Awaitable[Floors | None]], *, is_finished: bool = False
     ) -> bool:
         """Raise the floors of `topics` towards `wanted(topic)`, and return whether all of that was committed."""
-        state, hider = self._state, self._hider
-        found: list[tuple[str, TopicConfig | None, Operation]] = []
-
-        is_whole = True
-
-        async def log() -> bool:
-            nonlocal is_whole
-            ops = [
-                hider.lowered(op, self._starts(topic) if is_finished else hider.popped_meanwhile(op))
-                for topic, config, op in found
-                if state.topics.get(topic) is config and not state.topics.is_pending(topic)
-                if is_finished or not state.holds.may_be_needed_again(topic)
-            ]
-            is_whole &= ops == [op for _topic, _config, op in found]
-            found.clear()
-            return await hider.log(ops)
-
+        hider, is_whole = self._hider, True
+        found: list[Operation] = []
         for number, topic in enumerate(topics, 1):
             if not number % STEPS_AT_ONCE:
                 await trio.lowlevel.checkpoint()
-            config, floors = state.topics.get(topic), await hider.unneeded(topic, await wanted(topic) or {})
-            found += [(topic, config, op) for op in await hider.operations(topic, floors, is_finished=is_finished)]
-            pins = sum(len(op[4]) for _topic, _config, op in found if op[4:])
-            if (len(found) >= TOPICS_PER_ENTRY or pins >= PINS_PER_ENTRY) and not await log():
-                return False
-        return await log() and is_whole
+            floors = await hider.unneeded(topic, await wanted(topic) or {})
+            found += await hider.operations(topic, floors, is_finished=is_finished)
+            if len(found) >= TOPICS_PER_ENTRY or sum(len(op[4]) for op in found if op[4:]) >= PINS_PER_ENTRY:
+                is_whole &= await hider.hide(found, is_finished=is_finished)
+                found = []
+                if not self._state.is_ready_leader:
+                    return False
+        return await hider.hide(found, is_finished=is_finished) and is_whole
 
     # ------------------------------------------------------------------------------------------------ finished messages
-
-    def _starts(self, topic: str) -> list[tuple[int, int]]:
-        """Return the (queue id, offset) at which groups have lately been told to start."""
-        return [row for each in (self._started, self._state.holds.started) for row in each.get(topic, {}).items()]
 
     async def _hide_finished(self, *, is_short: bool = False) -> None:
         """Hide what the work queues' groups have finished, and end unneeded pins."""
@@ -270,7 +251,7 @@ class TopicRetention:
         if not self.may_compact or not (limit := state.raft.trim_limit()):
             return
         letters = await self._letters.floors(limit)
-        await hider.log([op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})])
+        await hider.hide([op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})])
         if work_queues or is_short:  # other groups keep these copies for queries, until a limit needs their space
             await self._raise(self._of_copies(), partial(self._spent, limit))
 
@@ -374,6 +355,7 @@ class TopicRetention:
             if self._state.is_ready_leader and await self._enable():
                 is_done = await _unless_transient(self._drop_cancelled(), True)
                 await self._audit_tasks()
+                self._state.holds.needed_again.clear()
                 await _unless_transient(self._hide_finished(is_short=True), None)
         return self.may_compact and is_done
 

@@ -61,7 +61,7 @@ def why_kept(state: BrokerState, topic: str, *, has_returned: bool = False) -> s
             return f"{topic} returns a deleted group's tasks to the work queue {queue}: it stays while that exists"
     is_held = topic in state.holds or topic in state.holds.claimed(group) or state.holds.owner_of_letters(topic)
     may_have_more = _may_have_retries(state, group, topic) and not state.tables.purges.get_pending(topic)
-    if is_held and (may_have_more or _has_messages(state, topic)):
+    if (is_held or topic in state.holds.pending_needs().topics) and (may_have_more or _has_messages(state, topic)):
         return f"{topic} holds a deleted group's unfinished messages: purge it first"
     return None
 
@@ -72,7 +72,9 @@ def _may_have_retries(state: BrokerState, group: str, topic: str) -> bool:
 
 
 def _has_messages(state: BrokerState, topic: str) -> bool:
-    return any(range(*state.queues.offsets_of(topic, each)) for each in state.queues.queues_of(topic))
+    """Return whether a topic has visible messages, or uncommitted ones."""
+    queues = state.queues.pending.get(topic.encode(), {})
+    return any(queue.next_offset > state.queues.min_offset(topic, queue_id) for queue_id, queue in queues.items())
 
 
 def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:
@@ -94,7 +96,7 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
         if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):
             ops.insert(0, ("topic_purge", topic, 0))  # only a later purge gives the retries up
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    _propose(state, ops, [topic for topic in topics if topic not in kept and topic not in state.holds], done)
+    _propose(state, ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)], done)
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -119,7 +121,7 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
     Where filters may have skipped tasks, the offsets do not show what is finished. Only committed offsets and
     deletions count, because only their filters and moves are known.
     """
-    holds, offsets = state.holds, state.offsets
+    holds, offsets, needs = state.holds, state.offsets, state.holds.pending_needs()
     unfiltered = (topic for topic in work_queues if not state.tables.task_readers.is_filtered(topic))
     last = (topic for topic in unfiltered if holds.is_work_queue(topic) and {*holds.subscribers(topic)} <= {group})
     for topic in filter(holds.are_subscribers_known, last) if state.groups.get_pending(group) else ():
@@ -131,7 +133,8 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
             for at, offset in offsets.of_topic(group, topic).items()
             if offset
         }
-        yield floor_operation(topic, floors, is_purge=True)
+        if topic not in needs.topics and topic not in needs.offsets:
+            yield floor_operation(topic, floors, is_purge=True)
         if skipped := [
             [each, topic, queue_id, offset]
             for each in holds.departed(topic)

@@ -59,6 +59,15 @@ class Hold(NamedTuple):
     offset: int
 
 
+class PendingNeeds(NamedTuple):
+    """The messages that unapplied changes may make needed."""
+
+    topics: set[str]
+    """Any message of these topics."""
+    offsets: dict[str, list[tuple[int, int]]]
+    """By topic, the messages from each (queue id, offset) on."""
+
+
 class Holds:
     """Knows the held topics, and how far their subscribers have come.
 
@@ -87,11 +96,13 @@ class Holds:
         self.started: dict[str, dict[int, int]] = {}
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
         self.needed_again: set[str] = set()
-        """The topics in which older messages have become needed, which outdates a decision to hide any of theirs."""
+        """The topics in which older messages may have become needed, which outdates a decision to hide any."""
         self.resetting: Collection[tuple[str, str]] = ()
         """The (group, topic) of each reset that is not committed yet."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
+        self.are_others_listed: bool | None = None
+        """Whether the name servers listed other Raft groups at the last poll, which may never have responded."""
         self.popping: dict[int, list[Hold]] = {}
         """The first message in each queue of each pop that is not committed yet, which no search finds."""
         self.rising: dict[tuple[str, int], int] = {}
@@ -128,13 +139,13 @@ class Holds:
         return RESERVE_TIME.of(attributes) > self._tables.config.group.retention_hours
 
     def _topics_changed(self, names: list[str]) -> None:
+        self.needed_again.update(names)
         for name in names:
             attributes = self._tables.topics.attributes_of(name)
             if not self._is_long_lived(attributes):
                 self.long_lived.discard(name)
             elif name not in self.long_lived:
                 self.long_lived.add(name)
-                self.needed_again.add(name)
                 self.note_needed(0)
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
             if not has_hold(attributes):
@@ -153,11 +164,15 @@ class Holds:
             self._note_holder(group, self._tables.offsets.topics_of(group))
 
     def _note_holder(self, group: str, topics: Iterable[str] = ()) -> None:
-        """Outdate the decisions to delete what a group has begun to hold: `topics`, its retries and dead letters."""
-        self.needed_again.update((retry_topic(group), dlq_topic(group), *self.claimed(group)))
-        for topic in topics:
-            self.needed_again.update((topic, *retry_topics_of(self._tables, group, topic)))
+        """Outdate the decisions to delete what a group has begun to hold."""
+        self.needed_again.update(self._held_with(group, topics))
         self.note_needed(0)
+
+    def _held_with(self, group: str, topics: Iterable[str]) -> Iterator[str]:
+        """Yield `topics`, and the topics of the retries and dead letters that a group holds along with them."""
+        yield from (retry_topic(group), dlq_topic(group), *self.claimed(group))
+        for topic in topics:
+            yield from (topic, *retry_topics_of(self._tables, group, topic))
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         if distance <= 0 and self._raft.is_serving and (topic in self.topics or topic.startswith(RETRY_TOPIC_PREFIX)):
@@ -172,8 +187,41 @@ class Holds:
 
     # ----------------------------------------------------------------------------------------------------- definitions
 
-    def may_be_needed_again(self, topic: str) -> bool:
-        return topic in self.needed_again or any(name == topic for _group, name in self.resetting)
+    def pending_needs(self) -> PendingNeeds:
+        """Return what accepted changes will need once they are applied, apart from the messages that pops take.
+
+        Decisions to hide or trim rest on the applied state, but follow these changes in the log. So each one must spare
+        this, in the same step in which it is proposed. A former leader may even have acknowledged the changes.
+        """
+        tables, offsets, needs = self._tables, self._tables.offsets, PendingNeeds(set(), {})
+        needs.topics.update(topic for group, topic in self.resetting if self.is_held_for(group, topic))
+        readers = {(key.group, key.topic) for key in tables.pop.opening_keys}
+        readers.update((pop.group, pop.topic) for pop in chain(*self.popping.values()) if pop.group)
+        for group, topic, queue_id, offset in offsets.pending_rewinds():
+            readers.add((group, topic))
+            if topic in self.topics or (topic.startswith(RETRY_TOPIC_PREFIX) and self.is_holder(group)):
+                needs.offsets.setdefault(topic, []).append((queue_id, offset))
+        new = [each for each in readers if not offsets.has_offsets(*each)]
+        for group in tables.groups.pending_keys():
+            if tables.groups.get(group) is None:  # a deleted group may return to the offsets that it left
+                new += zip(repeat(group), offsets.topics_of(group))
+        for topic in tables.topics.pending_keys():
+            if has_hold(attributes := self._pending_attributes(topic)) or self._is_long_lived(attributes):
+                needs.topics.add(topic)
+                new += zip(offsets.groups_of(topic), repeat(topic))
+        for group, topic in new:
+            needs.topics.update(self._held_with(group, [topic]) if self.may_hold(topic) else ())
+        for group in filter(tables.claims.get_pending, tables.claims.pending_keys()):
+            needs.topics.update(self._held_with(group, ()))
+        return needs
+
+    def _pending_attributes(self, topic: str) -> Mapping[str, str]:
+        config = self._tables.topics.get_pending(topic)
+        return {} if config is None else config.attributes
+
+    def may_hold(self, topic: str) -> bool:
+        """Return whether a topic is held, or will be once the log is applied."""
+        return topic in self.topics or has_hold(self._pending_attributes(topic))
 
     def is_being_removed(self, topic: str, queue_id: int, offset: int, position: int) -> bool:
         """Return whether it is too late to keep a message, because a floor or a trim over it has been proposed."""
@@ -202,7 +250,8 @@ class Holds:
         tables = self._tables
         if not tables.config.namesrv or self._raft.older_members(RAFT_GROUPS_SINCE) or not self.may_claim(group):
             return []
-        if not tables.raft_groups.names:  # a copy that the group cannot have read here shows that there is another one
+        if not tables.raft_groups.names and self.are_others_listed is False:
+            # A copy that the group cannot have read here shows that there is another Raft group.
             topics = (each for each in topics if not tables.offsets.has_offsets(group, each))
         return tables.claims.claim(group, [each for each in topics if validate_topic(each) is None])
 
@@ -247,7 +296,8 @@ class Holds:
         """Return whether a group's unfinished tasks return to a work queue when the group is deleted."""
         groups = self._tables.groups
         exists = groups.get(group) or groups.get_pending(group)  # an uncommitted deletion has recorded no departure
-        return self.is_work_queue(topic) if exists else self.is_last_of_work_queue(group, topic)
+        is_work_queue = self.is_work_queue(topic) or WORK_QUEUE.of(self._pending_attributes(topic)) == "true"
+        return is_work_queue if exists else self.is_last_of_work_queue(group, topic)
 
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
@@ -330,7 +380,8 @@ class Holds:
 
     def polled_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which a subscriber that only other Raft groups know yet may be owed the tasks."""
-        is_shared = self.is_work_queue(topic) and bool(self._tables.raft_groups.names and self._tables.config.namesrv)
+        has_others = self._tables.raft_groups.names or self.are_others_listed
+        is_shared = self.is_work_queue(topic) and bool(has_others and self._tables.config.namesrv)
         return self.polled.get(topic, {}).get(queue_id, 0) if is_shared else NOTHING_NEEDED
 
     def checked_to(self, topic: str, queue_id: int) -> int:
@@ -480,21 +531,12 @@ class Holds:
         return [*waiting, (TIMER_TOPIC, 0, first_timer)]
 
     def _needed_if_committed(self) -> Iterator[int | None]:
-        """Yield the positions that unapplied entries need. A leader may have acknowledged those. Raises OSError."""
-        tables, queues = self._tables, self._queues
-        for topic in filter(queues.queues_of, tables.topics.pending_keys()):
-            config = tables.topics.get_pending(topic)
-            if config is not None and (has_hold(config.attributes) or self._is_long_lived(config.attributes)):
-                yield 0
-        yield from (0 for group in tables.claims.pending_keys() if tables.claims.get_pending(group))
-        for group in tables.groups.pending_keys():  # a deleted group may return to the offsets that it left
-            if tables.groups.get(group) is None and any(map(self.__contains__, tables.offsets.topics_of(group))):
-                yield 0
-        for group, topic, queue_id, offset in tables.offsets.pending_rewinds():
-            if topic in self.topics and not self.is_holder(group):
-                yield 0  # its retries and dead letters become held too
-            elif topic in self.topics or (topic.startswith(RETRY_TOPIC_PREFIX) and self.is_holder(group)):
-                yield queues.first_position(topic, queue_id, offset)
+        """Yield the positions of the `pending_needs`, and of unapplied pops. Raises OSError."""
+        tables, queues, needs = self._tables, self._queues, self.pending_needs()
+        if any(map(queues.queues_of, needs.topics)):
+            yield 0
+            return
+        yield from (queues.first_position(topic, *each) for topic, rows in needs.offsets.items() for each in rows)
         for key in tables.pop.opening_keys:
             yield queues.first_position(key.topic, key.queue_id, key.start)
         yield from (queues.first_position(*each) for each in tables.pop_order.opening)
@@ -507,7 +549,6 @@ class Holds:
             positions = [position for each in waiting if (position := queues.first_position(*each)) is not None]
             positions += (each.position for each in chain(*self.popping.values()))
             positions += (each for each in self._needed_if_committed() if each is not None)
-            positions += (0 for _group, topic in self.resetting if topic in self.topics)
             for _ in range(STEPS_AT_ONCE):
                 next(search)
         except StopIteration as end:

@@ -184,7 +184,7 @@ class OffsetTable:
 
     def pending_rewinds(self) -> Iterator[tuple[str, str, int, int]]:
         """Yield the (group, topic, queue id, offset) of each uncommitted offset that is the first or a lower one."""
-        for key, offsets in self._in_flight.items():
+        for key, offsets in chain(self._in_flight.items(), ((key, [each]) for key, each in self._delta.items())):
             before = self.query(*key)
             yield from ((*key, each) for each in offsets if each >= 0 and (before is None or each < before))
 

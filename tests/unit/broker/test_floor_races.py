@@ -39,6 +39,7 @@ async def test_a_limit_spares_a_pop_that_is_being_replicated(tmp_path):
         async def ends(topic):
             return retention._hider.ends(topic)
 
+        node.state.holds.needed_again.clear()
         node.state.proposer.propose_op(("pop", [["g", "jobs", 0, 1, 0, 1, 5_000, 0b1]]), ignore_result)
         await retention._raise(["jobs"], ends)
         await trio.sleep(30)
@@ -83,6 +84,7 @@ async def test_a_limit_spares_what_becomes_needed_while_it_is_being_applied(tmp_
             return await operations(topic, *rest, **options)
 
         async with retention._hiding:
+            node.state.holds.needed_again.clear()
             monkeypatch.setattr(retention._hider, "operations", slow)
             monkeypatch.setattr(type(node.state.queues), "topics", lambda _: topics)
             monkeypatch.setattr(type(node.group), "trim_limit", lambda group: group.committed_position)
