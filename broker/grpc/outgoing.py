@@ -8,7 +8,6 @@ from typing import Any, Final
 from broker.storage.records import Record, time_of
 from quorate._limits import MESSAGE_BYTES
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import local_name
 from quorate.remoting.errors import BodyError
 from quorate.remoting.inflate import inflate_body
 from quorate.remoting.message import (
@@ -28,6 +27,7 @@ from quorate.remoting.message import (
     string_to_properties,
 )
 from quorate.remoting.message_codec import RECONSUME_TIMES_MAX
+from quorate.remoting.names import local_name
 
 INFLATED_BYTES_MAX: Final = MESSAGE_BYTES
 """A body that would be larger after decompression is delivered compressed. Stock producers send none so large."""

@@ -23,13 +23,12 @@ from broker.shares import Shares, user_of
 from broker.storage.records import Record
 from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import local_name
 from quorate.grpc.settings import consumer_settings, producer_settings
 from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import SQL92, TAG
 from quorate.remoting.message_types import LITE_UNSUPPORTED
-from quorate.remoting.names import validate_group, validate_size, validate_subscription, validate_topic
+from quorate.remoting.names import local_name, validate_group, validate_size, validate_subscription, validate_topic
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext

@@ -37,10 +37,10 @@ from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
 from broker.storage.records import SYS_TRANSACTION_MASK
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate.grpc.namespaces import possible_origins
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes
+from quorate.remoting.names import possible_origins
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop

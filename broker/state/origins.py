@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker.state.claims import Claims
 from broker.state.offsets import OffsetTable
-from quorate.grpc.namespaces import possible_origins
+from quorate.remoting.names import possible_origins
 
 
 def origin_of(offsets: OffsetTable, claims: Claims, group: str, named: str) -> str:

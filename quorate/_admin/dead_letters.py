@@ -33,7 +33,6 @@ from quorate._celery_format import Task, label_of, queue_name
 from quorate._session.arguments import Text, Time, ms_of, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, SendRefused
-from quorate.grpc.namespaces import possible_origins
 from quorate.producer import Producer
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, ResponseCode
@@ -54,6 +53,7 @@ from quorate.remoting.message import (
     MessageQueue,
     own_properties,
 )
+from quorate.remoting.names import possible_origins
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance

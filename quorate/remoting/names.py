@@ -54,3 +54,29 @@ def validate_size(what: str, size: int, limit: int, unit: str = "characters") ->
 def is_system(name: str) -> bool:
     """Return whether `name` is a retry topic, a dead-letter topic, or a topic that RocketMQ reserves."""
     return name in SYSTEM_NAMES or name.startswith(("%RETRY%", "%DLQ%", "RMQ_SYS_", "rmq_sys_"))
+
+
+def in_namespace(name: str, namespace: str) -> str:
+    """Return the stored name of the topic or group that a client in `namespace` knows as `name`."""
+    prefix, rest = _split(name)
+    return f"{prefix}{namespace}%{rest.removeprefix(f'{namespace}%')}"
+
+
+def possible_origins(group: str, named: str) -> list[str]:
+    """Return the topics that the RETRY_TOPIC of a group's retry may mean.
+
+    Java's orderly consumer leaves out the namespace, with which the group's name begins too.
+    """
+    namespace, separator, _rest = group.partition("%")
+    return list(dict.fromkeys((named, in_namespace(named, namespace)))) if separator and named else [named]
+
+
+def local_name(name: str, namespace: str) -> str:
+    """Return the name by which a client in `namespace` knows the stored topic or group `name`."""
+    prefix, rest = _split(name)
+    return prefix + rest.removeprefix(f"{namespace}%") if namespace else name
+
+
+def _split(name: str) -> tuple[str, str]:
+    prefix = next((each for each in (DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX) if name.startswith(each)), "")
+    return prefix, name[len(prefix) :]

@@ -6,7 +6,8 @@ import pytest
 
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import local_name, qualified_name
+from quorate.grpc.namespaces import qualified_name
+from quorate.remoting.names import local_name
 from tests.support.broker.secured import G, T, U
 from tests.support.grpc.consumers import bodies, change_request, dead_letter_request
 from tests.support.grpc.rig import (
