@@ -32,7 +32,9 @@ KEYS: Final = Credentials(access_key=OWN, secret_key=SECRET_KEY)
 PATIENCE_S: Final = 0.05
 BURST_PATIENCE_S: Final = 1.0
 BURST_MAX: Final = 2_000
-FILLED_GROUPS: Final = 24
+FILLED_GROUPS: Final = 8
+STRAINS: Final = {"full table": 3, "burst": 3, "burst of calls": 2, "longest list": 1}
+"""The weights of the costly activities. A seed has only one, so that many seeds can be run."""
 LARGE: Final = {"topic|topiclist|(consumer)?group|groupname": f"{OWN}-large", "(read|write)queuenums": ITEMS}
 """A second topic and group, whose many queues fill tables and make reports long."""
 PROPERTIES: Final = (
@@ -53,13 +55,14 @@ class Tenant:
         self._grpc = grpc
         self._rng = stream(world.plan.seed, "tenant")
         self._lists: list[Shape] = []
+        self.has_longest_list = False
         self._known: dict[str, Any] = {}
         """The handles and positions that responses have held."""
 
     async def run(
         self, shapes: Sequence[Shape], methods: Mapping[str, Method], foreign: Callable[[], list[dict[str, Any]]]
     ) -> None:
-        """Do everything once. `foreign` returns sets of values that name the other user's things."""
+        """Send every request, and strain the brokers in one way. `foreign` returns values that name others' things."""
         rng, by_code = self._rng, {shape.code: shape for shape in shapes}
         for code in (RequestCode.UPDATE_AND_CREATE_TOPIC, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP):
             await self._ask([Requests(rng, known).command(by_code[code]) for known in ({}, LARGE)], BURST_PATIENCE_S)
@@ -67,18 +70,29 @@ class Tenant:
         costs = {each.code: await self._cost(self._requests().command(each)) for each in shapes if not each.is_deletion}
         allowed = [by_code[code] for code, cost in costs.items() if cost]
         self._lists = [each for each in allowed if self._has_list(each)]
-        for shape in stream(self._world.plan.seed, "lists").sample(self._lists, 3):
-            await self._fill(shape)
-            await self._burst(Requests(rng, LARGE, 0).command(shape))
-        for shape in rng.choices(allowed, [costs[each.code] ** 0.5 for each in allowed], k=2):
-            await self._burst(Requests(rng, self._known | rng.choice(({}, LARGE))).command(shape))
         await self._call_all(methods, foreign())
+        strains = stream(self._world.plan.seed, "strain")
+        match strains.choices(list(STRAINS), list(STRAINS.values()))[0]:
+            case "full table":
+                await self._fill(shape := strains.choice(self._lists))
+                await self._burst(Requests(rng, LARGE, 0).command(shape))
+            case "burst":
+                shape = strains.choices(allowed, [costs[each.code] ** 0.5 for each in allowed])[0]
+                await self._burst(Requests(rng, self._known | rng.choice(({}, LARGE))).command(shape))
+            case "burst of calls":
+                await self._burst_of_calls(*strains.choice(list(methods.items())))
+            case "longest list":
+                self.has_longest_list = True
         for known in foreign():
             await self._ask([Requests(rng, known).command(shape) for shape in allowed], BURST_PATIENCE_S)
-        for shape in sorted(rng.sample(shapes, len(shapes)), key=lambda each: each.is_deletion):
-            builders = [self._requests()] * 3 + [Requests(rng, rng.choice(foreign()))]
-            if (shape.fields or shape.body) and costs.get(shape.code, 1):
-                await self._ask([each.command(shape, rng.choice((1, 1, 3))) for each in builders])
+        await self.send_odd(rng.sample(allowed, len(allowed) // 2), foreign())
+
+    async def send_odd(self, shapes: Sequence[Shape], foreign: list[dict[str, Any]]) -> None:
+        """Send each request with boundary values."""
+        for shape in shapes:
+            builders = [self._requests()] * 3 + [Requests(self._rng, self._rng.choice(foreign))]
+            if shape.fields or shape.body:
+                await self._ask([each.command(shape, self._rng.choice((1, 1, 3))) for each in builders])
 
     async def send_longest_list(self) -> None:
         """Send one list whose length is at, or just beyond, a stated limit."""
@@ -111,10 +125,12 @@ class Tenant:
 
     async def _fill(self, shape: Shape) -> None:
         """Send a long list. If the body names a consumer group, do so for several groups."""
-        groups = [{"consumergroup": f"{OWN}-large{number or ''}"} for number in reversed(range(FILLED_GROUPS))]
+        groups = [{"consumergroup": f"{OWN}-large{number or ''}"} for number in range(FILLED_GROUPS)]
         commands = [Requests(self._rng, group | LARGE, ITEMS).command(shape) for group in groups]
+        until = self._meter.total + PASS_OPERATIONS
         for command in {each.body: each for each in commands}.values():
-            await self._ask([command], BURST_PATIENCE_S)
+            if self._meter.total < until:
+                await self._ask([command], BURST_PATIENCE_S)
 
     async def _cost(self, command: Command) -> int:
         """Send a request, and return the operations that brokers ran meanwhile, or 0 if the tenant lacks the right."""
@@ -176,10 +192,11 @@ class Tenant:
             await self._call(name, [*requests, Requests(rng, rng.choice(foreign)).message(method.request)])
             if name == filled:
                 await self._call(name, [self._requests(ITEMS).message(method.request)])
-        for name in rng.sample(list(methods), 3):
-            request, before = Requests(rng, self._known | LARGE).message(methods[name].request), self._meter.total
-            await self._call(name, [request] * 2)
-            await self._call(name, [request] * min(BURST_MAX // 10, self._overfilling(before, 2)))
+
+    async def _burst_of_calls(self, name: str, method: Method) -> None:
+        request, before = Requests(self._rng, self._known | LARGE).message(method.request), self._meter.total
+        await self._call(name, [request] * 2)
+        await self._call(name, [request] * min(BURST_MAX // 10, self._overfilling(before, 2)))
 
     async def _call(self, method: str, requests: Sequence[Any]) -> None:
         async def call(request: Any) -> None:

@@ -27,6 +27,8 @@ from quorate.runtime.env import Stream
 
 AFTERMATH_S: Final = 1.5
 """How long the work is still counted while the tenant's pops and polls expire."""
+ABANDONED_S: Final = 2.5
+"""How much longer the tenant's things stay. An early deletion would end their harm before any deadline has passed."""
 USERS: Final = f"""
 access_key = "administrator"
 secret_key = "{SECRET_KEY}"
@@ -104,7 +106,11 @@ class TenantSystem(ClusterSystem):
             with meter.running():
                 await tenant.run(shapes, front.handlers.methods, self._foreign)
                 await trio.sleep(AFTERMATH_S)
-            await tenant.send_longest_list()
+            if tenant.has_longest_list:
+                await tenant.send_longest_list()
+            await trio.sleep(ABANDONED_S)
+            with meter.running():
+                await tenant.send_odd([each for each in shapes if each.is_deletion], self._foreign())
             nursery.cancel_scope.cancel()
         self._has_ended.set()
         await trio.sleep_forever()
