@@ -76,12 +76,9 @@ class _Member:
     refused_at: float = -math.inf
     gave_up_at: float = -math.inf
     """When it last gave up a queue without having stored its progress."""
-    is_steady: bool = True
-    """Whether it was never cut off. Otherwise, its commits may arrive after those of its successor."""
 
     def begin_outage(self, at: float, keeps_s: float) -> None:
         since, lost_at = at, math.inf
-        self.is_steady = False
         if self.outages and self.outages[-1][1] >= at:
             since, _, lost_at = self.outages.pop()
         self.outages.append((since, math.inf, min(lost_at, since + keeps_s)))
@@ -105,6 +102,8 @@ class _Progress:
     failures: list[Returned] = Factory(list)
     attempt: int = 0
     last: Returned | None = None
+    called_at: float = -math.inf
+    """The latest start of a call that has returned. A member that is cut off may return late, but not start late."""
     was_lost: bool = False
     """Whether the member may have lost the message during the `last` call, so that its outcome no longer counts."""
     is_finished: bool = False
@@ -263,9 +262,9 @@ class Handled(Checker):
                 continue
             progress = self._progress[self._reader(call.by), earlier]
             is_passed = progress.is_finished or (self._mode.is_overtaken and bool(progress.failures))
-            if progress.last is not None and not self._mode.is_overtaken and self._members[progress.last.by].is_steady:
-                is_passed = is_passed and progress.last.at >= latest  # a repeat must go on with the next message
-                latest = max(latest, progress.last.at)
+            if progress.last is not None and not self._mode.is_overtaken:
+                is_passed = is_passed and progress.called_at >= latest  # a repeat must go on with the next message
+                latest = max(latest, progress.called_at)
             if not (is_passed or self._may_be_dead(earlier, call.at)):
                 self.fail(f"{key} skips: {call.by} gets {message} before {earlier} is finished", call)
                 return
@@ -278,6 +277,7 @@ class Handled(Checker):
         for message, attempt in zip(call.messages, call.attempts, strict=True):
             progress = self._progress[self._reader(event.by), message]
             progress.last, progress.attempt = event, attempt
+            progress.called_at = max(progress.called_at, call.at)
             progress.was_lost = self._members[event.by].losses(call.at, event.at) > 0
             progress.failures += [event] * event.has_failed
             progress.is_finished |= not event.has_failed or self._group.mode == "broadcast"

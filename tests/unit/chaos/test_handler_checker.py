@@ -196,3 +196,12 @@ def test_seeds_draw_every_mode_and_feature() -> None:
     assert {plan.workloads for plan in plans} == {(HANDLERS,)} and drawn.keys() == {*CHOICES}
     assert 0.28 < drawn["by key"] / len(plans) < 0.4
     assert read_scenario(write_scenario(FULL.draw(5))) == FULL.draw(5)
+
+
+@pytest.mark.parametrize("mode", STRICT)
+def test_an_outage_excuses_a_late_return_but_no_skip_after_a_repeat(mode: str) -> None:
+    cut_off = member(2.1, "a", "cut off")
+    found = violations(mode, *handled(2, "a", 1, 2), cut_off, *handled(70, "b", 1), call(71, "b", 3))
+    assert found == ["k skips: b gets 3 before 2 is finished"]
+    late = Returned(71, "a", (1,), False)
+    assert not violations(mode, call(1, "a", 1), cut_off, *handled(70, "b", 1, 2), late, call(72, "b", 3))
