@@ -22,6 +22,7 @@ are called in the event loop.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
@@ -33,6 +34,7 @@ from quorate._bridge.asyncio_side import (
     AsyncioEvent,
     AsyncioPortal,
     AsyncioPrefetchBuffer,
+    CancelledError,
     cancellations,
     cancelled_alone,
     let_others_run,
@@ -62,7 +64,7 @@ from quorate._bridge.proxies import (
     TransactionProducerProxy,
 )
 from quorate._bridge.sends import SendQueue
-from quorate._consume.core import Ticket
+from quorate._consume.core import Left, Ticket
 from quorate._consume.handlers import Handlers, OrderBy, awaitable
 from quorate._consume.iteration import AsyncIterator as _Iterator
 from quorate._consume.message import ReceivedMessage as _ReceivedMessage
@@ -239,6 +241,16 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
 
     def __init__(self, subscription: Subscription, portal: AsyncioPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, AsyncioPrefetchBuffer)
+        self._cancelled: deque[tuple[MessageExt, Any]] = deque(maxlen=16)
+        """The latest messages whose loops seemed to be cancelled, with their tasks."""
+
+    def end_loop(self, task: object, ticket: Ticket, how: Left) -> None:
+        """Doubt a cancellation if an earlier task has outlived one at this message, as after a failed `TaskGroup`."""
+        if how == "cancelled" and task is not None:
+            earlier = [each for raw, each in self._cancelled if raw is ticket.raw and each.done()]
+            how = "unknown" if any(each.cancelling() and not each.cancelled() for each in earlier) else how
+            self._cancelled.append((ticket.raw, task))
+        super().end_loop(task, ticket, how)
 
     def has_ended(self, task: Any) -> bool:
         return task is None or bool(task.done())
@@ -340,6 +352,9 @@ class Client(ClientMethods, Async):
                 inbox = Inbox(self._portal, host, host.adapter.prefetch)
                 try:
                     yield inbox
+                except CancelledError:  # a loop's body may have raised it, although its task was not cancelled
+                    self._portal.post(host.adapter.subscription.return_failed)
+                    raise
                 finally:
                     host.close()
 

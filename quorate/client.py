@@ -559,6 +559,16 @@ async def _served_by(run: Callable[..., Awaitable[object]]) -> AsyncIterator[Non
             scope.cancel()
 
 
+@asynccontextmanager
+async def outlasting_loops(client: Client) -> AsyncIterator[None]:
+    """On exit, wait for the ordered loops that are still running, because their locks need the connections."""
+    try:
+        yield
+    finally:
+        for inbox in list(client.inboxes.values()):
+            await inbox._subscription.outlast_loops()
+
+
 @connecting("trio")
 @asynccontextmanager
 async def connect(
@@ -633,7 +643,7 @@ async def connect(
         credentials=resolved,
         shutdown_timeout=shutdown_timeout,
     )
-    async with _served_by(client.run), client.buffer.flushed():
+    async with _served_by(client.run), outlasting_loops(client), client.buffer.flushed():
         yield client
 
 

@@ -15,7 +15,7 @@ from weakref import WeakSet
 import trio
 
 from quorate._bridge.portal import Call, Closed, HeldContext, Portal, PrefetchBuffer, ending_of
-from quorate._consume.handlers import timed_out
+from quorate._consume.handlers import STRAY_CANCELLATION, timed_out
 from quorate.runtime.system import signals
 
 T = TypeVar("T")
@@ -23,6 +23,7 @@ R = TypeVar("R")
 P = ParamSpec("P")
 
 AsyncioEvent = asyncio.Event
+CancelledError = asyncio.CancelledError
 
 
 class AsyncioPortal(Portal[T]):
@@ -360,33 +361,30 @@ def cancelled_alone(
 ) -> Callable[[T], Awaitable[object]]:
     """Wrap a message handler so that a stray CancelledError is raised as a RuntimeError, and a late call is cancelled.
 
-    A stray CancelledError occurs when the handler awaits another task and only that task is cancelled. If the handler's
-    own task is cancelled, the CancelledError propagates as usual.
+    Call this in the task that runs the handlers. A CancelledError is stray unless that run is being cancelled. The
+    count of the handler's own task would not tell, because the handler can raise it.
     """
+    run = this_task()
+    before = cancellations(run)
 
     async def call(argument: T) -> object:
-        before = cancellations()
         try:
-            result = await function(argument)
-        except asyncio.CancelledError as error:
-            if is_cancelled(before):
-                raise
-            raise RuntimeError("a task that the handler awaited was cancelled") from error
-        except Exception as error:
-            if this_task() in _cancelled:  # asyncio cancels only once, and the handler's cleanup has failed
+            result = await (function if timeout_s is None else limited)(argument)
+        except (Exception, asyncio.CancelledError, BaseExceptionGroup) as error:
+            if this_task() in _cancelled:  # asyncio cancels only once, and the handler's cleanup may have failed
                 raise asyncio.CancelledError from error
-            raise
+            if isinstance(error, Exception) or (run is not None and run.cancelling() > before):
+                raise
+            raise RuntimeError(STRAY_CANCELLATION) from error
         if _cancelled and this_task() in _cancelled:  # the handler has swallowed its cancellation
             raise asyncio.CancelledError
         return result
 
-    if timeout_s is None:
-        return call
-
     async def limited(argument: T) -> object:
+        assert timeout_s is not None
         try:
             async with asyncio.timeout(timeout_s) as limit:
-                result = await call(argument)
+                result = await function(argument)
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -395,20 +393,14 @@ def cancelled_alone(
             raise timed_out(timeout_s)
         return result
 
-    return limited
+    return call
 
 
-def is_cancelled(before: int = 0) -> bool:
-    """Return whether the running asyncio task has been cancelled since `cancellations` returned `before`."""
-    return cancellations() > before or this_task() in _cancelled
-
-
-def cancellations() -> int:
-    """Return how many cancellations have reached the running asyncio task, or 0 outside a task.
+def cancellations(task: asyncio.Task[Any] | None) -> int:
+    """Return how many cancellations have reached an asyncio task.
 
     Only an increase means anything. Before Python 3.13, a `TaskGroup` whose child fails can raise the count for good.
     """
-    task = this_task()
     count = 0 if task is None else task.cancelling()
     return count and count - getattr(task, "_must_cancel", False)  # that one is raised at the next suspension
 

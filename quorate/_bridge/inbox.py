@@ -21,8 +21,9 @@ from quorate._consume.iteration import InboxIterator as InboxIterator
 from quorate._consume.message import MessageOwner, ReceivedMessage
 from quorate._consume.subscription import Subscription
 from quorate._produce.transactions import TransactionProducer, Transactions
-from quorate.client import background_nursery
+from quorate.client import Client, background_nursery, outlasting_loops
 from quorate.consumer import Inbox
+from quorate.errors import FlushFailed
 from quorate.remoting.message import MessageExt, MessageQueue
 
 if TYPE_CHECKING:
@@ -138,6 +139,18 @@ class BridgedAdapter(Adapter[M]):
         return ticket.is_decided
 
 
+async def _linger(portal: Portal[Client]) -> None:
+    """Let `close` return, but keep the queues of the loops that still run. They may be waiting for `close`."""
+    if portal.value.inboxes:
+        async with outlasting_loops(portal.value):
+            try:
+                async with portal.value.buffer.flushed():
+                    pass
+            except FlushFailed as error:
+                portal.failure = error
+            portal.report_end()
+
+
 class InboxHost(Generic[M]):
     """The part of an asyncio or blocking consumer that runs in the trio thread, and starts the user's handlers.
 
@@ -159,7 +172,7 @@ class InboxHost(Generic[M]):
         """
         async with membership as self.inbox:
             adapter = self.adapter = self._new_adapter(self.inbox._subscription, self._portal)
-            self._is_open = True
+            self._is_open, self._portal.linger = True, partial(_linger, self._portal)
             if self.is_stopped:
                 self.stop()
             try:

@@ -129,6 +129,8 @@ class Portal(ABC, Generic[T]):
         self._failed_at: TracebackType | None = None
         self.exit_wait_s = _AT_EXIT_S
         self.calls: set[Call] = set()
+        self.linger: Callable[[], Awaitable[None]] | None = None
+        """Runs after `stop`, while posts are still served. It may call `report_end`, so that nobody waits for it."""
         self.nursery: trio.Nursery
         """Nursery for the tasks of the trio thread, which end before `context()` is exited. Other threads must not use
         it."""
@@ -243,6 +245,9 @@ class Portal(ABC, Generic[T]):
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
             self.failure, self._failed_at = error, error.__traceback__
+        self.report_end()
+
+    def report_end(self) -> None:
         self.has_ended = True
         while self.calls:
             call = self.calls.pop()
@@ -261,6 +266,8 @@ class Portal(ABC, Generic[T]):
                 self.begun()
                 outer.start_soon(self._serve_posts)  # handlers post until they return, also after `stop`
                 await trio.sleep_forever()
+            if self.linger is not None:
+                await self.linger()
             outer.cancel_scope.cancel()
 
     async def _serve_posts(self) -> None:

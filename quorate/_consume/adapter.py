@@ -68,7 +68,7 @@ class Adapter(Generic[M]):
         """Return whether a result of `current_task` has ended. Any thread may call this."""
         return task.coro.cr_frame is None
 
-    def cancellations(self) -> int:
+    def cancellations(self, task: Any) -> int:
         """Return a count that grows when the task is cancelled in a way that `how_left` does not see."""
         return 0
 

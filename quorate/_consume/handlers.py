@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Sequence
 from contextlib import suppress
@@ -33,6 +34,7 @@ then be redelivered.
 """
 EXTEND_S = 0.01
 """How often an ordered batch that is not full looks for further messages of its own queues or keys."""
+STRAY_CANCELLATION = "a task that the handler awaited was cancelled"
 
 
 def awaitable(handler: Callable[[T], object]) -> Callable[[T], Awaitable[object]]:
@@ -77,6 +79,12 @@ def _check_has_run(result: object) -> None:
         raise InvalidArgument("the handler returned a coroutine: await it, or leave out `async` in a blocking handler")
     if isinstance(result, GeneratorType | AsyncGeneratorType):
         raise InvalidArgument("the handler returned a generator, which nothing runs: leave out `yield`")
+
+
+def _foreign_cancellations() -> tuple[type[BaseException], ...]:
+    """Return asyncio's CancelledError if it can only have come from an event loop that the handler has run itself."""
+    asyncio = sys.modules.get("asyncio")
+    return (asyncio.CancelledError,) if asyncio and asyncio._get_running_loop() is None else ()
 
 
 def _describe(error: Exception) -> tuple[str, str]:
@@ -209,8 +217,11 @@ class Handlers(Generic[M]):
         try:
             if ticket.key_error is not None:
                 raise ticket.key_error
-            if (result := await self._handler(argument)) is not None:
-                _check_has_run(result)
+            try:
+                if (result := await self._handler(argument)) is not None:
+                    _check_has_run(result)
+            except _foreign_cancellations() as error:
+                raise RuntimeError(STRAY_CANCELLATION) from error
         except Exception as error:
             ticket.error = _describe(error)
             outcome = ": its messages are redelivered, or become dead letters after the last attempt"

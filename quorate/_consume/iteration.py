@@ -10,7 +10,7 @@ import dis
 import math
 from collections.abc import Coroutine
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from itertools import takewhile
 from sys import _getframe
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import trio
 
 from quorate._consume.core import Left
+from quorate._consume.loop_tracer import watch_body
 
 if TYPE_CHECKING:
     from quorate._consume.adapter import Adapter
@@ -31,6 +32,7 @@ T = TypeVar("T")
 
 _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
 _LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
+_GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
 _YIELD_FROM = "SEND"
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
 _PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
@@ -81,6 +83,19 @@ def _has_left_loop(frame: FrameType | None, code: CodeType, asked_at: int) -> bo
     return frame is None
 
 
+@lru_cache(maxsize=256)
+def _begins_unseen(code: CodeType, asked_at: int, begun: tuple[CodeType, int]) -> bool:
+    """Return whether an instruction is a `for` statement that does not contain `begun`, which has called `__iter__`."""
+    if _instruction(code, asked_at) != "FOR_ITER":
+        return False
+    head, call = (
+        _span([each for each in dis.get_instructions(where) if each.offset <= at][-1])
+        for where, at in ((code, asked_at), begun)
+    )
+    is_inside = code.co_filename == begun[0].co_filename and head[0] <= call[1] <= head[1]
+    return not is_inside or begun == (code, asked_at)  # `chain` calls `__iter__` only in its first step
+
+
 def how_left() -> Left:
     """Return how a plain `for` statement has dropped the iterator whose `__del__` calls this."""
     with suppress(RuntimeError):  # not in a trio task
@@ -125,7 +140,7 @@ class Loop(Generic[M]):
         self._owner = adapter.current_task()
         self._ticket: Ticket | None = None
         self.message: M | None = None
-        self.is_dropped = False
+        self.is_dropped = self.is_traced = self.may_have_failed = False
         self.task = self._owner
         """The task or thread that has asked last."""
         self._token: object = None
@@ -134,28 +149,34 @@ class Loop(Generic[M]):
 
     async def step(self) -> M:
         """Finish the previous message, and wait for the next one. Cancel-safe."""
-        adapter, done = self.adapter, self._ticket
-        if adapter.subscription.is_ordered:
+        adapter, done, ticket = self.adapter, self._ticket, None
+        if (subscription := adapter.subscription).is_ordered:
             if self._token is None:
                 self._token = token = object()
-                adapter.subscription.loops[token] = self
-            adapter.leave_loops(task=self.task, only_bodies=True)
+                subscription.loops[token] = self
+            if subscription.kept or len(subscription.loops) > 1:
+                adapter.leave_loops(task=self.task, only_bodies=True)
+            elif done is not None:
+                adapter.end_call(done)
         try:
             for each in adapter.begin_loop(self._owner) if done is None else (done,):
                 if not adapter.succeed(each, continues=True):
                     await adapter.send_back(each, each.level or 0)
             if (ticket := adapter.claim_buffered() or await adapter.next(None, adapter.claim)) is None:
                 raise StopAsyncIteration
-        except BaseException:
-            self.leave()
-            raise
+        finally:
+            if ticket is None:
+                self.leave()
         self._ticket, ticket.is_in_call = ticket, self._token is not None
-        self._cancellations = adapter.cancellations()
+        self._cancellations = adapter.cancellations(self.task)
         message = self.message = adapter.deliver(ticket)
         if self.is_dropped:  # as by `anext(aiter(inbox))`
             self.end("done")
             self.leave()
         return message
+
+    def doubt(self) -> None:
+        self.may_have_failed = True
 
     def end_body(self) -> None:
         if (ticket := self._ticket) is not None and ticket.is_in_call:
@@ -173,7 +194,7 @@ class Loop(Generic[M]):
         self.end_body()
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
-            if self.adapter.cancellations() > self._cancellations:
+            if self.adapter.cancellations(self.adapter.current_task()) > self._cancellations:
                 # In a task that has outlived a cancellation, the cause may well be a failed `TaskGroup`.
                 how = "unknown" if self._cancellations else "cancelled"
             if is_kept and how != "done" and self.adapter.subscription.is_ordered and not ticket.is_decided:
@@ -191,6 +212,10 @@ class InboxIterator(Generic[M]):
         self._adapter, self._created = adapter, (caller.f_code, caller.f_lasti)
         self._loops: dict[object, Loop[M]] = {None: Loop(adapter, self._created)}
         """By the task or thread whose `for` statement asks. Any of them may continue the one under None."""
+        self._plain: Loop[M] | None = None
+        """The loop, if a `for` statement of one task has the only reference to this. Its steps need no checks."""
+        self._begun = self._created
+        """The instruction that has called `__iter__` last."""
 
     def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
         """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
@@ -199,13 +224,22 @@ class InboxIterator(Generic[M]):
         if len(self._loops) > 1:
             self._end_orphans()
         before, loop.asked, loop.task = loop.asked, asked, task
-        if before != asked and _has_left_loop(caller, *before):
+        if loop.may_have_failed or (before != asked and _has_left_loop(caller, *before)):
+            loop.may_have_failed = False
             loop.end("unknown")
+        if before != asked or loop.message is None:
+            loop.is_traced = _begins_unseen(*asked, self._begun)
+            if _instruction(*self._created) in _LOOP_BEGINS and not asked[0].co_flags & _GENERATOR:
+                self._plain = loop
+        if loop.is_traced and not watch_body(caller, partial(_is_in_loop, *asked), loop.doubt):
+            loop.is_traced = False
+            text = "a debugger or tracer hides the failures of this loop: write its wrapper in the `for` statement"
+            self._adapter.client.log.warning(text, group=self._adapter.subscription.group)
         return loop.step()
 
     def _join(self, task: object, code: CodeType, asked_at: int) -> Loop[M]:
         """Keep other tasks from finishing the message of a `for` statement, unless they can resume that statement."""
-        is_own = not code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR) and _instruction(code, asked_at) in _LOOP_STEPS
+        is_own = not code.co_flags & _GENERATOR and _instruction(code, asked_at) in _LOOP_STEPS
         loop = (self._loops.pop if is_own else self._loops.get)(None, None) or Loop(self._adapter, self._created)
         return self._loops.setdefault(task if is_own else None, loop)
 
@@ -256,16 +290,18 @@ class AsyncIterator(InboxIterator[M]):
         return self._resumed("failed" if is_loop() else "unknown")
 
     def __anext__(self) -> Coroutine[Any, Any, M]:
-        return self._step(_getframe(1))
+        return self._plain.step() if self._plain else self._step(_getframe(1))
 
 
 class BlockingIterator(InboxIterator[M]):
     def __iter__(self) -> Self:
+        caller = _getframe(1)
+        self._begun = caller.f_code, caller.f_lasti
         return self._resumed("failed" if is_loop() else "unknown")
 
     def __next__(self) -> M:
         try:
-            return run_blocking(self._step(_getframe(1)))
+            return run_blocking(self._plain.step() if self._plain else self._step(_getframe(1)))
         except StopAsyncIteration:
             raise StopIteration from None
         except KeyboardInterrupt:  # this thread may have taken a ticket from the buffer

@@ -222,6 +222,11 @@ class Subscription:
             else:
                 self.give_back([ticket])
 
+    def return_failed(self) -> None:
+        for ticket in self._running():
+            if ticket.how_left == "failed":
+                self.return_soon(ticket)
+
     def return_soon(self, ticket: Ticket, delay_s: float | None = None) -> None:
         """Send a message back in the background. Once the member has left, it is redelivered anyway."""
         if self._nursery is not None and ticket.close():
@@ -347,6 +352,13 @@ class Subscription:
             with self._clock.move_on_after(LOOP_CHECK_S):
                 await self._exiting.park()
 
+    async def outlast_loops(self) -> None:
+        """Wait until the client can disconnect without giving away the queue of a running loop."""
+        if not self.broadcast:
+            await self._wait_for_loops()
+            if self.exit_at < math.inf:
+                await self._ended.wait()
+
     async def end_loops(self) -> None:
         """Wait for the loops of other tasks. One of them may be waiting for the block's exit, hence the limit."""
         self.exit_at = min(self.exit_at, self._now() + STUCK_S)
@@ -370,7 +382,7 @@ class Subscription:
                 await self.end_loops()
             finally:  # also after Ctrl-C
                 if self.loops and self._nursery is not None:
-                    text = "a loop is still running, and keeps its queues until it ends or the client closes"
+                    text = "a loop is still running, and keeps its queues and the connections until it ends"
                     self.client.log.warning(text, group=self.group)
                     self._nursery.start_soon(leave)
                 else:

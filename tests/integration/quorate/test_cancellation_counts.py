@@ -16,6 +16,10 @@ from tests.support.client.programs import run_in_asyncio
 from tests.support.env import test_env as make_env
 
 
+class Stray(asyncio.CancelledError):
+    """The cancellation of an awaited task."""
+
+
 async def fail_in_a_task_group() -> None:
     async def fail() -> None:
         raise ValueError
@@ -24,14 +28,19 @@ async def fail_in_a_task_group() -> None:
         group.create_task(fail())
 
 
-async def consume(keys: str, use: Callable[[aio.Inbox], Awaitable[None]], **options: Any) -> None:
+async def consume(keys: str, use: Callable[[aio.Inbox], Awaitable[None]], **options: Any) -> int:
+    """Return how many messages were sent back."""
+
     async def program() -> None:
-        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first", **options) as inbox:
-            await use(inbox)
+        async with aio.connect(cluster.namesrv) as mq:
+            with suppress(Stray):
+                async with mq.subscribe("t", group="g", start="first", **options) as inbox:
+                    await use(inbox)
 
     async with fake_cluster(make_env()) as cluster:
         fill_keys(cluster, keys)
         await run_in_asyncio(program)
+        return len(cluster.groups["broker-a"].sent_back)
 
 
 async def first(inbox: aio.Inbox) -> bytes | None:
@@ -124,3 +133,58 @@ async def test_a_message_that_is_kept_after_a_cancellation_returns_only_when_its
         assert (await inbox.receive(timeout=1)).body == b"a0"
 
     await consume("aa", use, orderly=True)
+
+
+@pytest.mark.parametrize("cause", ["stray", "grouped", "watchdog", "timeout"])
+async def test_a_failure_that_resembles_a_cancellation_costs_an_attempt(cause):
+    async def use(inbox):
+        async def handle(_message):
+            inbox.stop()
+            with suppress(ExceptionGroup):
+                await fail_in_a_task_group()
+            if cause in ("stray", "grouped"):
+                raise Stray if cause == "stray" else BaseExceptionGroup("", [Stray()])
+            if cause == "watchdog":
+                asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+        await inbox.run_handler(handle, timeout=0.1 if cause == "timeout" else None)
+
+    assert await consume("a", use) == 1
+
+
+async def test_a_shutdown_that_cancels_all_tasks_costs_no_attempt():
+    async def use(inbox):
+        async def handle(_message):
+            for task in asyncio.all_tasks() - others:
+                task.cancel()
+            await asyncio.Event().wait()
+
+        others = asyncio.all_tasks()
+        await asyncio.wait([asyncio.create_task(inbox.run_handler(handle))])
+
+    assert await consume("a", use) == 0
+
+
+async def test_a_stray_cancellation_that_ends_a_loop_and_its_block_costs_an_attempt():
+    async def use(inbox):
+        async for _ in inbox:
+            raise Stray
+
+    assert await consume("a", use) == 1
+
+
+async def test_a_message_that_fails_in_the_task_group_of_each_new_task_costs_an_attempt():
+    async def loop(inbox):
+        async for message in inbox:
+            if message.reconsume_times:
+                return
+            await fail_in_a_task_group()
+
+    async def use(inbox):
+        for _ in range(20):
+            with suppress(ExceptionGroup):
+                return await asyncio.create_task(loop(inbox))
+        raise AssertionError("no attempt was counted")
+
+    await consume("a", use, orderly=True, backoff=0.01)

@@ -16,7 +16,7 @@ from tests.support.client.fake_cluster import fake_cluster
 from tests.support.client.keyed_work import KEYS, Work, fill_keys
 from tests.support.client.messages import fill, offsets
 from tests.support.client.programs import run_in_asyncio, run_in_thread
-from tests.support.env import HANG_S
+from tests.support.env import HANG_S, wait_until
 from tests.support.env import test_env as make_env
 
 
@@ -541,3 +541,49 @@ async def test_a_new_loop_over_a_stored_iterator_does_not_skip_a_failed_message(
         fill(cluster, 2, queues=1)
         await run_in_thread(program)
     assert calls == [b"0", b"0"]
+
+
+@pytest.mark.parametrize("is_blocking", [True, False], ids=["blocking", "asyncio"])
+async def test_a_closed_client_stays_in_its_group_until_an_ordered_loop_has_ended(monkeypatch, is_blocking) -> None:
+    monkeypatch.setattr("quorate._consume.subscription.STUCK_S", 0.1)
+    has_begun, has_closed = threading.Event(), threading.Event()
+    options = {"group": "g", "start": "first", "orderly": True}
+
+    def work() -> None:
+        has_begun.set()
+        assert has_closed.wait(HANG_S)
+
+    def in_threads() -> None:
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", **options) as inbox:
+            (thread := threading.Thread(target=lambda: [work() for _ in inbox])).start()
+            has_begun.wait(HANG_S)
+        has_closed.set()
+        thread.join()
+
+    async def in_tasks() -> None:
+        async def loop() -> None:
+            async for _ in inbox:
+                await asyncio.to_thread(work)
+
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", **options) as inbox:
+            task = asyncio.create_task(loop())
+            await asyncio.to_thread(has_begun.wait, HANG_S)
+        has_closed.set()
+        await task
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 2, queues=1)
+        await (run_in_thread(in_threads) if is_blocking else run_in_asyncio(in_tasks))
+        await wait_until(lambda: offsets(cluster) == {0: 1})
+
+
+async def test_a_cancellation_in_the_event_loop_of_a_blocking_handler_costs_an_attempt() -> None:
+    def consume(inbox: blocking.Inbox) -> None:
+        def handle(_message: blocking.ReceivedMessage) -> None:
+            inbox.stop()
+            raise asyncio.CancelledError
+
+        with suppress(asyncio.CancelledError):
+            inbox.run_handler(handle, concurrency=1)
+
+    assert await sent_back_by(consume) == (["0"], 1)

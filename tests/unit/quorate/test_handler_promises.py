@@ -970,3 +970,21 @@ async def test_loops_that_share_an_iterator_finish_only_their_own_messages(tmp_p
             await wait_until(lambda: seen.count == 6, limit=60, every=0.1)
     if "order_by" in mode:
         seen.check(3)
+
+
+@ordered_modes
+async def test_a_closing_client_keeps_the_queue_of_a_running_loop(tmp_path, mode):
+    seen = Seen()
+
+    async def loop():
+        async for message in inbox:
+            await seen.handle(message, 120)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 3)
+        async with quorate.connect(namesrv) as client, client.subscribe("events", **PULL, **mode) as inbox:
+            nursery.start_soon(loop)
+            await wait_until(lambda: seen.calls)
+        async with worker(namesrv, seen.handle, PULL | mode):
+            await wait_until(lambda: seen.count == 3, limit=120, every=0.1)
+    seen.check(3)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from textwrap import indent
 from types import SimpleNamespace
 from typing import Any
@@ -22,8 +23,8 @@ class Numbers:
     """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
     claim = current_task = claim_buffered = staticmethod(lambda: None)
-    cancellations = staticmethod(lambda: 0)
-    subscription = SimpleNamespace(is_ordered=False)
+    cancellations = staticmethod(lambda _task: 0)
+    subscription = SimpleNamespace(is_ordered=False, group="g")
 
     def __init__(self):
         self.said = []
@@ -172,6 +173,19 @@ PROGRAMS = {
         "it = enumerate(inbox)\ntry:\n  for m in it:\n    if bad(m): return\n"
         "except TypeError:\n  for m in it: bad(m)\nfinally:\n  id(it)"
     ): "failed failed",
+    **{
+        f"it = {each}\n{again}": "failed failed"
+        for each in (*WRAPPERS[2:], "chain(inbox)")
+        for again in (
+            "for _ in 1,2:\n  try:\n    for m in it: bad(m)\n  except TypeError: pass",
+            "for _ in 1,2:\n  with suppress(TypeError):\n    [bad(m) for m in islice(it, 2)]",
+            "def loop(it):\n  for m in it: bad(m)\nwith suppress(TypeError): loop(it)\nloop(it)",
+        )
+    },
+    "it = enumerate(inbox)\nfor _ in 1,2:\n  for m in it: break": "next failed",
+    "it = islice(inbox, 3)\nfor m in it:\n  try: bad(m)\n  except TypeError:\n    pass": "next next done",
+    "it = islice(inbox, 3)\nfor m in it:\n  with suppress(TypeError):\n    bad(m)": "next next done",
+    **{f"for m in {each}:\n  assert gettrace() is None\n  break": "done" for each in WRAPPERS},
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
@@ -183,10 +197,31 @@ def generator(inbox):
     yield from inbox
 
 
+@pytest.fixture
+def _untraced():
+    coverage = sys.gettrace()
+    sys.settrace(None)
+    yield
+    sys.settrace(coverage)
+
+
+@pytest.mark.usefixtures("_untraced")
+def test_a_loop_over_a_stored_wrapper_warns_of_a_debugger_and_leaves_it_in_place():
+    inbox, warnings = Numbers(), []
+    inbox.client = SimpleNamespace(log=SimpleNamespace(warning=lambda text, group: warnings.append(text)))
+    sys.settrace(debugger := lambda *_: None)
+    messages = islice(inbox, 3)
+    for _ in messages:
+        assert sys.gettrace() is debugger and len(warnings) == 1
+
+
+@pytest.mark.usefixtures("_untraced")
 @pytest.mark.parametrize(("program", "expected"), PROGRAMS.items())
 async def test_only_a_certain_success_acknowledges_the_last_message_of_a_wrapped_loop(program, expected):
     names = {
         "bad": float.fromhex,
+        "chain": chain,
+        "gettrace": sys.gettrace,
         "islice": islice,
         "takewhile": takewhile,
         "generator": generator,
@@ -196,6 +231,7 @@ async def test_only_a_certain_success_acknowledges_the_last_message_of_a_wrapped
     for _ in range(70):  # until the interpreter has specialized the bytecode
         await names["run"](inbox := Numbers())
         assert " ".join(inbox.said).replace("unknown", "failed") == expected
+        assert sys.gettrace() is None
 
 
 def test_an_assertion_that_pytest_has_rewritten_acknowledges_its_message():

@@ -1,0 +1,51 @@
+"""Notices an exception that ends a `for` statement over a stored wrapper, such as `it = enumerate(inbox)`.
+
+Such a statement neither drops the inbox's iterator nor calls its `__iter__` when it begins again. The next `__next__`
+comes from the same instruction as after a success, so only a trace function can tell the two apart.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import FrameType
+
+from attrs import define
+
+
+@define
+class _Body:
+    frame: FrameType
+    contains: Callable[[int, int], bool]
+    has_raised: bool = False
+
+
+class _Tracer(dict[Callable[[], None], _Body]):
+    """A thread's trace function, for as long as it has a body to watch."""
+
+    def __call__(self, frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call":
+            return
+        for on_failure, body in list(self.items()):
+            if body.frame is frame:
+                body.has_raised |= event == "exception"
+                if event == "return" or not body.contains(frame.f_lasti, frame.f_lineno or 0):
+                    del self[on_failure]
+                    if body.has_raised:
+                        on_failure()
+        if not self:
+            sys.settrace(None)
+
+
+def watch_body(frame: FrameType, contains: Callable[[int, int], bool], on_failure: Callable[[], None]) -> bool:
+    """Call `on_failure` if, after an exception, `frame` leaves the code for which `contains(offset, line)` holds.
+
+    Returns False if a debugger or a coverage tool is tracing the thread.
+    """
+    tracer = _Tracer() if sys.gettrace() is None else sys.gettrace()
+    if not isinstance(tracer, _Tracer):
+        return False
+    tracer[on_failure] = _Body(frame, contains)
+    frame.f_trace = tracer
+    sys.settrace(tracer)
+    return True
