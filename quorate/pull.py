@@ -277,6 +277,13 @@ async def query_offset(
     Set `is_held` if the caller is already consuming the queue and may ignore the result. If the topic was recreated,
     the broker then knows that the caller's own offset still needs correcting.
     """
+    return (await query_offset_and_reset(client, group, queue, timeout=timeout, is_held=is_held))[0]
+
+
+async def query_offset_and_reset(
+    client: Connected, group: str, queue: MessageQueue, *, timeout: float = 5.0, is_held: bool = False
+) -> tuple[int | None, int]:
+    """Return the result of `query_offset`, and the id of that offset's latest reset, or 0."""
     # If the topic was recreated, the caller's position is stale, so the broker must not assume that it was reset.
     held = {"isHeld": True} if is_held else {}
     response = await client.call_group(
@@ -288,7 +295,9 @@ async def query_offset(
         accept=(ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND),
         timeout=timeout,
     )
-    return int(response.ext["offset"]) if response.code == ResponseCode.SUCCESS and "offset" in response.ext else None
+    if response.code != ResponseCode.SUCCESS or "offset" not in response.ext:
+        return None, 0
+    return int(response.ext["offset"]), optional(response.ext, "resetId", int, 0)
 
 
 async def update_offset(

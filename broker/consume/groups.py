@@ -39,6 +39,7 @@ class Locks(NamedTuple):
     granted: list[MessageQueue]
     problems: list[str]
     """Error messages for an unknown group or unknown queues."""
+    since: int
 
 
 class GroupService:
@@ -229,7 +230,10 @@ class GroupService:
                 problems.append(problem)
 
         def logged(granted: list[MessageQueue] | Failure) -> None:
-            done(OUTCOME_UNKNOWN if isinstance(granted, Failure) else Locks(granted, problems))
+            if isinstance(granted, Failure):
+                done(OUTCOME_UNKNOWN)
+            else:
+                done(Locks(granted, problems, self._state.locks.since(group, granted)))
 
         owner = (
             (*holder[1:3], *(caller.principal or ())[:2])
@@ -238,7 +242,9 @@ class GroupService:
         )
         if not fence.session or self._state.raft.older_members(LOCK_FENCES_SINCE):
             fence = NO_FENCE
-        self._state.locks.lock(group, client_id, wanted, logged, *owner, fence=fence)
+        self._state.locks.lock(
+            group, client_id, wanted, logged, *owner, fence=fence, applied_index=self._state.applied_index
+        )
 
     def unlock(
         self,

@@ -328,6 +328,10 @@ class PullService:
         if isinstance(move, Failure):
             pull.done(move)
             return
+        group = self._groups.clients.consumer_group(pull.request.group)
+        is_broadcast = group is not None and group.message_model == "BROADCASTING"
+        if move is not None and move.reason == "OFFSET_RESET" and is_broadcast and pull.request.reset_id is not None:
+            move = None  # the member may have begun after this reset, which only its id tells
         if move is None or not self._raft.is_serving:
             self._resume(pull)
             return

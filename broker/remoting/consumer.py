@@ -153,7 +153,8 @@ class ConsumerProcessor:
         def encode(locks: Locks) -> bytes:
             body = encode_body(LockBatchResponseBody(lock_ok_mq_set=locks.granted))
             remark = "; ".join(locks.problems[:PROBLEMS_REPORTED_MAX]) or None
-            return encode_response(request, ResponseCode.SUCCESS, body=body, remark=remark)
+            fields = {"lockedSince": locks.since} if locks.since else None
+            return encode_response(request, ResponseCode.SUCCESS, fields, body=body, remark=remark)
 
         done = respond_with(self._loop, request, conn, encode, {})
         self._groups.lock(conn, data.consumer_group, holder, data.mq_set, done, _fence_of(request))
@@ -167,7 +168,9 @@ class ConsumerProcessor:
 
 def _fence_of(request: Command) -> Fence:
     epoch, is_renewal = optional(request.ext, "lockEpoch", int, 0), optional(request.ext, "isRenewal", bool, False)
-    return Fence(request.ext.get("lockSession") or "", epoch, is_renewal)
+    return Fence(
+        request.ext.get("lockSession") or "", epoch, is_renewal, optional(request.ext, "lockedSince", int, None)
+    )
 
 
 def _queue_of(request: Command) -> QueueKey:

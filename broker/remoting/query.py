@@ -18,7 +18,7 @@ from broker.remoting.responses import (
     respond_with,
     start_job,
 )
-from broker.remoting.stale_offsets import respond_with_stale_offset
+from broker.remoting.stale_offsets import offset_response, respond_with_stale_offset
 from broker.service import ErrorCode, Failure
 from broker.storage.records import UNIT, decode_record, store_timestamp_of
 from broker.storage.store_times import LOWER, earliest_store_time
@@ -220,7 +220,8 @@ class QueryProcessor:
 
         def done(result: int | Failure) -> None:
             if not isinstance(result, Failure):
-                respond_later(self._broker.loop, request, conn, _offset_response(request, result))
+                response = offset_response(self._broker.state, request, (group, topic, queue_id), result)
+                respond_later(self._broker.loop, request, conn, response)
             elif result.code is ErrorCode.OFFSET_NOT_FOUND:
                 respond_later(self._broker.loop, request, conn, failure_response(request, result, {}))
             else:

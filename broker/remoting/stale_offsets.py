@@ -37,7 +37,14 @@ def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
     offset = state.offsets.query(group, topic, queue_id)
     if offset is None or offset < 0:
         return None
-    return encode_response(request, ResponseCode.SUCCESS, {"offset": offset})
+    return offset_response(state, request, (group, topic, queue_id), offset)
+
+
+def offset_response(state: BrokerState, request: Command, key: tuple[str, str, int], offset: int) -> bytes:
+    """Build a response with a consumer offset, and the id of its latest reset if it had one."""
+    resets = state.tables.reset_ids.rows
+    fence = {"resetId": resets[key]} if key in resets else {}
+    return encode_response(request, ResponseCode.SUCCESS, {"offset": offset, **fence})
 
 
 def respond_with_stale_offset(broker: BrokerContext, request: Command, conn: Client) -> None:

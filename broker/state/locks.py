@@ -44,6 +44,8 @@ class Fence(NamedTuple):
     """The number of releases that the client has begun before this request."""
     is_renewal: bool = False
     """Whether the request takes no free lock. If it came late, that would validate the commits behind it."""
+    since: int | None = None
+    """In a commit, the highest `Holder.since` that the client had been told of."""
 
 
 NO_FENCE: Final = Fence()
@@ -65,6 +67,8 @@ class Holder(NamedTuple):
     session: str = ""
     epoch: int = 0
     """The latest `Fence` under which the client has asked for the lock."""
+    since: int = 0
+    """The applied index at which the client took the lock. It reveals a late request that has taken the lock again."""
 
     @property
     def fields(self) -> list[Any]:
@@ -110,6 +114,7 @@ class QueueLocks:
         done: Callback[list[MessageQueue]],
         *owner_fields: Any,
         fence: Fence = NO_FENCE,
+        applied_index: int = 0,
     ) -> None:
         """Acquire or renew locks, on the leader only. `done` gets the queues that the client now holds, or a Failure.
 
@@ -117,7 +122,9 @@ class QueueLocks:
         further fields of a `Holder`.
         """
         now = self._monotonic()
-        asking = Holder(client_id, *owner_fields)._replace(session=fence.session, epoch=fence.epoch)
+        asking = Holder(client_id, *owner_fields)._replace(
+            session=fence.session, epoch=fence.epoch, since=applied_index
+        )
         until = now + (OWNED_LOCK_S if asking.owner else self._lease_s)
         granted: list[MessageQueue] = []
         changes: list[LockRow] = []
@@ -135,7 +142,8 @@ class QueueLocks:
                 is_newer = (fence.session, epoch) != (holder.session, holder.epoch)
                 if holder.is_gone or self._holders.is_pending(key) or is_newer:
                     # The next leader might not honour this renewal. Log it, so that the response waits for the commit.
-                    changes.append([*key, *asking._replace(epoch=epoch).fields])
+                    since = holder.since if holder.session in ("", fence.session) else applied_index
+                    changes.append([*key, *asking._replace(epoch=epoch, since=since).fields])
             elif fence.is_renewal or (holder and holder.session == fence.session and fence.epoch < holder.epoch):
                 continue  # a late request, for example of a subscription that the client has closed
             elif holder is None or (not holder.owner and self._is_free_for(client_id, key, holder, now)):
@@ -218,11 +226,16 @@ class QueueLocks:
     def is_current(self, key: LockKey, client_id: str, fence: Fence) -> bool:
         """Return whether the client has the lock, and has not asked for it again since it sent this request."""
         holder = self._holders.get_pending(key)
-        if holder is None or holder.client_id != client_id:
+        if holder is None or holder.client_id != client_id or (fence.since is not None and fence.since < holder.since):
             return False
         return not (fence.session and holder.session) or (
             fence.session == holder.session and fence.epoch >= holder.epoch
         )
+
+    def since(self, group: str, queues: Sequence[MessageQueue]) -> int:
+        """Return the highest `Holder.since` of these queues."""
+        holders = (self._holders.get_pending((group, queue.topic, queue.queue_id)) for queue in queues)
+        return max((holder.since for holder in holders if holder), default=0)
 
     def is_holder(self, key: LockKey, client_id: str) -> bool:
         """Return whether the client has the lock once the log is committed, even if the lease is over."""

@@ -14,7 +14,7 @@ from quorate._consume.queue_puller import QueuePuller
 from quorate._consume.rebalancing import PullMember
 from quorate._session.routes import TopicRoute
 from quorate.errors import RequestRefused, Unavailable
-from quorate.pull import search_offset
+from quorate.pull import query_offset_and_reset, search_offset
 from quorate.remoting.bodies import ConsumerData
 from quorate.remoting.message import MessageExt, MessageQueue
 from quorate.remoting.windows import Window
@@ -102,7 +102,7 @@ class BroadcastMember(PullMember):
 
     def __init__(self, client: ClientInstance, options: MemberOptions, dispatcher: Dispatcher) -> None:
         super().__init__(client, options, dispatcher, lambda _client_id, queues, _members: list(queues))
-        self._offsets: dict[MessageQueue, int] = {}
+        self._offsets: dict[MessageQueue, tuple[int, int]] = {}
         """Where to continue in a queue that returns to the route, as it does after an outage of its Raft group."""
         self._bookmarks: dict[MessageQueue, Bookmark] = {}
         self._has_begun = trio.Event()
@@ -121,18 +121,21 @@ class BroadcastMember(PullMember):
     async def _members(self, route: TopicRoute) -> list[str]:
         return [self._client.client_id]
 
-    async def _start_offset(self, queue: MessageQueue) -> int:
-        return self._offsets[queue] if queue in self._offsets else await self._first_offset(queue)
+    async def _start_offset(self, queue: MessageQueue) -> tuple[int, int]:
+        """Ignore the group's offset. Knowing its latest reset keeps the brokers from applying that to this member."""
+        if queue in self._offsets:
+            return self._offsets[queue]
+        _, reset_id = await query_offset_and_reset(self._client, self.group, queue, is_held=True)
+        return await self._first_offset(queue), reset_id
 
     def _new_puller(self, state: AssignedQueue) -> QueuePuller:
-        state.reset_id = None  # the group's offset is not this member's
         puller = cast(BroadcastPuller, super()._new_puller(state))
         puller.was_disconnected, puller.pulled_at = state.queue in self._bookmarks, self._clock.monotonic()
         puller.bookmark = self._bookmarks.setdefault(state.queue, Bookmark(self._clock.wall_ms() + 1))
         return puller
 
     async def _commit(self, state: AssignedQueue, window: Window, timeout: float) -> bool:
-        self._offsets[state.queue] = window.offset
+        self._offsets[state.queue] = window.offset, state.reset_id or 0
         return True
 
     def _offset_to_commit(self, state: AssignedQueue) -> None:

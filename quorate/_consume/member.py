@@ -13,7 +13,7 @@ from attrs import frozen
 from quorate._session.arguments import Start, start_of
 from quorate._session.filters import Filter
 from quorate.errors import AccessDenied, InvalidArgument, NoRoute, NoTopic, RequestRefused, Unavailable
-from quorate.pull import max_offset, query_offset, search_offset, subscription_of, update_offset
+from quorate.pull import max_offset, query_offset_and_reset, search_offset, subscription_of, update_offset
 from quorate.remoting.bodies import (
     ConsumerData,
     ConsumerRunningInfo,
@@ -26,6 +26,7 @@ from quorate.remoting.bodies import (
 )
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode
 from quorate.remoting.errors import BodyError, ConnectFailed, ConnectionLost, RequestTimeout
+from quorate.remoting.headers import optional
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.names import validate_subscription
 
@@ -103,6 +104,8 @@ class Member(ABC):
         self._queues_at_joining: dict[str, frozenset[MessageQueue]] = {}
         self._ends: dict[MessageQueue, int] = {}
         """The start offsets chosen for `start="last"` in queues where the group had no offset."""
+        self._locked_since: dict[str, int] = {}
+        """By Raft group, a number that grows whenever the broker gives this member a lock that it did not have."""
         self._registered_at = 0.0
         self._is_paused = False
         self._missing_topics: dict[str, float] = {}
@@ -202,17 +205,18 @@ class Member(ABC):
 
     # ------------------------------------------------------------------------------------------------ offsets and locks
 
-    async def _start_offset(self, queue: MessageQueue) -> int:
-        """Return the group's committed offset in `queue`. If there is none, the `start` option decides the offset."""
-        stored = await query_offset(self._client, self.group, queue)
+    async def _start_offset(self, queue: MessageQueue) -> tuple[int, int]:
+        """Return the group's offset in `queue`, or else that of the `start` option, and the id of the latest reset."""
+        stored, reset_id = await query_offset_and_reset(self._client, self.group, queue)
         if stored is not None:
-            return stored
+            return stored, reset_id
         offset = await self._first_offset(queue)
         if self._start == "last" and queue.topic != self.retry_topic:
             # Store it now, so that messages sent from now on are consumed even if this member crashes.
             is_stored = await update_offset(self._client, self.group, queue, offset, is_first=True)
-            stored = None if is_stored else await query_offset(self._client, self.group, queue)
-        return offset if stored is None else stored
+            if not is_stored:
+                stored, reset_id = await query_offset_and_reset(self._client, self.group, queue)
+        return offset if stored is None else stored, reset_id
 
     async def _first_offset(self, queue: MessageQueue) -> int:
         """Return the offset at which a group without a stored offset starts in the queue."""
@@ -244,6 +248,8 @@ class Member(ABC):
             response = await self._client.call_group(
                 via.broker_name, via.topic, RequestCode.LOCK_BATCH_MQ, {**fields, **fence}, body
             )
+            since = optional(response.ext, "lockedSince", int, 0)
+            self._locked_since[via.broker_name] = max(since, self._locked_since.get(via.broker_name, 0))
             return dict.fromkeys(decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set, until)
         except (RequestRefused, Unavailable, BodyError) as error:
             self._client.log.debug("locks not granted", broker=via.broker_name, reason=str(error))

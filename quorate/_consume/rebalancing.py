@@ -273,8 +273,9 @@ class PullMember(Member):
             try:
                 async with limiter:
                     if (puller := self._assignments.get(queue)) is None:
-                        start = await self._start_offset(queue)
+                        start, reset_id = await self._start_offset(queue)
                         state = AssignedQueue(self._dispatcher, queue, start, granted_until[queue], by_key=self._by_key)
+                        state.reset_id = None if self._by_key else reset_id
                         puller = opened[queue] = self._new_puller(state)
                     await self._synchronize(puller, 5.0, is_commit_due=False)
             except (RequestRefused, Unavailable) as error:
@@ -419,6 +420,7 @@ class PullMember(Member):
 
         client = self._client
         fence, was_locked = client.lock_fence(is_release=False), state.is_exclusive and state.locked_until > 0
+        since = self._locked_since.get(state.queue.broker_name)
         is_stored = await update_offset(
             client,
             self.group,
@@ -427,7 +429,7 @@ class PullMember(Member):
             timeout=timeout,
             unless=is_unsure,
             reset_id=state.reset_id,
-            lock={"clientID": client.client_id, **fence} if was_locked else None,
+            lock={"clientID": client.client_id, "lockedSince": since, **fence} if was_locked else None,
         )
         if was_locked and not is_stored and fence != client.lock_fence(is_release=False):
             state.doubt()  # so that even the last commit of a queue is repeated
@@ -512,11 +514,13 @@ class PullMember(Member):
         held = {queue: each for queue, each in self._assignments.items() if queue.broker_name == name}
         if not any(each.state.may_have_lost_lock(now()) for each in held.values()):
             return True
+        since = self._locked_since.get(name, 0)
         kept = await self._request_locks(next(iter(held)), list(held), {**self._owner, "isRenewal": True}, 0.0)
         if kept is None:
             return False
+        is_retaken = self._locked_since.get(name, 0) > since  # by a late request
         for queue, each in held.items():
-            if queue not in kept and each.state.may_have_lost_lock(now()):
+            if (is_retaken or queue not in kept) and each.state.may_have_lost_lock(now()):
                 self._client.lock_fence(is_release=True)  # or the next lock would validate this one's late commits
                 each.state.lose_lock()
                 each.restart()

@@ -7,9 +7,11 @@ import shutil
 
 import pytest
 import trio
+from attrs import evolve
 
 import quorate
 from quorate import rebalance
+from quorate._consume.queue_puller import QueuePuller
 from quorate._session.arguments import strategy_of
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.jobs import fill, receive
@@ -219,3 +221,22 @@ async def test_a_member_reads_its_backlog_without_a_leader(tmp_path):
                 message = await receive(inbox, within_s=30)
                 assert message.body == b"%d" % number
                 message.ack()
+
+
+@pytest.mark.parametrize(("start", "target", "expected"), [("first", "latest", b"0"), ("last", "earliest", b"new")])
+@pytest.mark.parametrize("is_behind_group_address", [False, True])
+async def test_a_subscription_begins_at_its_start_after_a_reset(
+    tmp_path, monkeypatch, start, target, expected, is_behind_group_address
+):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        if is_behind_group_address:
+            follower = min(cluster.nodes.keys() - {await cluster.leader()})
+            state = cluster.nodes[follower].broker.state
+            monkeypatch.setattr(state, "config", evolve(state.config, group_address="127.0.0.1:1"))
+            monkeypatch.setattr(QueuePuller, "_address", lambda _: cluster.address(follower))
+        await fill(mq, 3)
+        await mq.admin.create_group("g")
+        await mq.admin.reset_offsets("g", "jobs", target)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start=start) as inbox:
+            await mq.send("jobs", "new")
+            assert await bodies(inbox, 1) == [expected]

@@ -8,6 +8,8 @@ import trio
 
 import quorate
 from quorate._consume.keyed_member import KeyedMember
+from quorate._consume.queue_puller import QueuePuller
+from quorate.errors import Unavailable
 from quorate.pull import update_offset
 from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
@@ -308,3 +310,59 @@ async def test_a_late_opening_validates_no_late_commit_of_a_former_window(tmp_pa
             await trio.sleep(10)
             message.ack()
             assert (await inbox.receive(timeout=90)).body in (b"a1", b"a2")
+
+
+@pytest.mark.parametrize("returns", [False, True], ids=["its member has left", "its member returns"])
+async def test_a_late_request_for_a_further_lock_hides_no_replacement(tmp_path, monkeypatch, returns):
+    late = []
+
+    async def hold_back(*request, **_options):
+        late.append(request)
+        raise Unavailable("no response", maybe_done=True)
+
+    async def replace():
+        async with quorate.connect(namesrv) as other, other.subscribe("events", **ORDERLY, strategy=everything) as new:
+            assert (await new.receive(timeout=90)).body == b"a0"
+        for request in late:
+            await mq.call_group(*request)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        link = Link(client)
+        async with client.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            for _ in range(8):
+                (await inbox.receive()).ack()
+            with monkeypatch.context() as patch:
+                patch.setattr(client._instance, "call_group", hold_back)
+                await inbox._membership._lock(inbox.queues)
+                await inbox.persist_now()
+            link.kill()
+            if returns:
+                await replace()
+                link.resume()
+                assert (await inbox.receive(timeout=90)).body == b"a0"
+                return
+        await replace()
+        async with mq.subscribe("events", **ORDERLY, strategy=everything) as inbox:
+            assert (await inbox.receive(timeout=90)).body == b"a0"
+
+
+async def test_a_lagging_follower_sends_no_new_member_to_the_offset_before_a_reset(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await send_events(mq, "a", 10)
+        await mq.admin.create_group("g")
+        await mq.admin.reset_offsets("g", "events", "latest")
+        await send_events(mq, "a", 1, first=10)
+        await trio.sleep(1)
+        follower = min(cluster.nodes.keys() - {await cluster.leader()})
+        state = cluster.nodes[follower].broker.state
+        former = dict(state.tables.reset_ids.rows)
+        await mq.admin.reset_offsets("g", "events", "earliest")
+        await trio.sleep(1)
+        with monkeypatch.context() as patch:  # as if it had not applied the second reset
+            patch.setattr(state.tables.reset_ids, "rows", former)
+            query = type(state.offsets).query
+            patch.setattr(type(state.offsets), "query", lambda of, *key: 10 if of is state.offsets else query(of, *key))
+            patch.setattr(QueuePuller, "_address", lambda _: cluster.address(follower))
+            async with mq.subscribe("events", **ORDERLY) as inbox:
+                assert (await inbox.receive(timeout=10)).body == b"a0"
