@@ -258,6 +258,12 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> Awaitable[R]:
         return self.portal.call(function, *arguments)
 
+    def admit_buffered(self, admit: Callable[[Ticket], bool]) -> Ticket | None:
+        while not self.subscription.abandoned and (ticket := self.prefetch.take()) is not None:
+            if admit(ticket):
+                return ticket
+        return None
+
     def next(self, timeout: float | None, admit: Callable[[Ticket], bool] | None) -> Awaitable[Ticket | None]:
         self._before_next()
         return self.prefetch.get(timeout, admit)

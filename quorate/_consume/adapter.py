@@ -61,6 +61,10 @@ class Adapter(Generic[M]):
         """Return a claimed ticket if that is cheaper than `next`."""
         return None
 
+    def admit_buffered(self, admit: Callable[[Ticket], bool]) -> Ticket | None:
+        """Return a ticket that `admit` accepts if that is cheaper than `next`."""
+        return None
+
     def current_task(self) -> object:
         return trio.lowlevel.current_task()
 

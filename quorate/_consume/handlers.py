@@ -120,7 +120,7 @@ class Handlers(Generic[M]):
             while (ticket := adapter.claim_buffered() or await adapter.next(None, adapter.claim)) is not None:
                 await self._handle(ticket)
             return
-        while (ticket := await adapter.next(None, lanes.admit)) is not None:
+        while (ticket := adapter.admit_buffered(lanes.admit) or await adapter.next(None, lanes.admit)) is not None:
             while ticket is not None:
                 if adapter.claim(ticket, OVERTAKEN_S):
                     await self._handle(ticket)

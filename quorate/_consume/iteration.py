@@ -96,6 +96,13 @@ def _begins_unseen(code: CodeType, asked_at: int, begun: tuple[CodeType, int]) -
     return not is_inside or begun == (code, asked_at)  # `chain` calls `__iter__` only in its first step
 
 
+@lru_cache(maxsize=256)
+def _resumes_stored(code: CodeType, at: int) -> bool:
+    """Return whether an instruction is a `for` statement over something else than the result of a call."""
+    names = [each.opname for each in dis.get_instructions(code) if each.offset <= at and each.opname != "EXTENDED_ARG"]
+    return names[-2:] == ["GET_ITER", "FOR_ITER"] and not names[-3].startswith("CALL")
+
+
 def how_left() -> Left:
     """Return how a plain `for` statement has dropped the iterator whose `__del__` calls this."""
     with suppress(RuntimeError):  # not in a trio task
@@ -216,6 +223,7 @@ class InboxIterator(Generic[M]):
         """The loop, if a `for` statement of one task has the only reference to this. Its steps need no checks."""
         self._begun = self._created
         """The instruction that has called `__iter__` last."""
+        self._has_warned = False
 
     def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
         """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
@@ -231,11 +239,20 @@ class InboxIterator(Generic[M]):
             loop.is_traced = _begins_unseen(*asked, self._begun)
             if _instruction(*self._created) in _LOOP_BEGINS and not asked[0].co_flags & _GENERATOR:
                 self._plain = loop
-        if loop.is_traced and not watch_body(caller, partial(_is_in_loop, *asked), loop.doubt):
-            loop.is_traced = False
+        if loop.is_traced:
+            self._watch(loop, caller)
+        elif asked[0].co_flags & CO_GENERATOR:
+            while caller.f_code.co_flags & CO_GENERATOR and caller.f_back:
+                caller = caller.f_back
+            if _resumes_stored(caller.f_code, caller.f_lasti):
+                self._watch(loop, caller)
+        return loop.step()
+
+    def _watch(self, loop: Loop[M], frame: FrameType) -> None:
+        if not (watch_body(frame, partial(_is_in_loop, frame.f_code, frame.f_lasti), loop.doubt) or self._has_warned):
+            self._has_warned = True
             text = "a debugger or tracer hides the failures of this loop: write its wrapper in the `for` statement"
             self._adapter.client.log.warning(text, group=self._adapter.subscription.group)
-        return loop.step()
 
     def _join(self, task: object, code: CodeType, asked_at: int) -> Loop[M]:
         """Keep other tasks from finishing the message of a `for` statement, unless they can resume that statement."""

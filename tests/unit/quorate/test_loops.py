@@ -186,6 +186,11 @@ PROGRAMS = {
     "it = islice(inbox, 3)\nfor m in it:\n  try: bad(m)\n  except TypeError:\n    pass": "next next done",
     "it = islice(inbox, 3)\nfor m in it:\n  with suppress(TypeError):\n    bad(m)": "next next done",
     **{f"for m in {each}:\n  assert gettrace() is None\n  break": "done" for each in WRAPPERS},
+    **{
+        f"it = {each}\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(m)": "failed failed"
+        for each in ("generator(inbox)", "(m for m in inbox)", "enumerate(generator(generator(inbox)))")
+    },
+    "for m in generator(inbox):\n  assert gettrace() is None\n  break": "failed",
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
