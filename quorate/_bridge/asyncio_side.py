@@ -373,7 +373,7 @@ def cancelled_alone(
         except (Exception, asyncio.CancelledError, BaseExceptionGroup) as error:
             if this_task() in _cancelled:  # asyncio cancels only once, and the handler's cleanup may have failed
                 raise asyncio.CancelledError from error
-            if isinstance(error, Exception) or (run is not None and run.cancelling() > before):
+            if not BaseExceptionGroup("", [error]).subgroup(CancelledError) or is_cancelled(before, run):
                 raise
             raise RuntimeError(STRAY_CANCELLATION) from error
         if _cancelled and this_task() in _cancelled:  # the handler has swallowed its cancellation
@@ -394,6 +394,12 @@ def cancelled_alone(
         return result
 
     return call
+
+
+def is_cancelled(before: int = 0, task: asyncio.Task[Any] | None = None) -> bool:
+    """Return whether a task, by default this one, has been cancelled since `cancellations` returned `before`."""
+    task = task or this_task()
+    return task is not None and task.cancelling() > before
 
 
 def cancellations(task: asyncio.Task[Any] | None) -> int:
