@@ -115,6 +115,7 @@ def locks_forgotten(patch: Any) -> None:
 def leases_ignored(patch: Any) -> None:
     """Injected bug: A queue lock is granted even while another client holds it."""
     reword(patch, QueueLocks, "_is_free_for", ("self._leases.get(key, 0.0) <= now", "True"))
+    reword(patch, QueueLocks, "lock", ("if is_foreign and", "if False and"))
 
 
 def keys_not_made_again(patch: Any) -> None:
