@@ -2,7 +2,7 @@
 
 Requests fill one table after another to its default limit, in a broker process that is its Raft group's only member.
 Checkpoints and costly requests follow. For each step, the program prints the broker's memory, the longest pass of its
-event loop without garbage collections, and the longest collection, both in CPU time. It needs 2 GB of disk.
+event loop and the longest garbage collection in it, both in CPU time. It needs 2 GB of disk.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from quorate.remoting.codes import HALF_TOPIC, TIMER_TOPIC
 from quorate.remoting.codes import RequestCode as Code
 from quorate.runtime import limits
 from quorate.runtime.clock import PlainTime
+from quorate.runtime.collector import Collector
 from quorate.runtime.poller import start_poller
 from quorate.runtime.real import real_env
 
@@ -47,6 +48,7 @@ ROWS = {
     "polls": 2 * _limits.WAITING_POLLS,
 }
 """The size of each table. Queues and locks have no limit."""
+EXPIRY = "expiry of the polls"
 HOUR_MS = 3_600_000
 OWNER = {"clientID": "10.0.0.1@12345#1234567890123", "invisibleTime": HOUR_MS}
 
@@ -66,7 +68,6 @@ class Holds(trio.abc.Instrument):
         now = time.thread_time()
         if phase == "stop":
             self.collection_s = max(self.collection_s, now - self._collecting_since)
-            self._since += now - self._collecting_since
         self._collecting_since = now
 
 
@@ -98,12 +99,14 @@ async def _serve(folder: str, pipe: Connection) -> None:
     node = BrokerNode(env, config, listener=port, peer_listener=peer)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
-        limits.freeze_gc()
+        nursery.start_soon(Collector(env.clock).run)
         pipe.send(port.address[1])
         while True:
             await trio.lowlevel.wait_readable(pipe.fileno())
-            if pipe.recv() == "checkpoint":
+            if (step := pipe.recv()) == "checkpoint":
                 await node.broker.state.checkpoint()
+            while step == EXPIRY and rows_of(node)["polls"]:  # noqa: ASYNC110 - no event announces it
+                await trio.sleep(0.1)
             holds.after_io_wait()
             pipe.send(
                 {"pass_ms": round(holds.pass_s * 1e3), "gc_ms": round(holds.collection_s * 1e3), "rows": rows_of(node)}
@@ -146,14 +149,14 @@ def pop(topic: str, group: str, **ext: object) -> bytes:
     return frame(Code.POP_MESSAGE, {"consumerGroup": group, "topic": topic, "maxMsgNums": 1, **OWNER, **ext})
 
 
-def lock(queues: range) -> bytes:
+def lock(queues: range, code: int = Code.LOCK_BATCH_MQ) -> bytes:
     rows = [{"topic": "wide", "brokerName": "broker-a", "queueId": queue} for queue in queues]
-    return frame(Code.LOCK_BATCH_MQ, {}, {"consumerGroup": "keyed", "clientId": "client", "mqSet": rows})
+    return frame(code, {}, {"consumerGroup": "keyed", "clientId": "client", "mqSet": rows})
 
 
-def heartbeat(number: int, topics: int) -> bytes:
+def heartbeat(numbers: Iterable[int], topics: int) -> bytes:
     rows = [{"topic": f"subscribed-{each:06}", "subString": "*"} for each in range(topics)]
-    consumers = [{"groupName": f"members-{number}", "subscriptionDataSet": rows}]
+    consumers = [{"groupName": f"members-{number}", "subscriptionDataSet": rows} for number in numbers]
     return frame(Code.HEART_BEAT, {}, {"clientID": "client", "consumerDataSet": consumers})
 
 
@@ -190,7 +193,7 @@ class Broker:
             expect_successes(self._connection, len(batch))
 
     def report(self, step: str) -> dict[str, Any]:
-        """Return the figures since the last report. The step "checkpoint" first takes one."""
+        """Return the figures since the last report. The step "checkpoint" first takes one, and `EXPIRY` waits."""
         self._pipe.send(step)
         return {"step": step, **self._pipe.recv(), "memory_mb": round(kernel.anonymous_megabytes(self.pid))}
 
@@ -210,7 +213,7 @@ def running_broker() -> Iterator[Broker]:
 
 def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     """Fill the tables, and yield the name of each."""
-    broker.ask([create("wide", rows["queues"]), create("orders"), create("empty"), create("large")], 1)
+    broker.ask([create("wide", _limits.TOPIC_QUEUES), create("orders"), create("empty"), create("large")], 1)
     broker.ask(send("wide", queue) for queue in range(rows["queues"]))
     yield "queues"
     broker.ask([frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, {"groupName": "keyed"})])
@@ -239,8 +242,12 @@ def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
             unique_sends(f"TIMER_DELAY_SEC\x01{delay_s}\x02", range(delay_s << 32, (delay_s << 32) + 1_000)), 500
         )
     yield "timers"
+    with broker.connect() as connection:
+        connection.sendall(heartbeat(range(_limits.CONNECTION_GROUPS), 1))
+        expect_successes(connection)
+    yield "largest heartbeat"
     topics = _limits.HEARTBEAT_SUBSCRIPTIONS
-    broker.ask((heartbeat(number, topics) for number in range(rows["client bytes"] // (322 * topics))), 1)
+    broker.ask((heartbeat([number], topics) for number in range(rows["client bytes"] // (322 * topics))), 1)
     yield "client bytes"
     # A pop waits only while another one may be in flight, so one group gives its place up.
     broker.ask([frame(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": "workers-3", "cleanOffset": "true"})])
@@ -271,10 +278,7 @@ def fan_out(broker: Broker) -> None:
 
 def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     """Make the costly requests, and yield the name of each."""
-    time.sleep(32)
-    yield "expiry of the polls"
-    time.sleep(3)
-    yield "idle"
+    yield EXPIRY
     yield "checkpoint"
     fan_out(broker)
     yield "4 MiB to 200 groups"
@@ -286,11 +290,16 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "unreadable_pops": [],
         "messages": owned,
     }
+    locks, wide = range(min(rows["locks"], _limits.REQUEST_LOCKS)), {"topic": "wide", "group": "late"}
     for name, request in {
-        "largest lock request": lock(range(min(rows["locks"], _limits.REQUEST_LOCKS))),
+        "largest unlock request": lock(locks, Code.UNLOCK_BATCH_MQ),
+        "largest lock request": lock(locks),
         "confirming a group's pops": frame(Code.CONFIRM_OWNED, {"consumerGroup": "workers-0"}, confirmation),
         "a group's progress": frame(Code.GET_CONSUME_STATS, {"consumerGroup": "workers-0"}),
         "first pop from all queues": pop("wide", "late", queueId=-1),
+        "next pop from all queues": pop("wide", "late", queueId=-1),
+        "reset of all queues": frame(Code.INVOKE_BROKER_TO_RESET_OFFSET, {**wide, "isForce": "true"}),
+        "clone of all queues": frame(Code.CLONE_GROUP_OFFSET, {**wide, "srcGroup": "late", "destGroup": "copy"}),
         "deleting the topic of all pops and modes": frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
     }.items():
         broker.ask([request])

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, wraps
 from typing import TYPE_CHECKING
 
+import trio
 from attrs import evolve
 
 from broker.access.mirror import AccessMirror
@@ -52,6 +53,7 @@ from broker.settings import OVERRIDES_FILE, BrokerSettings, read_overrides
 from broker.state.machine import BrokerState
 from broker.state.topics import one_queue_topic
 from broker.stats import BrokerStats
+from broker.steps import PART_ROWS
 from broker.storage.records import UNIT_BYTES, bytes_of_messages
 from broker.storage.store_times import OldestMessage
 from broker.timers.cancelled import CancelledMessages
@@ -156,7 +158,8 @@ class BrokerContext:
         state, loop, settings, access = self.state, self.loop, self.settings, self.access
         self.offset_history = OffsetHistory(self.env.clock.monotonic)
         self.expired = ExpiredMessages(state)
-        self.long_poll = LongPollTable()
+        self.state.tables.pop.for_each = self.loop.steps.for_each
+        self.long_poll = LongPollTable(self.loop.steps)
         self.pop_waits = PopWaits(state, loop)
         self.rates = ConsumeRates(state, loop)
         self.task_audit = TaskAudit(state)
@@ -314,12 +317,14 @@ class BrokerContext:
             if config is None or not config.consume_enable:
                 self.pop_waits.end_of(name)
 
-    def sweep(self, now: float) -> None:
+    async def sweep(self, now: float) -> None:
         """Sample the statistics, and time out waiting pulls and pops. Call this every second."""
         with self._statistics_boundary:
             self.stats.sample(now, self.env.clock.wall_ms())
             self.group_drain.sample()
         self.long_poll.sweep(now)
+        if len(self.pop_waits) > PART_ROWS:
+            await trio.lowlevel.checkpoint()
         self.pop_waits.sweep(now)
 
     def evict(self) -> None:

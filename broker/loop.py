@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from broker.peer_messages import PeerMessages
 from broker.service import Flushable
+from broker.steps import Stepper
 from broker.turns import Turns
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Clock
@@ -23,6 +24,7 @@ class NodeLoop:
         """The connections whose responses have been written but not flushed."""
         self.callback_boundary = self.failures.request("completion callback")
         self.turns = Turns(clock, self.callback_boundary)
+        self.steps = Stepper(clock, self.failures)
         self._flush_boundary = self.failures.request("flush of responses")
 
     def defer(self, call: Callable[[], None]) -> None:

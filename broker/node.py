@@ -224,7 +224,7 @@ class BrokerNode:
         self.address = listener.address
         async with trio.open_nursery() as nursery:
             self.broker.jobs.attach(nursery)
-            self._start_all(nursery, [self._serve_turns, *self._security_tasks()])
+            self._start_all(nursery, [self._serve_turns, self._take_steps, *self._security_tasks()])
             await self._start_group(nursery)
             await nursery.start(Maintenance(self.state).run)
             nursery.start_soon(self.broker.grpc.run, self._build_grpc_front)
@@ -240,6 +240,9 @@ class BrokerNode:
 
     async def _serve_turns(self) -> None:
         await self.broker.loop.turns.run(self.router.on_read_done)
+
+    async def _take_steps(self) -> None:
+        await self.broker.loop.steps.run(self.router.on_read_done)
 
     def _start_all(self, nursery: trio.Nursery, tasks: Iterable[Task]) -> None:
         """Start background tasks that are restarted after an exception. The log and its checkpoints are not such."""
@@ -400,7 +403,7 @@ class BrokerNode:
         while True:
             await clock.sleep_until(next_tick(clock, SWEEP_INTERVAL_S))
             now = clock.monotonic()
-            broker.sweep(now)
+            await broker.sweep(now)
             if now >= next_scan:
                 next_scan = now + SCAN_INTERVAL_S
                 broker.evict()

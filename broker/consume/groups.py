@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from broker.access.service import AccessService
@@ -12,13 +13,14 @@ from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
 from broker.consume.subscribers import Subscribers
 from broker.peer_versions import LOCK_FENCES_SINCE, WINDOWS_SINCE
-from broker.service import OUTCOME_UNKNOWN, Callback, Caller, Done, ErrorCode, Failure
+from broker.service import OUTCOME_UNKNOWN, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
+from broker.steps import PART_CALLS, Steps, in_parts
 from quorate._limits import OWNER_TOKEN_CHARS, REQUEST_LOCKS
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
@@ -115,6 +117,27 @@ class GroupService:
         """
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
+        return self._register(caller, client, consumers, producer_groups)
+
+    def heartbeat_in_steps(
+        self, caller: Caller, client: ClientInfo, consumers: Sequence[ConsumerInfo], producer_groups: Sequence[str]
+    ) -> Steps[bool | Failure]:
+        """Like `heartbeat`, for any number of groups."""
+        if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
+            return excess
+        results = []
+        for part, pause in in_parts(consumers, PART_CALLS):
+            yield from pause
+            if caller.is_closed:
+                break
+            # Other heartbeats may have reached a limit meanwhile.
+            results.append((self.heartbeat if pause else self._register)(caller, client, part, producer_groups))
+            producer_groups = ()
+        return next((each for each in results if isinstance(each, Failure)), any(results))
+
+    def _register(
+        self, caller: Caller, client: ClientInfo, consumers: Sequence[ConsumerInfo], producer_groups: Sequence[str]
+    ) -> bool | Failure:
         access = self._access
         rejected: dict[str, Failure] = {}
         if access.is_on:
@@ -196,14 +219,8 @@ class GroupService:
     # -------------------------------------------------------------------------------------------------- queue locks
 
     def lock(
-        self,
-        caller: Caller,
-        group: str,
-        holder: Holder,
-        queues: Sequence[MessageQueue],
-        done: Callback[Locks],
-        fence: Fence = NO_FENCE,
-    ) -> None:
+        self, caller: Caller, group: str, holder: Holder, queues: Sequence[MessageQueue], fence: Fence = NO_FENCE
+    ) -> Steps[Locks | Failure]:
         """Acquire or renew queue locks for ordered consumption. Queues that do not exist are not locked.
 
         The caller must first confirm that this node is still the leader, because a renewal is not written to the Raft
@@ -216,25 +233,10 @@ class GroupService:
         if failure is None and problem is not None:
             failure = Failure(ErrorCode.INVALID_ARGUMENT, problem)  # an earlier release's longer id may still unlock
         if failure is not None:
-            done(failure)
-            return
-        wanted: list[MessageQueue] = []
-        problems: list[str] = []
+            return failure
+        locks = Locks([], [], 0)
         if self._state.groups.find(group) is None:
-            problems.append(f"Group {group} not exist!")
-        for queue in queues if not problems else ():
-            problem = validate_queue(self._state, queue.topic, queue.queue_id)
-            if problem is None:
-                wanted.append(queue)
-            else:
-                problems.append(problem)
-
-        def logged(granted: list[MessageQueue] | Failure) -> None:
-            if isinstance(granted, Failure):
-                done(OUTCOME_UNKNOWN)
-            else:
-                done(Locks(granted, problems, self._state.locks.since(group, granted)))
-
+            locks.problems.append(f"Group {group} not exist!")
         owner = (
             (*holder[1:3], *(caller.principal or ())[:2])
             if holder.owner and not self._state.raft.older_members(WINDOWS_SINCE)
@@ -242,25 +244,51 @@ class GroupService:
         )
         if not fence.session or self._state.raft.older_members(LOCK_FENCES_SINCE):
             fence = NO_FENCE
-        self._state.locks.lock(
-            group, client_id, wanted, logged, *owner, fence=fence, applied_index=self._state.applied_index
-        )
+
+        def lock(wanted: list[MessageQueue], is_last: bool, done: Callback[list[MessageQueue]]) -> None:
+            self._state.locks.lock(
+                group,
+                client_id,
+                wanted,
+                done,
+                *owner,
+                fence=fence,
+                applied_index=self._state.applied_index,
+                is_last_part=is_last,
+            )
+
+        term, parts = self._state.term, in_parts(() if locks.problems else queues)
+        for part, pause in parts:
+            yield from pause
+            if pause and not (self._state.is_ready_leader and self._state.term == term):
+                return OUTCOME_UNKNOWN
+            wanted = []
+            for queue in part:
+                if (problem := validate_queue(self._state, queue.topic, queue.queue_id)) is None:
+                    wanted.append(queue)
+                else:
+                    locks.problems.append(problem)
+            granted = yield partial(lock, wanted, part is parts[-1][0])
+            if isinstance(granted, Failure):
+                return OUTCOME_UNKNOWN
+            locks.granted.extend(granted)
+            locks = locks._replace(since=max(locks.since, self._state.locks.since(group, granted)))
+        return locks
 
     def unlock(
-        self,
-        caller: Caller,
-        group: str,
-        client_id: str,
-        queues: Sequence[MessageQueue],
-        done: Done,
-        fence: Fence = NO_FENCE,
-    ) -> None:
+        self, group: str, client_id: str, queues: Sequence[MessageQueue], fence: Fence = NO_FENCE
+    ) -> Steps[Failure | None]:
         """Release the client's own locks on these queues."""
-        failure = _validate_locks(group, client_id, queues)
-        if failure is not None:
-            done(failure)
-        else:
-            self._state.locks.unlock(group, client_id, queues, lambda failed: done(failed and OUTCOME_UNKNOWN), fence)
+        if (failure := _validate_locks(group, client_id, queues)) is not None:
+            return failure
+        state, term, began = self._state, self._state.term, self._state.env.clock.monotonic()
+        for part, pause in in_parts(queues):
+            yield from pause
+            if pause:  # the client relies on the locks for which it has asked again meanwhile
+                part = [queue for queue in part if not state.locks.is_renewed_since(group, queue, began)]
+            if state.term != term or (yield partial(state.locks.unlock, group, client_id, part, fence=fence)):
+                return OUTCOME_UNKNOWN
+        return None
 
 
 def group_not_found(name: str) -> Failure:

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from broker.service import Caller
 from broker.shares import Shares
+from broker.steps import Stepper
 from broker.storage.records import UNIT
 from quorate._limits import WAITING_POLLS
 
@@ -49,7 +50,8 @@ class Parked(Struct):
 class LongPollTable:
     """Holds the pulls that wait for new messages, by queue. Each pull is resumed at most once."""
 
-    def __init__(self) -> None:
+    def __init__(self, steps: Stepper) -> None:
+        self._steps = steps
         self._queues: dict[tuple[str, int], list[Parked]] = {}
         self._notified: list[Parked] = []
         self._count = 0
@@ -110,49 +112,42 @@ class LongPollTable:
         """
         if self._notified:
             notified, self._notified = self._notified, []
+            matched = []
             for parked in notified:
                 if parked.has_match is None or parked.has_match(parked):
-                    self._release(parked)
+                    matched.append(parked)
                 else:
                     parked.has_skipped = True
                     self._queues.setdefault(parked.queue, []).append(parked)
+            self._steps.for_each(matched, self._release)
 
     def wake_all(self) -> None:
         """Resume all waiting pulls, so that they are validated again after a change of leader or of access rights."""
-        queues, self._queues = self._queues, {}
-        for waiting in queues.values():
-            for parked in waiting:
-                self._release(parked)
+        self._wake(list(self._queues))
 
     def wake_topic(self, topic: str) -> None:
         """Resume all pulls that wait on `topic`. Call this after deleting the topic or resetting its offsets."""
-        for key in [key for key in self._queues if key[0] == topic]:
-            self.wake_queue(key)
+        self._wake([key for key in self._queues if key[0] == topic])
 
     def wake_queue(self, key: tuple[str, int]) -> None:
-        for parked in self._queues.pop(key, ()):
-            self._release(parked)
+        self._wake([key])
+
+    def _wake(self, keys: list[tuple[str, int]]) -> None:
+        self._steps.for_each([parked for key in keys for parked in self._queues.pop(key, ())], self._release)
 
     def sweep(self, now: float) -> None:
         """Resume the pulls whose wait has expired, and drop those whose caller has disconnected."""
         with_skipped = now >= self._next_skipped
         if with_skipped:
             self._next_skipped = now + SKIPPED_INTERVAL_S
+        ended: list[Parked] = []
         for key in list(self._queues):
-            waiting = self._queues[key]
-            if all(
-                parked.deadline > now and not parked.caller.is_closed and not (with_skipped and parked.has_skipped)
-                for parked in waiting
-            ):
-                continue
-            del self._queues[key]
-            keep = []
-            for parked in waiting:
-                if parked.caller.is_closed or parked.deadline <= now or (with_skipped and parked.has_skipped):
-                    self._release(parked)
-                else:
-                    keep.append(parked)
+            keep: list[Parked] = []
+            for parked in self._queues.pop(key):
+                is_over = parked.deadline <= now or (with_skipped and parked.has_skipped) or parked.caller.is_closed
+                (ended if is_over else keep).append(parked)
             self._put_back(key, keep)
+        self._steps.for_each(ended, self._release)
 
     def _release(self, parked: Parked) -> None:
         self._count -= 1

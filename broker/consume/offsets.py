@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from broker.consume.clients import ClientTable
 from broker.consume.long_poll import LongPollTable
@@ -21,6 +22,7 @@ from broker.peer_versions import UNSEEN_RESETS_SINCE
 from broker.service import (
     BUSY,
     LOG_UNAVAILABLE,
+    OUTCOME_UNKNOWN,
     Callback,
     Caller,
     Done,
@@ -35,6 +37,7 @@ from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
+from broker.steps import PART_ROWS, Steps, in_parts
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate.remoting.bodies import TopicConfig
@@ -429,33 +432,68 @@ class OffsetService:
         The new offsets are computed from committed state. So the group's earlier pops are committed first, or their
         messages would be repeated.
         """
-        if isinstance(invalid := self._validate_reset(request), Failure):
-            done(invalid)
+        if isinstance(config := self._validate_reset(request), Failure):
+            done(config)
             return
-        finish = self._pause_pops(request.group, {request.topic}, done)
-        # Results are kept between attempts. With hundreds of queues, searching them all again would take minutes.
-        found: dict[int, int] = {}
-        attempt = partial(self._reset, request, finish, found)
-        self._after_in_flight(caller, partial(self._with_store_times, caller, attempt, finish), finish)
+        finish = self.pause_pops(request.group, {request.topic}, done)
+        steps = self._reset_parts(caller, request)
+        self._after_in_flight(caller, steps, finish, config.read_queue_nums)
 
-    def _after_in_flight(self, caller: Caller, change: Callable[[], None], fail: Callable[[Failure], None]) -> None:
-        """Run a reset or clone once all earlier proposals are committed, or call `fail`."""
+    def _reset_parts(self, caller: Caller, request: ResetRequest) -> Steps[Reset | Failure]:
+        state, group, topic = self._state, request.group, request.topic
+        if isinstance(config := self._validate_reset(request), Failure):
+            return config
+        reset = Reset({}, self._settings.server_side_reset or state.holds.is_work_queue(topic))
+        queue_ids: Sequence[int] = range(config.read_queue_nums) if request.queue_id < 0 else (request.queue_id,)
+        if not reset.is_stored:
+            queue_ids = [each for each in state.offsets.of_topic(group, topic) if each < config.write_queue_nums]
+            if not queue_ids:
+                return Failure(ErrorCode.FAILED, f"THe consumer group <{group}> not exist")  # RocketMQ's spelling
+        elif not self.resets.has_space(len(queue_ids)) and self._clients.consumer_group(group) is not None:
+            message = f"{RESETS_MAX} resets await their consumers: stop the members of {group}, then reset again"
+            return Failure(ErrorCode.FAILED, message)
+        if not state.offsets.has_offsets(group, topic):
+            request = evolve(request, is_forced=True)
 
+        def reset_part(part: Sequence[int], done: Callback[Reset]) -> None:
+            # Results are kept between attempts. With hundreds of queues, searching them all again would take minutes.
+            found: dict[int, int] = {}
+            self._with_store_times(caller, partial(self._reset, request, part, reset.is_stored, done, found), done)
+
+        for part, pause in in_parts(queue_ids, self._part_size(group, [topic])):
+            yield from pause
+            result = yield partial(reset_part, part)
+            if isinstance(result, Failure):
+                return OUTCOME_UNKNOWN if reset.offsets else result
+            reset.offsets.update(result.offsets)
+        return reset
+
+    def _part_size(self, group: str, topics: list[str]) -> int:
+        """Return how many offsets to move at once. Those that subscribe a group to a work queue are not divided."""
+        state = self._state
+        subscribes = any(
+            state.holds.is_work_queue(each) and not state.offsets.has_offsets(group, each) for each in topics
+        )
+        return sys.maxsize if subscribes else PART_ROWS
+
+    def _after_in_flight(
+        self, caller: Caller, steps: Steps[_Result | Failure], done: Callback[_Result], rows: int
+    ) -> None:
+        """Run a reset or clone once all earlier proposals are committed. See `Stepper.start`."""
         principal = caller.principal
 
         def begin(busy: Failure | None = None) -> None:
             if busy is not None:
-                fail(busy)
+                done(busy)
                 return
-            with self._loop.failures.request(
-                "reset", caller.peer_text, lambda text: fail(Failure(ErrorCode.INTERNAL, text))
-            ):
-                change()
+            latest, caller.principal = caller.principal, principal
+            self._loop.steps.start(caller, steps, done, rows)
+            caller.principal = latest
 
         def committed(failure: Failure | None) -> None:
             # Messages are readable only at the end of the driver iteration.
             self._loop.defer(
-                partial(self._loop.turns.take, principal, begin) if failure is None else partial(fail, failure)
+                partial(self._loop.turns.take, principal, begin) if failure is None else partial(done, failure)
             )
             self._state.raft.schedule_iteration()
 
@@ -464,7 +502,7 @@ class OffsetService:
         else:
             begin()
 
-    def _pause_pops(self, group: str, topics: set[str], done: Callable[[_Result], None]) -> Callable[[_Result], None]:
+    def pause_pops(self, group: str, topics: set[str], done: Callable[[_Result], None]) -> Callable[[_Result], None]:
         """Pause the group's pops in these topics until the returned function is called, which then calls `done`.
 
         A pop behind an uncommitted change of its offset would continue from the former offset, and undo the change.
@@ -476,37 +514,36 @@ class OffsetService:
         def resume(result: _Result) -> None:
             self.resets.in_progress -= keys
             for topic in topics:
-                for queue_id in self._queues.queues_of(topic):
-                    self._pop_waits.wake(group, topic, queue_id)
+                self._pop_waits.wake_topic(group, topic)
             done(result)
 
         return resume
 
     def _reset(
-        self, request: ResetRequest, done: Callback[Reset], found: dict[int, int], known: dict[int, int]
+        self,
+        request: ResetRequest,
+        queue_ids: Sequence[int],
+        is_stored: bool,
+        done: Callback[Reset],
+        found: dict[int, int],
+        known: dict[int, int],
     ) -> None:
         state, group, topic = self._state, request.group, request.topic
         config = self._validate_reset(request)
         if isinstance(config, Failure):
             done(config)
             return
-        if not self._settings.server_side_reset and not state.holds.is_work_queue(topic):
-            offsets = {
-                queue_id: self._reset_target(request, queue_id, found, known)
-                for queue_id in range(config.write_queue_nums)
-                if state.offsets.query(group, topic, queue_id) is not None
-            }
-            unknown = Failure(ErrorCode.FAILED, f"THe consumer group <{group}> not exist")  # RocketMQ's spelling
-            done(Reset(offsets, is_stored=False) if offsets else unknown)
-            return
         offsets = {}
-        for queue_id in range(config.read_queue_nums) if request.queue_id < 0 else (request.queue_id,):
-            if request.offset >= 0:
+        for queue_id in queue_ids:
+            if request.offset >= 0 and is_stored:
                 low, high = self._queues.offsets_of(topic, queue_id)
                 offsets[queue_id] = min(high, max(low, state.tables.moves.translate(topic, queue_id, request.offset)))
             else:
                 offsets[queue_id] = self._reset_target(request, queue_id, found, known)
-        self._store_reset(group, topic, offsets, done)
+        if is_stored:
+            self._store_reset(group, topic, offsets, done)
+        else:
+            done(Reset(offsets, is_stored=False))
 
     def _validate_reset(self, request: ResetRequest) -> TopicConfig | Failure:
         state, group, topic = self._state, request.group, request.topic
@@ -539,15 +576,10 @@ class OffsetService:
                     self._queues, request.topic, queue_id, request.timestamp_ms, LOWER, known
                 )
             offset = found[queue_id]
-        has_begun = self._state.offsets.has_offsets(request.group, request.topic)
-        consumed = self._state.holds.offset_of(request.group, request.topic, queue_id) if has_begun else None
+        consumed = self._state.holds.offset_of(request.group, request.topic, queue_id)
         return offset if request.is_forced or consumed is None else min(offset, consumed)
 
     def _store_reset(self, group: str, topic: str, offsets: dict[int, int], done: Callback[Reset]) -> None:
-        if not self.resets.has_space(len(offsets)) and self._clients.consumer_group(group) is not None:
-            message = f"{RESETS_MAX} resets await their consumers: stop the members of {group}, then reset again"
-            done(Failure(ErrorCode.FAILED, message))
-            return
         offsets, rows = self._changes(group, topic, offsets)
         # Ignore the members' updates from now on, and drop the unlogged ones, which would overwrite the reset.
         for *_, queue_id, offset in rows:
@@ -607,15 +639,30 @@ class OffsetService:
             done(Failure(ErrorCode.INVALID_ARGUMENT, problem))
             return
         topics = [topic] if topic else list(state.offsets.topics_of(source))
-        finish = self._pause_pops(destination, set(topics), done)
-        self._after_in_flight(caller, partial(self._clone, source, destination, topics, finish), finish)
+        finish = self.pause_pops(destination, set(topics), done)
+        count = sum(len(state.offsets.row_of(source, name)) for name in topics)
+        steps = self._clone_parts(source, destination, topics)
+        self._after_in_flight(caller, steps, finish, count)
 
-    def _clone(self, source: str, destination: str, topics: list[str], done: Done) -> None:
+    def _clone_parts(self, source: str, destination: str, topics: list[str]) -> Steps[Failure | None]:
+        queues = [(name, queue_id) for name in topics for queue_id in sorted(self._state.offsets.row_of(source, name))]
+        for number, (part, pause) in enumerate(in_parts(queues, self._part_size(destination, topics))):
+            yield from pause
+            failure: Failure | None = yield partial(self._clone, source, destination, part)
+            if failure is not None:
+                return OUTCOME_UNKNOWN if number else failure
+        return None
+
+    def _clone(self, source: str, destination: str, queues: Sequence[tuple[str, int]], done: Done) -> None:
         state = self._state
+        wanted: dict[str, dict[int, int]] = {}
+        for name, queue_id in queues:
+            if (offset := state.offsets.query(source, name, queue_id)) is not None:
+                wanted.setdefault(name, {})[queue_id] = offset
         rows: list[OffsetRow] = []
-        for name in topics:
+        for name, offsets in wanted.items():
             if state.topics.get(name) is not None and not state.topics.is_being_deleted(name):
-                rows += self._changes(destination, name, state.offsets.of_topic(source, name))[1]
+                rows += self._changes(destination, name, offsets)[1]
 
         def logged(failure: Failure | None) -> None:
             for row in rows if failure is None else ():

@@ -15,6 +15,7 @@ from attrs import define
 
 from broker.service import Caller
 from broker.shares import Shares
+from broker.steps import PART_CALLS
 from quorate._limits import WAITING_POLLS
 
 if TYPE_CHECKING:
@@ -63,6 +64,8 @@ class PopWaits:
         self._by_key: dict[WaitKey, _WaitQueue] = {}
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
+        self._retrying: set[WaitKey] = set()
+        """The woken keys that wait for their step."""
         self._count, self._slots = 0, Shares()
         self._timers: dict[tuple[str, str, int], float] = {}
         """For each queue that is blocked by unacknowledged ordered messages, the time at which to retry its pops."""
@@ -101,7 +104,8 @@ class PopWaits:
         """Retry the pops that wait for the messages that the leader is about to append to its log."""
         if self._by_topic:
             queues = self._state.in_flight.queues_after(self._state.raft.end_position)
-            for key in {key: None for queue in queues for key in self._keys_of(queue.topic, queue.queue_id)}:
+            keys = {key: None for queue in queues for key in self._keys_of(queue.topic, queue.queue_id)}
+            for key in list(keys)[:PART_CALLS]:  # the others are retried after the commit
                 self.retry(key)
 
     def wake(self, group: str, topic: str, queue_id: int) -> None:
@@ -117,6 +121,12 @@ class PopWaits:
                 self._schedule(key)
         if self._woken:
             self._state.raft.schedule_iteration()
+
+    def wake_topic(self, group: str, topic: str) -> None:
+        """Like `wake`, for all queues of a topic."""
+        for key in self._by_topic.get(topic, ()):
+            if key[0] == group:
+                self.wake(*key)
 
     def wake_at(self, opens_at: float, group: str, topic: str, queue_id: int) -> None:
         """Schedule a retry, at the monotonic time `opens_at`, of the group's pops that wait for this queue."""
@@ -142,8 +152,13 @@ class PopWaits:
 
     def _retry_woken(self) -> None:
         woken, self._woken = self._woken, {}
-        for key in woken:
-            self.retry(key)
+        keys = [key for key in woken if key not in self._retrying]
+        self._retrying.update(keys)
+        self._loop.steps.for_each(keys, self._retry_once)
+
+    def _retry_once(self, key: WaitKey) -> None:
+        self._retrying.remove(key)
+        self.retry(key)
 
     def retry(self, key: WaitKey) -> None:
         """Run the requests that wait for `key` again, oldest first, until one must keep waiting."""
@@ -171,11 +186,7 @@ class PopWaits:
 
     def end_all(self) -> None:
         """End all waiting requests. Called when this node loses leadership, and when access rights change."""
-        for key, waiters in list(self._by_key.items()):
-            self._remove(key)
-            for waiting in waiters.waiting:
-                self._end(waiting)
-        self._count, self._slots = 0, Shares()
+        self._end_if(list(self._by_key), lambda _each: True)
         self._timers.clear()
 
     def sweep(self, now: float) -> None:
@@ -191,19 +202,21 @@ class PopWaits:
         self._end_if(keys, lambda each: caller is None or each.caller is caller)
 
     def _end_if(self, keys: list[WaitKey], is_over: Callable[[Waiting], bool]) -> None:
+        ended: list[Waiting] = []
         for key in keys:
             waiters = self._by_key[key]
             keep: deque[Waiting] = deque()
             for waiting in waiters.waiting:
-                if is_over(waiting):
-                    self._count -= 1
-                    self._slots.add(waiting.user, -waiting.slots)
-                    self._end(waiting)
-                else:
-                    keep.append(waiting)
+                (ended if is_over(waiting) else keep).append(waiting)
             waiters.waiting = keep
             if not keep:
                 self._remove(key)
+        self._loop.steps.for_each(ended, self._release)
+
+    def _release(self, waiting: Waiting) -> None:
+        self._count -= 1
+        self._slots.add(waiting.user, -waiting.slots)
+        self._end(waiting)
 
     def _remove(self, key: WaitKey) -> None:
         for topic in self._by_key.pop(key).topics:

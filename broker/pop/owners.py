@@ -29,12 +29,13 @@ from broker.loop import NodeLoop
 from broker.peer_messages import OWNERS_ATTACHED, OWNERS_DETACHED, broadcast
 from broker.peer_versions import GONE_OWNERS_SINCE
 from broker.pop.ack import AckService
-from broker.service import ErrorCode, Failure, ignore_result
+from broker.service import NOT_LEADER, ErrorCode, Failure, ignore_result
 from broker.state.changes import IdleWait
 from broker.state.locks import Holder
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of
 from broker.state.pop_leases import Owner
+from broker.steps import PART_CALLS, PART_ROWS, Steps, paced
 from quorate._limits import POP_OWNERS, USER_OWNERS
 from quorate.access.control import Principal
 from quorate.access.model import Action
@@ -212,7 +213,7 @@ class OwnerService:
         self._interrupted: dict[str, dict[BatchKey, Owner]] = {}
         """By owner, the ordered pops that a reset has discarded, as of the current scan."""
 
-    def confirm(self, group: str, confirmation: Confirmation) -> Offsets:
+    def confirm(self, group: str, confirmation: Confirmation) -> Steps[Offsets | Failure]:
         """Release the owner's messages that it does not list, and return the listed ones that are no longer its own.
 
         The caller must first confirm that this node is still the leader.
@@ -224,7 +225,9 @@ class OwnerService:
         owned: list[tuple[BatchKey, bool, list[int]]] = []
         # Only the broker's own offsets become keys. A client could choose numbers whose hashes collide.
         is_listed: dict[tuple[str, int, int], bool] = {}
+        term, leases, messages = self._state.term, paced(PART_CALLS), paced(PART_ROWS)
         for lease in self._leases.of_owner(confirmation.owner):
+            yield from next(leases)
             assert lease.owner is not None
             serial = lease.owner.serial
             if lease.receiver.group != group or serial >= confirmation.next_pop or serial in pending:
@@ -238,11 +241,19 @@ class OwnerService:
                 is_listed.update({(key.topic, key.queue_id, at): False for at in offsets})
         lost: Offsets = []
         for topic, queue_id, offsets in confirmation.messages:
-            places = [(topic, queue_id, at) for at in offsets]
-            is_listed.update({place: True for place in places if place in is_listed})
-            if gone := [place[2] for place in places if place not in is_listed or self._is_lost(group, *place)]:
+            gone = []
+            for at in offsets:
+                yield from next(messages)
+                if (place := (topic, queue_id, at)) in is_listed:
+                    is_listed[place] = True
+                if place not in is_listed or self._is_lost(group, *place):
+                    gone.append(at)
+            if gone:
                 lost.append((topic, queue_id, gone))
         for key, is_ordered, offsets in owned:
+            yield from next(leases)
+            if self._state.term != term:
+                return NOT_LEADER
             if is_ordered and key[1:3] in in_use:
                 continue
             if released := [at for at in offsets if not is_listed[key.topic, key.queue_id, at]]:

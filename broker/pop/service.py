@@ -28,10 +28,12 @@ from broker.pop.ack import AckService, validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.memory import ResponseMemory
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
+from broker.produce.policy import has_priorities
 from broker.service import (
     BUSY,
     GROUP_DELETED,
     LOG_UNAVAILABLE,
+    NOT_LEADER,
     TOPIC_DELETED,
     Callback,
     Caller,
@@ -51,6 +53,7 @@ from broker.state.pop_leases import Owner, Receiver
 from broker.state.retry_topics import holds_pull_retries, retry_topics_of
 from broker.state.task_readers import Filters
 from broker.stats import BrokerStats
+from broker.steps import PART_ROWS
 from quorate._limits import (
     ATTEMPT_ID_CHARS,
     GROUP_NAME_CHARS,
@@ -136,7 +139,8 @@ class Popped:
 
     pop_ms: int
     remaining: int = 0
-    """The number of messages that the group has yet to receive. Reported as 0 if the pop found nothing."""
+    """The number of messages that the group has yet to receive. It covers at most `PART_ROWS` queues, and is 0 if the
+    pop found nothing."""
     batches: list[PoppedBatch] = Factory(list)
     is_owned: bool = False
     """Whether the messages have an owner, which need not renew their invisible time."""
@@ -185,6 +189,7 @@ class PopService:
         self._groups = groups
         self._batcher = batcher
         self._acks = acks
+        self._offsets = offsets
         self._tasks = offsets.tasks
         self._waits = waits
         self._rates = rates
@@ -232,15 +237,18 @@ class PopService:
         config = state.topics.get_pending(request.topic)
         assert config is not None
         had_group = state.groups.get_pending(request.group) is not None
-        if not state.topics.is_being_deleted(request.topic):
-            self._selector.begin(request.group, config, from_end=request.from_end)
+        term, count = state.term, max(config.read_queue_nums, config.write_queue_nums)
+
+        def deletion() -> Failure | None:
+            if state.topics.get_pending(request.topic) is None:
+                return TOPIC_DELETED
+            return GROUP_DELETED if had_group and state.groups.get_pending(request.group) is None else None
+
+        def check() -> Failure | None:
+            return deletion() if state.is_ready_leader and state.term == term else NOT_LEADER
 
         def resume(failure: Failure | None) -> None:
-            if state.topics.get_pending(request.topic) is None:
-                failure = failure or TOPIC_DELETED
-            elif had_group and state.groups.get_pending(request.group) is None:
-                failure = failure or GROUP_DELETED
-            if (failure := failure or self._withdrawn(pop)) is not None:
+            if (failure := failure or deletion() or self._withdrawn(pop)) is not None:
                 pop.done(failure)
             elif not pop.caller.is_closed and not (state.is_ready_leader and self._attempt(pop)):
                 self._wait(pop)
@@ -249,7 +257,15 @@ class PopService:
             self._loop.defer(partial(resume, failure))  # messages are readable only at the end of the driver iteration
             state.raft.schedule_iteration()
 
-        state.proposer.log_offsets(logged)
+        steps = self._selector.begin(request.group, config, check, from_end=request.from_end)
+        if count <= PART_ROWS:
+            self._loop.steps.start(pop.caller, steps, logged, count)
+        elif (request.group, request.topic) in self._offsets.resets.in_progress:
+            pop.done(Popped(self._clock.wall_ms()))  # another request is setting the offsets
+        else:
+            self._loop.steps.start(
+                pop.caller, steps, self._offsets.pause_pops(request.group, {request.topic}, logged), count
+            )
 
     def _validate(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> _Pop | Failure:
         """Validate the request, with the same order of checks as RocketMQ."""
@@ -380,7 +396,7 @@ class PopService:
 
     def _queues_in_order(self, request: PopRequest) -> list[tuple[str, int]]:
         """Return the queues that a pop reads, in the order in which it reads them."""
-        new = self._queues_of(request.topic, request.queue_id)
+        new = self._queues_of(request.group, request.topic, request.queue_id)
         retries = self._retry_queues(request.group, request.topic)
         config = self._state.topics.get_pending(request.topic)
         if request.queue_id == ANY_QUEUE and config is not None and new:
@@ -391,14 +407,25 @@ class PopService:
         # An ordered group has retries only from before it was ordered, or from a resend. They are the older messages.
         return retries + new if retries and (request.is_ordered or self._rng.random() < RETRY_FIRST) else new + retries
 
-    def _queues_of(self, topic: str, queue_id: int = ANY_QUEUE) -> list[tuple[str, int]]:
+    def _queues_of(self, group: str, topic: str, queue_id: int = ANY_QUEUE) -> list[tuple[str, int]]:
+        """Return the queues to examine. In a very wide topic, that is a random part of those with messages."""
         if queue_id != ANY_QUEUE:
             return [(topic, queue_id)]
         config = self._state.topics.get_pending(topic)
-        return [(topic, number) for number in range(config.read_queue_nums if config is not None else 0)]
+        count = 0 if config is None else config.read_queue_nums
+        numbers = range(count) if count <= PART_ROWS else self._selector.unread_queues(group, topic, count)
+        if len(numbers) > PART_ROWS:
+            assert config is not None
+            numbers = sorted(numbers)[-PART_ROWS:] if has_priorities(config) else self._rng.sample(numbers, PART_ROWS)
+            self._waits.wake_at(self._clock.monotonic(), group, topic, ANY_QUEUE)  # waiting pops try another part
+        return [(topic, number) for number in numbers]
 
     def _retry_queues(self, group: str, topic: str) -> list[tuple[str, int]]:
-        return [queue for name in retry_topics_of(self._state.tables, group, topic) for queue in self._queues_of(name)]
+        return [
+            queue
+            for name in retry_topics_of(self._state.tables, group, topic)
+            for queue in self._queues_of(group, name)
+        ]
 
     def _select_from(self, pop: _Pop, topic: str, queue_id: int, messages_max: int, bytes_max: int) -> Selection | None:
         request = pop.request
@@ -610,7 +637,7 @@ class PopService:
         pop.done(Popped(pop_ms, remaining, batches, pop.is_owned))
 
     def _remaining(self, request: PopRequest) -> int:
-        queues = self._queues_of(request.topic, request.queue_id)
+        queues = self._queues_of(request.group, request.topic, request.queue_id)
         return sum([self._batcher.remaining(request.group, *queue) for queue in queues])
 
     # ------------------------------------------------------------------------------------------------- long polling
@@ -694,7 +721,7 @@ class PopService:
         return any(
             (attempt_id is None or self._ordered.is_open((group, *queue), attempt_id))
             and self._batcher.remaining(group, *queue)
-            for queue in self._queues_of(topic, queue_id) + self._retry_queues(group, topic)
+            for queue in self._queues_of(group, topic, queue_id) + self._retry_queues(group, topic)
         )
 
     def count_waiting(self, caller: Caller, key: WaitKey) -> int | Failure:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 from collections.abc import Callable
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -193,7 +194,9 @@ def batches_of(request: Command) -> list[BatchAck]:
     if isinstance(acks, list):
         plain["acks"] = [
             {_LONG_NAMES.get(name, name): value for name, value in ack.items()} if isinstance(ack, dict) else ack
-            for ack in acks
+            for ack in islice(
+                (each for each in acks if each not in (None, "", [])), REQUEST_ACKS + 1
+            )  # enough to reject the request
         ]
     batches = from_plain(plain, BatchAckMessageRequestBody).acks
     if len(batches) > REQUEST_ACKS:

@@ -13,14 +13,16 @@ from broker.remoting.client_calls import push
 from broker.remoting.responses import (
     Client,
     failure_response,
-    respond_when_logged,
+    respond_in_steps,
     respond_with,
 )
 from broker.service import Caller, Failure
 from broker.state.locks import Fence, Holder
 from broker.state.pop_batches import QueueKey
+from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
 from quorate.remoting.bodies import (
     CheckClientRequestBody,
+    ConsumerData,
     HeartbeatData,
     LockBatchRequestBody,
     LockBatchResponseBody,
@@ -52,25 +54,26 @@ class ConsumerProcessor:
 
     # --------------------------------------------------------------------------------------------------- membership
 
-    def heartbeat(self, request: Command, conn: Client) -> bytes:
+    def heartbeat(self, request: Command, conn: Client) -> None:
         """Handle HEART_BEAT: register this connection in the groups that it names."""
         data = decode_request(request.body, HeartbeatData)
-        consumers = []
-        for consumer in data.consumer_data_set:
-            subscriptions = None
-            if not data.without_sub:
-                subscriptions = [
-                    Subscription.of(s.topic, s.sub_string, s.sub_version, s.expression_type, s.class_filter_mode)
-                    for s in consumer.subscription_data_set
-                ]
-            settings = (consumer.consume_type, consumer.message_model, consumer.consume_from_where)
-            consumers.append(ConsumerInfo(consumer.group_name, settings, subscriptions))
         client = ClientInfo(data.client_id, request.language, request.version)
-        changed = self._groups.heartbeat(conn, client, consumers, [each.group_name for each in data.producer_data_set])
-        if isinstance(changed, Failure):
-            return failure_response(request, changed, {})
-        ext = {"IS_SUPPORT_HEART_BEAT_V2": True, "IS_SUB_CHANGE": changed}
-        return encode_response(request, ResponseCode.SUCCESS, ext)
+        producers = [each.group_name for each in data.producer_data_set]
+
+        def register() -> Steps[bool | Failure]:
+            consumers = []
+            if sum(len(each.subscription_data_set) for each in data.consumer_data_set) > PART_ROWS:
+                yield None  # decoding them was a step
+            for part, pause in in_parts(data.consumer_data_set, PART_CALLS):
+                yield from pause
+                consumers += [_consumer_of(each, data) for each in part]
+            return (yield from self._groups.heartbeat_in_steps(conn, client, consumers, producers))
+
+        def encode(changed: bool) -> bytes:
+            ext = {"IS_SUPPORT_HEART_BEAT_V2": True, "IS_SUB_CHANGE": changed}
+            return encode_response(request, ResponseCode.SUCCESS, ext)
+
+        respond_in_steps(self._loop, request, conn, register(), encode)
 
     def unregister(self, request: Command, conn: Client) -> bytes:
         ext = request.ext
@@ -156,14 +159,25 @@ class ConsumerProcessor:
             fields = {"lockedSince": locks.since} if locks.since else None
             return encode_response(request, ResponseCode.SUCCESS, fields, body=body, remark=remark)
 
-        done = respond_with(self._loop, request, conn, encode, {})
-        self._groups.lock(conn, data.consumer_group, holder, data.mq_set, done, _fence_of(request))
+        steps = self._groups.lock(conn, data.consumer_group, holder, data.mq_set, _fence_of(request))
+        respond_in_steps(self._loop, request, conn, steps, encode)
 
     def unlock(self, request: Command, conn: Client) -> None:
         """Handle UNLOCK_BATCH_MQ, which is often one-way."""
         data = decode_request(request.body, LockBatchRequestBody)
-        done = respond_when_logged(self._loop, request, conn)
-        self._groups.unlock(conn, data.consumer_group, data.client_id, data.mq_set, done, _fence_of(request))
+        steps = self._groups.unlock(data.consumer_group, data.client_id, data.mq_set, _fence_of(request))
+        respond_in_steps(self._loop, request, conn, steps, lambda _: encode_response(request, ResponseCode.SUCCESS))
+
+
+def _consumer_of(consumer: ConsumerData, data: HeartbeatData) -> ConsumerInfo:
+    subscriptions = None
+    if not data.without_sub:
+        subscriptions = [
+            Subscription.of(s.topic, s.sub_string, s.sub_version, s.expression_type, s.class_filter_mode)
+            for s in consumer.subscription_data_set
+        ]
+    settings = (consumer.consume_type, consumer.message_model, consumer.consume_from_where)
+    return ConsumerInfo(consumer.group_name, settings, subscriptions)
 
 
 def _fence_of(request: Command) -> Fence:

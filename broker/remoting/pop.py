@@ -13,7 +13,7 @@ from broker.consume.subscriptions import AnyFilter, as_filters, is_tag_type
 from broker.context import BrokerContext
 from broker.pop.ack import Receipt
 from broker.pop.service import MESSAGES_REMOVED, TOO_MANY_POLLS, Popped, PoppedBatch, PopRequest
-from broker.remoting.responses import Client, DirectClient, failure_response, respond_later
+from broker.remoting.responses import Client, DirectClient, failure_response, respond_in_steps, respond_later
 from broker.service import LOG_FAILURES, Callback, ErrorCode, Failure, ignore_result
 from broker.state.pop_leases import Owner, Receiver
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
@@ -23,7 +23,7 @@ from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message_codec import encode_record
 from quorate.remoting.pop_info import ORDERED, PROPERTIES_MAX, PopInfo, kind_of, message_offset_info, start_offset_info
-from quorate.remoting.pop_owners import Attachment, Confirmation
+from quorate.remoting.pop_owners import Attachment, Confirmation, Offsets
 
 REVIVE_QUEUES: Final = 8
 """RocketMQ's number of revive queues, which are its internal queues for redelivering popped messages.
@@ -183,14 +183,18 @@ class PopProcessor:
         failure = self._presence.attach(conn, decode_strict_request(request.body, Attachment), conn.principal)
         return encode_response(request, ResponseCode.SUCCESS) if failure is None else failure_response(request, failure)
 
-    def confirm_owned(self, request: Command, conn: Client) -> bytes:
+    def confirm_owned(self, request: Command, conn: Client) -> None:
         """Handle CONFIRM_OWNED: compare the messages that a POP consumer has with its leases."""
         group, confirmation = (
             require(request.ext, "consumerGroup", str),
             decode_strict_request(request.body, Confirmation),
         )
-        lost = self._owners.confirm(group, confirmation)
-        return encode_response(request, ResponseCode.SUCCESS, None, msgspec.json.encode(lost))
+
+        def encode(lost: Offsets) -> bytes:
+            return encode_response(request, ResponseCode.SUCCESS, None, msgspec.json.encode(lost))
+
+        leased = len(self._state.tables.pop_leases.of_owner(confirmation.owner))
+        respond_in_steps(self._loop, request, conn, self._owners.confirm(group, confirmation), encode, leased)
 
 
 def _envelope(request: Command) -> Command:

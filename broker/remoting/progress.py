@@ -38,6 +38,7 @@ from quorate.remoting.bodies import (
     decode_strict_request,
     encode_body,
     encode_reset_offset,
+    encode_topic_offsets,
 )
 from quorate.remoting.codes import VERSION_RESET_OFFSET_PUSH, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -278,11 +279,13 @@ class ProgressProcessor:
         )
 
         def encode(reset: Reset) -> bytes:
-            table = {self._queue(wanted.topic, queue_id): offset for queue_id, offset in reset.offsets.items()}
-            body = ResetOffsetBody(offset_table=table)
-            error = None if reset.is_stored else self._push_reset(request, wanted, body)
+            error = None
+            if not reset.is_stored:
+                table = {self._queue(wanted.topic, queue_id): offset for queue_id, offset in reset.offsets.items()}
+                error = self._push_reset(request, wanted, ResetOffsetBody(offset_table=table))
+            body = encode_topic_offsets(self._queue(wanted.topic, 0), reset.offsets)
             ext = {"workQueue": "true"} if reset.is_stored and self._state.holds.is_work_queue(wanted.topic) else None
-            return error or encode_response(request, ResponseCode.SUCCESS, ext, encode_reset_offset(body))
+            return error or encode_response(request, ResponseCode.SUCCESS, ext, body)
 
         self._broker.offsets.reset(conn, wanted, respond_with(self._broker.loop, request, conn, encode))
 

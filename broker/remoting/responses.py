@@ -16,9 +16,12 @@ from quorate.runtime.env import Buffer
 if TYPE_CHECKING:
     from broker.jobs import Jobs
     from broker.loop import NodeLoop
+    from broker.steps import Steps
 
 
 _Result = TypeVar("_Result")
+_ROW_BYTES: Final = 32
+"""So much of a body counts as one row of a paused request."""
 
 RESPONSE_CODES: Final[dict[ErrorCode, ResponseCode]] = {
     ErrorCode.FAILED: ResponseCode.SYSTEM_ERROR,
@@ -166,6 +169,18 @@ def respond_with(
         respond_later(loop, request, conn, failure_response(request, Failure(ErrorCode.INTERNAL, description), {}))
 
     return done
+
+
+def respond_in_steps(
+    loop: NodeLoop,
+    request: Command,
+    conn: Client,
+    steps: Steps[_Result | Failure],
+    encode: Callable[[_Result], bytes],
+    rows: int = 0,
+) -> None:
+    """Like `respond_with`, for the result of `steps`, which keep `rows` in memory besides the request."""
+    loop.steps.start(conn, steps, respond_with(loop, request, conn, encode, {}), rows + len(request.body) // _ROW_BYTES)
 
 
 def respond_when_logged(loop: NodeLoop, request: Command, conn: Client) -> Done:

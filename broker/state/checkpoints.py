@@ -27,6 +27,7 @@ from broker.storage.dedup import SavedGeneration
 from broker.storage.queue_files import QueueFilesShort
 from broker.storage.records import Record, decode_record
 from dledger.errors import LogDamaged
+from quorate.runtime.collector import uncollected
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -312,7 +313,8 @@ class Checkpoints:
         index = tables.applied_index
         position = raft.committed_position if raft.is_serving else self._position
         saved, unsaved = indexes.dedup.collect()
-        contents = self._contents(position, saved)
+        with uncollected():
+            contents = self._contents(position, saved)
         shrunk = indexes.queues.collect_shrunk()
         dropped = indexes.keys.collect_dropped()
         before = tables.operation_bytes, self._position

@@ -115,6 +115,7 @@ class QueueLocks:
         *owner_fields: Any,
         fence: Fence = NO_FENCE,
         applied_index: int = 0,
+        is_last_part: bool = True,
     ) -> None:
         """Acquire or renew locks, on the leader only. `done` gets the queues that the client now holds, or a Failure.
 
@@ -164,7 +165,8 @@ class QueueLocks:
                         leases[key] = earlier
             done(granted if failure is None else failure)
 
-        self.release_expired(asking.owner)  # an owner lists all of its queues in each request
+        if is_last_part:
+            self.release_expired(asking.owner)  # an owner lists all of its queues in each request
         if changes:
             self._propose(changes, logged)
         else:
@@ -236,6 +238,11 @@ class QueueLocks:
         """Return the highest `Holder.since` of these queues."""
         holders = (self._holders.get_pending((group, queue.topic, queue.queue_id)) for queue in queues)
         return max((holder.since for holder in holders if holder), default=0)
+
+    def is_renewed_since(self, group: str, queue: MessageQueue, moment: float) -> bool:
+        """Return whether this leader has granted or renewed a lock at the monotonic time `moment`, or later."""
+        holder = self._holders.get_pending(key := (group, queue.topic, queue.queue_id))
+        return self._leases.get(key, 0.0) >= moment + (OWNED_LOCK_S if holder and holder.owner else self._lease_s)
 
     def is_holder(self, key: LockKey, client_id: str) -> bool:
         """Return whether the client has the lock once the log is committed, even if the lease is over."""

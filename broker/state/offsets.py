@@ -206,6 +206,10 @@ class OffsetTable:
         """Return the groups that have a row for a topic. The result changes with the table."""
         return self._readers.get(topic, ())
 
+    def row_of(self, group: str, topic: str) -> Mapping[int, int]:
+        """Like `of_topic`, but unsorted, with `BEGUN`, and valid only until the table changes."""
+        return self._committed.get(group, _NO_TOPICS).get(topic, {})
+
     def of_topic(self, group: str, topic: str) -> dict[int, int]:
         return dict(sorted(_offsets_in(self._committed.get(group, _NO_TOPICS).get(topic, {})).items()))
 

@@ -123,6 +123,10 @@ class PopTable:
     ) -> None:
         """`on_finished` is called with the key of each batch that is removed."""
         self._on_finished = on_finished
+        self._removed: list[dict[BatchKey, Batch]] = []
+        """The batches of deleted topics and groups for which `on_finished` is yet to be called."""
+        self.for_each: Callable[[range, Callable[[int], None]], object] = lambda items, call: list(map(call, items))
+        """Makes those calls. A broker spreads them over many passes of its event loop."""
         self._offsets = offsets
         self._monotonic = monotonic
         self._batches: dict[tuple[str, str], dict[BatchKey, Batch]] = {}
@@ -323,15 +327,29 @@ class PopTable:
 
     def _remove(self, is_removed: Callable[[tuple[str, str]], bool]) -> None:
         for owner in list(filter(is_removed, self._batches)):
-            for key, batch in list(self._batches[owner].items()):
-                self._close(key, batch.bits)
+            batches = self._batches.pop(owner)
+            self._count -= len(batches)
+            self.shares.count(owner[0], -sum([batch.bits.bit_count() for batch in batches.values()]))
+            self._removed.append(batches)
+            self.for_each(range(len(batches)), self._finish_removed)
+
+    def _finish_removed(self, _number: int = 0) -> None:
+        if self._removed:
+            key, _batch = self._removed[-1].popitem()
+            if not self._removed[-1]:
+                self._removed.pop()
+            if self.get(key) is None:
+                self._on_finished(key)
 
     def snapshot(self) -> LazyRows:
+        while self._removed:  # the leases are saved after this table
+            self._finish_removed()
         count = sum(-(-len(batches) // BATCHES_PER_PART) for batches in self._batches.values())
         return LazyRows(count, chain(*[self.parts_of(*reader) for reader in self._batches]))
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches.clear()
+        self._removed.clear()
         self._deadlines.clear()
         self.shares = KeyedShares()
         self._next.clear()

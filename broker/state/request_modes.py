@@ -36,8 +36,8 @@ class RequestModes:
         """
         return {
             "request_mode": Operation(apply=lambda _term, topic, group, share: self._set(topic, group, share)),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(0, name)),
-            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(1, name)),
+            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove_topic(name)),
+            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove_group(name)),
         }
 
     def _set(self, topic: str, group: str, share: int | None) -> None:
@@ -47,9 +47,14 @@ class RequestModes:
         else:
             self._modes[topic, group] = PopMode(share)
 
-    def _remove(self, part: int, name: str) -> None:
-        for key in [key for key in self._modes if key[part] == name]:
-            self._set(*key, None)
+    def _remove_group(self, name: str) -> None:
+        for topic in [topic for topic in self.shares.by_key if (topic, name) in self._modes]:
+            self._set(topic, name, None)
+
+    def _remove_topic(self, name: str) -> None:
+        if count := self.shares.by_key.get(name):
+            self._modes = {key: mode for key, mode in self._modes.items() if key[0] != name}
+            self.shares.count(name, -count)
 
     def snapshot(self) -> LazyRows:
         return LazyRows.of(self._modes, lambda key, mode: [*key, *mode])

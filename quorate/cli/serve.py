@@ -28,12 +28,12 @@ from quorate.cluster.security import access_config, node_tls, read_secrets, secu
 from quorate.runtime.boundaries import leaves
 from quorate.runtime.clock import PlainTime, next_tick
 from quorate.runtime.cluster_secrets import ClusterSecrets
+from quorate.runtime.collector import Collector
 from quorate.runtime.env import Env
 from quorate.runtime.group_settings import ChangeableSettings, LogSettings, StartupSettings
 from quorate.runtime.health import STOP_WAIT_S
 from quorate.runtime.limits import (
     can_lock_memory,
-    freeze_gc,
     keep_freed_memory,
     raise_gc_threshold,
     raise_open_files_limit,
@@ -272,7 +272,7 @@ async def _run_all(env: Env, assignment: Assignment, service: Service) -> None:
         await nursery.start(_handle_signals, service, assignment)
         await nursery.start(_run_service, service, nursery.cancel_scope)
         _record_protections(env, assignment)
-        freeze_gc()
+        nursery.start_soon(Collector(env.clock).run)
         if assignment.events is not None:
             assignment.events.write({"event": "ready"})
             if isinstance(service, _BrokerService):

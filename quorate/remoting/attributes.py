@@ -50,7 +50,7 @@ class Attribute(Generic[T]):
 
     def of(self, attributes: Mapping[str, str]) -> T:
         """Return the value in `attributes`. An invalid one means the default."""
-        value = self.parse(attributes.get(self.name, ""))
+        value = self.parse(attributes[self.name]) if self.name in attributes else None
         return self.default if value is None else value
 
 

@@ -99,6 +99,8 @@ def decode_strict_request(data: bytes | memoryview, kind: type[B]) -> B:
 
 def to_plain(value: Any) -> Any:
     """Convert structs recursively to dicts with sorted keys, omitting fields that are None."""
+    if type(value) in (str, int):
+        return value
     if isinstance(value, MessageQueue):
         return queue_object(value)
     if isinstance(value, msgspec.Struct):
@@ -121,7 +123,10 @@ def encode_body(value: Any, *, raw_keys: bool = True, ascii_only: bool = False) 
 
     With `raw_keys`, map keys that are numbers or queues are left unquoted. `ascii_only` escapes non-ASCII characters.
     """
-    if isinstance(value, str | TopicList | TopicConfig | SubscriptionGroupConfig) and not ascii_only:
+    if (
+        isinstance(value, str | TopicList | TopicConfig | SubscriptionGroupConfig | LockBatchResponseBody)
+        and not ascii_only
+    ):
         # Fast path for large listings and their rows.
         return _NULL_MEMBER.sub(b"", msgspec.json.encode(value, order="sorted"))
     return dumps(to_plain(value), raw_keys=raw_keys, ascii_only=ascii_only)
@@ -682,6 +687,12 @@ def encode_reset_offset(body: ResetOffsetBody, *, list_form: bool = False) -> by
         for q, o in body.offset_table.items()
     ]
     return dumps({"offsetTable": rows}, raw_keys=True)
+
+
+def encode_topic_offsets(first: MessageQueue, offsets: Mapping[int, int]) -> bytes:
+    """Like `encode_reset_offset`, but much faster, for offsets by queue id. `first` is the topic's queue 0."""
+    row = encode_body(first).replace(b"%", b"%%").replace(b'"queueId":0', b'"queueId":%d') + b":%d"
+    return b'{"offsetTable":{%b}}' % b",".join(map(row.__mod__, offsets.items()))
 
 
 def decode_consumer_status(data: bytes | memoryview | str, budget: Budget | None = None) -> GetConsumerStatusBody:

@@ -7,9 +7,9 @@ strings.
 
 from __future__ import annotations
 
+import gc
 import re
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -123,8 +123,7 @@ def _check_depth(value: Any, depth_max: int) -> None:
     """Raise BodyError if a parsed value is nested more than `depth_max` levels deep."""
     level = [value]
     for _ in range(depth_max + 1):
-        nested = [each.values() if type(each) is dict else each for each in level if type(each) in (dict, list)]
-        if not (level := list(chain.from_iterable(nested))):
+        if not (level := gc.get_referents(*level)):  # the values in all lists and dicts, without a loop in Python
             return
     raise BodyError(f"JSON: nested more deeply than the limit of {depth_max}")
 
@@ -270,7 +269,9 @@ def queue_object(queue: MessageQueue) -> dict[str, Any]:
 def _write(value: Any, raw_keys: bool, put: Any, depth: int) -> None:
     if depth > _limits.JSON_DEPTH:
         raise BodyError("JSON: nested too deeply")
-    if isinstance(value, Mapping):
+    if raw_keys and type(value) is dict and {*map(type, value), *map(type, value.values())} == {int}:
+        put(_encode(value).decode().replace('"', ""))  # the offsets of up to 65,535 queues
+    elif isinstance(value, Mapping):
         separator = "{"
         for key, member in value.items():
             put(separator)

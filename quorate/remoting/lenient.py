@@ -13,6 +13,7 @@ Unknown members are ignored, and a null member gets the field's default value.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -20,6 +21,7 @@ from msgspec import inspect
 
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import dumps
+from quorate.remoting.message import MessageQueue
 
 Reader: TypeAlias = Callable[[Any], Any]
 """The type of a function that converts a JSON value to a typed value, or raises BodyError.
@@ -77,7 +79,7 @@ def _reader(info: inspect.Type) -> Reader:
     if isinstance(info, inspect.IntType):
         return _integer(extra.get("bits", 64))
     if isinstance(info, inspect.ListType):
-        return _list(_reader(info.item_type))
+        return _queues if getattr(info.item_type, "cls", None) is MessageQueue else _list(_reader(info.item_type))
     if isinstance(info, inspect.DictType):
         return _mapping(_reader(info.key_type), _reader(info.value_type))
     if isinstance(info, inspect.UnionType):
@@ -93,7 +95,7 @@ def _struct(info: inspect.StructType) -> Reader:
     required = {field.name: field for field in info.fields if field.required}
 
     def read(value: Any) -> Any:
-        if not isinstance(value, Mapping):
+        if type(value) is not dict and not isinstance(value, Mapping):
             if value is None or value == "" or value == []:
                 return None
             raise BodyError(f"an object was expected, not {_shown(value)}")
@@ -135,6 +137,15 @@ def _list(item: Reader) -> Reader:
     return read
 
 
+def _queues(value: Any) -> Any:
+    """Read a list of queues, which can be long. Every field is required, so a strict reading gives the same result."""
+    with suppress(msgspec.ValidationError):
+        queues = msgspec.convert(value, list[MessageQueue])
+        if all(0 <= queue.queue_id < 1 << 63 for queue in queues):
+            return queues
+    return _list(reader_of(MessageQueue))(value)
+
+
 def _mapping(key: Reader, member: Reader) -> Reader:
     def read(value: Any) -> dict[Any, Any]:
         if not isinstance(value, Mapping):
@@ -163,6 +174,8 @@ def _enumeration(names: tuple[str, ...]) -> Reader:
 
 
 def _text(value: Any) -> str:
+    if type(value) is str:
+        return value
     if isinstance(value, Mapping) and not isinstance(value, dict):
         value = dict(value)
     return text_of(value)

@@ -72,6 +72,7 @@ BROKER_LAYERS: tuple[tuple[str, ...], ...] = (
         "token_buckets",
     ),
     ("turns",),
+    ("steps",),
     ("settings", "counters", "loop"),
     ("jobs", "storage"),
     ("state", "sql92", "grpc_loader"),

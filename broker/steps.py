@@ -1,0 +1,138 @@
+"""Divides long work into steps, between which the event loop serves others.
+
+The work is a generator. It yields None to pause, or a function to wait for: that gets a callback, whose argument is
+the value of the `yield`. Any state may change meanwhile. Work that fits into one part never pauses.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
+from itertools import count
+from typing import Any, Final, TypeVar
+
+import trio
+from attrs import define
+
+from broker.service import Callback, Caller, ErrorCode, Failure, ignore_result
+from broker.shares import Shares, user_of
+from broker.turns import BUSY
+from quorate.access.control import Principal
+from quorate.runtime.boundaries import Boundaries
+from quorate.runtime.env import Clock
+
+T = TypeVar("T")
+Steps = Generator[Callable[[Any], object] | None, Any, T]
+
+PART_ROWS: Final = 1_024
+"""How many queues, locks or leases one step handles."""
+PART_CALLS: Final = 256
+"""The same for items that each cost as much as a small request."""
+SLICE_S: Final = 0.01
+PAUSED_ROWS_MAX: Final = 500_000
+"""Bounds the memory of the requests that have paused."""
+
+
+def in_parts(items: Sequence[T], size: int = PART_ROWS) -> list[tuple[Sequence[T], list[None]]]:
+    """Return at least one part, each with the pause to `yield from` before it."""
+    pause = [None] * (len(items) > size)
+    return [(items[at : at + size], pause) for at in range(0, len(items) or 1, size)]
+
+
+def paced(size: int) -> Iterator[tuple[None, ...]]:
+    """Return what to `yield from` before each item of a loop, so that it pauses after every `size` items."""
+    return (() if number % size else (None,) for number in count(1))
+
+
+@define
+class _Work:
+    steps: Steps[Any]
+    done: Callback[Any]
+    caller: Caller | None = None
+    principal: Principal | None = None
+    rows: int = 0
+    has_paused: bool = False
+
+
+class Stepper:
+    """Gives each user's paused work a step in turn."""
+
+    def __init__(self, clock: Clock, failures: Boundaries) -> None:
+        self._monotonic = clock.monotonic
+        self._failures = failures
+        self._paused: dict[str, deque[_Work]] = {}
+        self._rows = Shares()
+        self._wakeup: trio.Event | None = None
+
+    def start(self, caller: Caller, steps: Steps[T | Failure], done: Callback[T], rows: int) -> None:
+        """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
+        self._advance(_Work(steps, done, caller, caller.principal, rows + PART_ROWS))
+
+    def for_each(self, items: Sequence[T], call: Callable[[T], None]) -> None:
+        """Call a function with each item, at once if they are few. The caller bounds the items that wait."""
+
+        def steps() -> Steps[None]:
+            for part, pause in in_parts(items, PART_CALLS):
+                yield from pause
+                self._failures.request("step").call_each(partial(call, item) for item in part)
+
+        if len(items) > PART_CALLS:
+            self._advance(_Work(steps(), ignore_result))
+        else:  # saves time whenever a message wakes a consumer
+            for item in items:
+                call(item)
+
+    def _advance(self, work: _Work, value: object = None) -> None:
+        caller = work.caller
+        peer, latest = ("-", None) if caller is None else (caller.peer_text, caller.principal)
+        if caller is not None:
+            caller.principal = work.principal  # the connection may have carried another user's request since
+        with self._failures.request("step", peer, lambda text: self._end(work, Failure(ErrorCode.INTERNAL, text))):
+            try:
+                while (wait := work.steps.send(value)) is None and self._wakeup is None:
+                    value = None
+            except StopIteration as end:
+                self._end(work, end.value)
+            else:
+                if wait is None:
+                    self._pause(work)
+                else:
+                    wait(lambda result: self._advance(work, result))
+        if caller is not None:
+            caller.principal = latest
+
+    def _pause(self, work: _Work) -> None:
+        assert self._wakeup is not None
+        user = user_of(work.principal)
+        if work.rows and not work.has_paused:
+            if not self._rows.room(user, PAUSED_ROWS_MAX):
+                self._end(work, BUSY)
+                return
+            self._rows.add(user, work.rows)
+            work.has_paused = True
+        self._paused.setdefault(user, deque()).append(work)
+        self._wakeup.set()
+
+    def _end(self, work: _Work, result: object) -> None:
+        self._rows.add(user_of(work.principal), -work.rows * work.has_paused)
+        done, work.done, work.has_paused = work.done, ignore_result, False
+        work.steps.close()
+        done(result)
+
+    async def run(self, flush: Callable[[], None]) -> None:
+        """Continue paused work until cancelled, and call `flush` after each time slice. Without this, none pauses."""
+        while True:
+            self._wakeup = trio.Event()
+            if self._paused:
+                self._wakeup.set()
+            await self._wakeup.wait()
+            until = self._monotonic() + SLICE_S
+            while self._paused and self._monotonic() < until:
+                user = next(iter(self._paused))
+                own = self._paused.pop(user)
+                work = own.popleft()
+                if own:
+                    self._paused[user] = own
+                self._advance(work)
+            flush()

@@ -1,0 +1,163 @@
+"""Large requests are served in steps, with the same results as small ones."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from broker.consume.long_poll import LongPollTable, Parked
+from broker.loop import NodeLoop
+from broker.service import ignore_result
+from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
+from broker.turns import BUSY
+from quorate.access.control import Principal
+from quorate.remoting.bodies import decode_reset_offset
+from quorate.remoting.codes import RequestCode as Code
+from quorate.remoting.codes import ResponseCode
+from quorate.remoting.message import MessageQueue
+from tests.support.broker.node_rig import LOG
+from tests.support.broker.secured import G, H, Request, Secured, heartbeat, pop, secured, send
+from tests.support.env import wait_until
+
+WIDE, QUEUES = "wide", 2 * PART_ROWS + 1
+
+
+def slow_clock() -> Any:
+    """Return a clock on which each step takes a whole time slice."""
+    return SimpleNamespace(monotonic=count(0, 0.6 * SLICE_S).__next__)
+
+
+@asynccontextmanager
+async def with_wide_topic(folder: Path) -> AsyncIterator[Secured]:
+    async with secured(folder) as rig:
+        ext = {"topic": WIDE, "readQueueNums": QUEUES, "writeQueueNums": QUEUES, "perm": 6}
+        await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
+        rig.broker().loop.steps._monotonic = slow_clock().monotonic
+        yield rig
+
+
+@contextmanager
+def at_most_per_pass(limit: int, owner: Any, method: str) -> Iterator[None]:
+    """Require that the method is called, but at most `limit` times in one pass of the event loop."""
+    calls, real = [0], getattr(owner, method)
+
+    def counted(*arguments: Any, **options: Any) -> Any:
+        calls[-1] += 1
+        return real(*arguments, **options)
+
+    class Passes(trio.abc.Instrument):
+        def before_io_wait(self, timeout: float) -> None:
+            calls.append(0)
+
+    trio.lowlevel.add_instrument(passes := Passes())
+    with patch.object(owner, method, counted):
+        yield
+    trio.lowlevel.remove_instrument(passes)
+    assert 0 < max(calls) <= limit
+
+
+def locks(code: int) -> Request:
+    queues = [{"topic": WIDE, "brokerName": "broker-a", "queueId": each} for each in range(QUEUES)]
+    return Request(code, body={"consumerGroup": G, "clientId": "c", "mqSet": queues})
+
+
+async def test_a_long_unlock_spares_a_lock_that_its_client_has_renewed_meanwhile(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        table = rig.broker().state.locks
+
+        def renew_and_unlock(*arguments: Any, **options: Any) -> None:
+            table.lock(G, "c", [MessageQueue(WIDE, "broker-a", QUEUES - 1)], ignore_result)
+            type(table).unlock(table, *arguments, **options)
+
+        with at_most_per_pass(PART_ROWS, table, "_index"):
+            granted = json.loads(bytes((await rig.ok("root", locks(Code.LOCK_BATCH_MQ))).body))
+            assert granted["lockOKMQSet"] == locks(Code.LOCK_BATCH_MQ).body["mqSet"]
+            await trio.sleep(1)
+            with patch.object(table, "unlock", renew_and_unlock):
+                await rig.ok("root", locks(Code.UNLOCK_BATCH_MQ))
+        assert [row[2] for row in table.snapshot()] == [QUEUES - 1]
+
+
+async def test_a_heartbeat_registers_many_groups_in_steps(tmp_path: Path) -> None:
+    groups = {f"g{number}": [WIDE] for number in range(PART_CALLS + 1)}
+    async with with_wide_topic(tmp_path) as rig:
+        with at_most_per_pass(PART_CALLS, clients := rig.broker().clients, "heartbeat_consumer"):
+            await rig.ok("root", heartbeat("c", groups, "senders"))
+        assert clients.groups_of_topic(WIDE) == list(groups) and clients.producers("senders")
+
+
+async def test_a_wide_topic_is_popped_cloned_and_reset_in_steps(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        broker, zeros = rig.broker(), dict.fromkeys(range(QUEUES), 0)
+        await rig.ok("root", send(WIDE, e=QUEUES - 1))
+        with at_most_per_pass(PART_ROWS, broker.state.holds, "reserve_start"):
+            await rig.ok("root", pop(WIDE, queueId=-1))
+        assert (await rig.ask("root", pop(WIDE, queueId=-1))).code != ResponseCode.SUCCESS
+        with at_most_per_pass(PART_ROWS, broker.offsets.tasks, "skipping"):
+            await rig.ok("root", Request(Code.CLONE_GROUP_OFFSET, {"topic": WIDE, "srcGroup": G, "destGroup": H}))
+            ext = {"topic": WIDE, "group": G, "timestamp": 0}
+            reset = decode_reset_offset((await rig.ok("root", Request(Code.INVOKE_BROKER_TO_RESET_OFFSET, ext))).body)
+        assert reset.offset_table == {MessageQueue(WIDE, "broker-a", each): 0 for each in zeros}
+        assert broker.state.offsets.of_topic(H, WIDE) == zeros | {QUEUES - 1: 1}
+        with at_most_per_pass(1, broker.pops._selector, "select"):
+            await rig.ok("root", pop(WIDE, queueId=-1))
+
+
+async def test_many_pops_are_confirmed_and_deleted_in_steps(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        tables, pops = rig.broker().state.tables, PART_CALLS + 1
+        for serial in range(pops):
+            await rig.ok("root", send(WIDE, e=0))
+            await rig.ok("root", pop(WIDE, owner="o", clientID="c", popSerial=serial))
+        listed = [[WIDE, 0, list(range(pops + 1))]]
+        body = {"owner": "o", "next_pop": pops, "pending_pops": [], "unreadable_pops": [], "messages": listed}
+        with at_most_per_pass(PART_CALLS, rig.broker().owners._acks, "offsets_in_flight"):
+            lost = await rig.ok("root", Request(Code.CONFIRM_OWNED, {"consumerGroup": G}, body))
+        assert json.loads(bytes(lost.body)) == [[WIDE, 0, [pops]]]
+        lagging = rig.broker(rig.follower).state.tables
+        lagging.pop.for_each = lambda *_: None
+        with at_most_per_pass(PART_CALLS, tables.pop, "_on_finished"):
+            await rig.ok("root", Request(Code.DELETE_TOPIC_IN_BROKER, {"topic": WIDE}))
+            await wait_until(lambda: not tables.pop_leases.owners())
+        await rig.settle()
+        assert lagging.snapshot()["pop_leases"] == []
+
+
+async def test_many_pulls_expire_in_steps(nursery: trio.Nursery) -> None:
+    steps = NodeLoop(slow_clock(), LOG).steps
+    table, caller = LongPollTable(steps), SimpleNamespace(is_closed=False)
+    nursery.start_soon(steps.run, lambda: None)
+    await wait_all_tasks_blocked()
+    for _ in range(3 * PART_CALLS):
+        table.park(Parked(caller, (WIDE, 0), 0, 1.0, lambda: None))
+    with at_most_per_pass(PART_CALLS, table, "_release"):
+        table.sweep(2.0)
+        await wait_all_tasks_blocked()
+    assert not table
+
+
+async def test_users_take_steps_in_turn_and_share_the_room_for_paused_requests(nursery: trio.Nursery) -> None:
+    steps, caller, results = NodeLoop(slow_clock(), LOG).steps, SimpleNamespace(peer_text="-"), []
+    nursery.start_soon(steps.run, lambda: None)
+    await wait_all_tasks_blocked()
+
+    def sender() -> Any:
+        yield
+        return caller.principal.user
+
+    for _ in range(2):
+        results.clear()
+        for user in "aaab":
+            caller.principal = Principal(user, "")
+            steps.start(caller, sender(), results.append, PAUSED_ROWS_MAX // 2)
+        await wait_all_tasks_blocked()
+        assert results == [BUSY, "a", "b", "a"]

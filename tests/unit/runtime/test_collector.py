@@ -1,0 +1,39 @@
+"""Slow collections freeze their survivors, and frozen cycles are freed in the end."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from quorate.runtime import collector
+from quorate.runtime.env import Env
+
+
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+async def test_a_frozen_cycle_is_freed_once_the_heap_has_grown(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collector, "SLOW_S", -1.0)
+    monkeypatch.setattr(collector, "THOROUGH_EVERY_S", 2.0)
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(collector.Collector(env.clock).run)
+            await wait_all_tasks_blocked()
+            reference = weakref.ref(cycle := Cycle())
+            gc.collect()
+            del cycle
+            gc.collect()
+            await env.clock.sleep(4)
+            assert reference() is not None
+            monkeypatch.setattr(collector, "THOROUGH_GROWTH", 0.0)
+            await env.clock.sleep(4)
+            assert reference() is None
+            nursery.cancel_scope.cancel()
+    finally:
+        gc.unfreeze()
