@@ -187,6 +187,7 @@ async def test_a_leader_that_has_not_seen_a_slow_clock_lead_expires_nothing_earl
         await cluster.start("n2")
         await trio.sleep(SCAN_INTERVAL_S)
         await mq.send("other", "with the right time, so that no start is in doubt")
+        await lead(cluster, "n1")  # waits until every member has it
         for name in restarted:
             await cluster.kill(name)
         for name in restarted:
