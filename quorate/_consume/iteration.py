@@ -34,6 +34,8 @@ _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
 _LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
 _GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
 _YIELD_FROM = "SEND"
+_WITHIN_STEP = frozenset({"EXTENDED_ARG", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "PUSH_NULL", "SEND"})
+_AWAIT_ENDS = frozenset({"JUMP_BACKWARD_NO_INTERRUPT", "END_SEND"})
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
 _PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
 """Functions that return every message that they take, and run no user code."""
@@ -97,10 +99,14 @@ def _begins_unseen(code: CodeType, asked_at: int, begun: tuple[CodeType, int]) -
 
 
 @lru_cache(maxsize=256)
-def _resumes_stored(code: CodeType, at: int) -> bool:
-    """Return whether an instruction is a `for` statement over something else than the result of a call."""
-    names = [each.opname for each in dis.get_instructions(code) if each.offset <= at and each.opname != "EXTENDED_ARG"]
-    return names[-2:] == ["GET_ITER", "FOR_ITER"] and not names[-3].startswith("CALL")
+def _loop_over_stored(code: CodeType, at: int) -> int | None:
+    """Return the head of the `for` statement that an instruction advances, unless its iterable has just been made."""
+    steps = [each for each in dis.get_instructions(code) if each.offset <= at and each.opname not in _WITHIN_STEP]
+    if steps[-1].opname not in _LOOP_STEPS or steps[-2].opname not in _LOOP_BEGINS or steps[-3].opname[:4] == "CALL":
+        return None
+    made, stored, loaded = steps[max(0, len(steps) - 5)], steps[-4], steps[-3]
+    is_assigned = stored.opname.startswith("STORE") and stored.argval == loaded.argval and not loaded.is_jump_target
+    return None if is_assigned and made.opname in _AWAIT_ENDS else steps[-1].offset  # as by `async with aclosing(...)`
 
 
 def how_left() -> Left:
@@ -240,16 +246,16 @@ class InboxIterator(Generic[M]):
             if _instruction(*self._created) in _LOOP_BEGINS and not asked[0].co_flags & _GENERATOR:
                 self._plain = loop
         if loop.is_traced:
-            self._watch(loop, caller)
-        elif asked[0].co_flags & CO_GENERATOR:
-            while caller.f_code.co_flags & CO_GENERATOR and caller.f_back:
+            self._watch(loop, caller, caller.f_lasti)
+        elif asked[0].co_flags & _GENERATOR:
+            while caller.f_code.co_flags & _GENERATOR and caller.f_back:
                 caller = caller.f_back
-            if _resumes_stored(caller.f_code, caller.f_lasti):
-                self._watch(loop, caller)
+            if (head := _loop_over_stored(caller.f_code, caller.f_lasti)) is not None:
+                self._watch(loop, caller, head)
         return loop.step()
 
-    def _watch(self, loop: Loop[M], frame: FrameType) -> None:
-        if not (watch_body(frame, partial(_is_in_loop, frame.f_code, frame.f_lasti), loop.doubt) or self._has_warned):
+    def _watch(self, loop: Loop[M], frame: FrameType, head: int) -> None:
+        if not (watch_body(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt) or self._has_warned):
             self._has_warned = True
             text = "a debugger or tracer hides the failures of this loop: write its wrapper in the `for` statement"
             self._adapter.client.log.warning(text, group=self._adapter.subscription.group)

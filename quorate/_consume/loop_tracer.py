@@ -6,11 +6,15 @@ comes from the same instruction as after a success, so only a trace function can
 
 from __future__ import annotations
 
+import dis
 import sys
 from collections.abc import Callable
 from types import FrameType
+from typing import Any
 
 from attrs import define
+
+_SUSPENDED = dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"]
 
 
 @define
@@ -18,17 +22,22 @@ class _Body:
     frame: FrameType
     contains: Callable[[int, int], bool]
     has_raised: bool = False
+    is_raising: bool = False
 
 
 class _Tracer(dict[Callable[[], None], _Body]):
     """A thread's trace function, for as long as it has a body to watch."""
 
-    def __call__(self, frame: FrameType, event: str, _argument: object) -> None:
+    def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
         if event == "call":
             return
         for on_failure, body in list(self.items()):
             if body.frame is frame:
-                body.has_raised |= event == "exception"
+                if event == "return" and not body.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED:
+                    continue
+                is_awaited = event == "exception" and argument[0] is StopIteration and argument[2] is None
+                body.is_raising = event == "exception" and not is_awaited
+                body.has_raised |= body.is_raising
                 if event == "return" or not body.contains(frame.f_lasti, frame.f_lineno or 0):
                     del self[on_failure]
                     if body.has_raised:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import chain, islice, takewhile
 from textwrap import indent
 from types import SimpleNamespace
@@ -191,11 +191,26 @@ PROGRAMS = {
         for each in ("generator(inbox)", "(m for m in inbox)", "enumerate(generator(generator(inbox)))")
     },
     "for m in generator(inbox):\n  assert gettrace() is None\n  break": "failed",
+    **{
+        "async with aclosing(relay(inbox)) as it:\n" + indent(program, "  "): expected
+        for program, expected in {
+            "for _ in 1,2:\n  with suppress(ValueError):\n    async for m in it: await fail()": "failed failed",
+            "async def f():\n  async for m in it: await fail()\n"
+            "for _ in 1,2:\n  with suppress(ValueError): await f()": "failed failed",
+            "for _ in 1,2:\n  async for m in it:\n    await sleep(0)\n    break": "next failed",
+            "async for m in it:\n  assert gettrace() is None\n  break": "failed",
+        }.items()
+    },
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
     "async for m in aiter(inbox): bad(m)": "failed",
 }
+
+
+async def relay(inbox):
+    async for message in inbox:
+        yield message
 
 
 def generator(inbox):
@@ -226,6 +241,10 @@ async def test_only_a_certain_success_acknowledges_the_last_message_of_a_wrapped
     names = {
         "bad": float.fromhex,
         "chain": chain,
+        "aclosing": aclosing,
+        "fail": fail,
+        "relay": relay,
+        "sleep": trio.sleep,
         "gettrace": sys.gettrace,
         "islice": islice,
         "takewhile": takewhile,
