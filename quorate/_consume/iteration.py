@@ -247,7 +247,7 @@ class InboxIterator(Generic[M]):
                 self._plain = loop
         if loop.is_traced:
             self._watch(loop, caller, caller.f_lasti)
-        elif asked[0].co_flags & _GENERATOR:
+        if asked[0].co_flags & _GENERATOR:
             while caller.f_code.co_flags & _GENERATOR and caller.f_back:
                 caller = caller.f_back
             if (head := _loop_over_stored(caller.f_code, caller.f_lasti)) is not None:

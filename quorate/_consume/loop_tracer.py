@@ -19,27 +19,26 @@ _SUSPENDED = dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"]
 
 @define
 class _Body:
-    frame: FrameType
     contains: Callable[[int, int], bool]
     has_raised: bool = False
     is_raising: bool = False
 
 
-class _Tracer(dict[Callable[[], None], _Body]):
+class _Tracer(dict[tuple[FrameType, Callable[[], None]], _Body]):
     """A thread's trace function, for as long as it has a body to watch."""
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
         if event == "call":
             return
-        for on_failure, body in list(self.items()):
-            if body.frame is frame:
+        for (watched, on_failure), body in list(self.items()):
+            if watched is frame:
                 if event == "return" and not body.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED:
                     continue
                 is_awaited = event == "exception" and argument[0] is StopIteration and argument[2] is None
                 body.is_raising = event == "exception" and not is_awaited
                 body.has_raised |= body.is_raising
                 if event == "return" or not body.contains(frame.f_lasti, frame.f_lineno or 0):
-                    del self[on_failure]
+                    del self[frame, on_failure]
                     if body.has_raised:
                         on_failure()
         if not self:
@@ -54,7 +53,7 @@ def watch_body(frame: FrameType, contains: Callable[[int, int], bool], on_failur
     tracer = _Tracer() if sys.gettrace() is None else sys.gettrace()
     if not isinstance(tracer, _Tracer):
         return False
-    tracer[on_failure] = _Body(frame, contains)
+    tracer[frame, on_failure] = _Body(contains)
     frame.f_trace = tracer
     sys.settrace(tracer)
     return True

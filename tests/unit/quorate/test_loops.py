@@ -188,7 +188,12 @@ PROGRAMS = {
     **{f"for m in {each}:\n  assert gettrace() is None\n  break": "done" for each in WRAPPERS},
     **{
         f"it = {each}\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(m)": "failed failed"
-        for each in ("generator(inbox)", "(m for m in inbox)", "enumerate(generator(generator(inbox)))")
+        for each in (
+            "generator(inbox)",
+            "(m for m in inbox)",
+            "generator(enumerate(inbox))",
+            "enumerate(generator(generator(inbox)))",
+        )
     },
     "for m in generator(inbox):\n  assert gettrace() is None\n  break": "failed",
     **{
