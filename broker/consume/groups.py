@@ -69,7 +69,7 @@ class GroupService:
         if found is not None:
             return found
         config = self._state.groups.find(name)
-        if config is not None:
+        if config is not None and self._state.groups.get_pending(name) is None:
             self.create_once(f"group {name}", ("group_put", config))
         return config
 

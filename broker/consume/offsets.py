@@ -198,8 +198,8 @@ class OffsetService:
 
     def redirect(self, key: QueueKey, peer: str, offset: int, reset_id: int | None, *, has_waited: bool) -> int | None:
         """Like `PendingResets.redirect`, but keep later leaders from repeating a reset that has been seen."""
-        if reset_id is not None and key[:2] in self.resets.in_progress and self._state.offsets.has_unlogged(*key):
-            return None  # it learns of the reset with its id, or it would be moved twice
+        if key[:2] in self.resets.in_progress and self._state.offsets.has_unlogged(*key):
+            return None  # the reset may never be committed, and has no id yet
         was_pending = self.resets.get(*key) is not None
         if reset_id and key in self._state.tables.unseen_resets.rows and not self.tasks.is_changing(key):
             self.resets.take(*key)  # the caller has checked the id, which any node may have told

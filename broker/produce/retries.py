@@ -272,7 +272,7 @@ class SendBackService:
         """
         state, name = self._state, request.group
         if state.tables.is_dropped(record.topic, record.properties, request.position):
-            done(None)  # its topic was deleted or purged
+            state.proposer.after_in_flight(done)  # the deletion or purge of its topic may never be committed
             return
         denied = self._access.check_stored(principal, Action.SUB, record, name)
         if denied is not None:

@@ -203,7 +203,10 @@ class Proposer:
             for waiter in self._topic_waiters.pop(name):
                 waiter(failure)
 
-        self.propose_op(("topic_put", config), logged)
+        if self._topics.get_pending(name) is None:
+            self.propose_op(("topic_put", config), logged)
+        else:  # `config` must not replace an uncommitted one, which may add a hold
+            self.after_in_flight(logged)
 
     def _after_registration(self, done: Done, failure: Failure | None) -> None:
         if failure is None:

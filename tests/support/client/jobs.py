@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import trio
@@ -18,6 +19,15 @@ from tests.support.env import wait_until
 
 HELD = {"hold.unread": True}
 WORK = {"work.queue": True}
+DISCARDING = {
+    "purge": (RequestCode.PURGE_TOPIC, {"topic": "jobs"}),
+    "delete": (RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"}),
+    "reset": (
+        RequestCode.INVOKE_BROKER_TO_RESET_OFFSET,
+        {"topic": "jobs", "group": "g", "timestamp": -1, "isForce": True},
+    ),
+}
+"""The requests by which an operator gives jobs up."""
 
 
 def out(cluster: Cluster) -> int:
@@ -98,6 +108,40 @@ async def request_at_once(mq, cluster, *requests):
     connection.write(b"".join(encode_command(remoting.request(*each)) for each in requests))
     connection.flush()
     await trio.sleep(1)
+
+
+@asynccontextmanager
+async def uncommitted(mq, cluster, code, fields, body=b"", *, is_lost):
+    """Yield the name of a leader whose followers have died just as it logs a request.
+
+    Afterwards they return, and commit it. If it `is_lost`, they first elect another leader.
+    """
+    leader, logged = await cluster.leader(), trio.Event()
+    followers, proposer = [name for name in cluster.nodes if name != leader], cluster.nodes[leader].state.proposer
+
+    def propose_alone(*arguments):
+        del proposer.propose_ops
+        for name in followers:
+            nursery.start_soon(cluster.kill, name)
+        proposer.propose_ops(*arguments)
+        logged.set()
+
+    async def request():
+        with suppress(*[quorate.QuorateError] * is_lost):
+            await mq.admin.call(cluster.address(leader), code, fields, body)
+
+    async with trio.open_nursery() as nursery:
+        proposer.propose_ops = propose_alone
+        nursery.start_soon(request)
+        await logged.wait()
+        yield leader
+        if is_lost:
+            await cluster.kill(leader)
+        for name in followers:
+            await cluster.start(name)
+    await cluster.nodes[await cluster.leader()].registration.routed.wait()
+    if is_lost:
+        await cluster.start(leader)
 
 
 async def expired(mq):

@@ -20,7 +20,7 @@ from broker.storage.records import decode_record
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import WORK, abandon, declare, send_retry
+from tests.support.client.jobs import DISCARDING, WORK, abandon, declare, send_retry, uncommitted
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 from tests.support.env import wait_until
 
@@ -81,6 +81,8 @@ def draw(seed):
         *rng.choices([*arguments, "convert", "reset", "clone"], k=7),
     ]
     steps = [("create", each, True, 1) for each in groups if rng.random() < 0.7] + [("send", "abca")]
+    if LAYOUTS[seed % len(LAYOUTS)][0] > 1:
+        steps.append(("fail_during", [*DISCARDING][seed % len(DISCARDING)]))
     steps += [*steps_of(names, rng.randint(10, 30)), ("wait", pick([0, 21]))]
     return [*steps, ("drain", pick([*KINDS]), pick(["all", "new", "old"]))]
 
@@ -258,6 +260,28 @@ class Model:
             result = await consumer.pull(queue, await consumer.query(queue), filter=FILTERS[tags], max_messages=count)
             self.acknowledged |= {bytes(each.body).decode() for each in result.messages}
             await consumer.commit(queue, result.next_offset)
+
+    async def fail_during(self, change):
+        """Pull tasks and send them back while the leader has a change that is never committed, and gives up none."""
+        await self.create("g", True, 1)
+        cluster, consumer, reached = self.clusters["broker-a"], self.mq.pull_consumer("g"), {}
+
+        async def fail(queue):
+            with suppress(quorate.QuorateError):
+                result = await consumer.pull(queue, 0, max_messages=1)
+                for each in result.messages:
+                    fields = {"group": "g", "offset": each.physical_offset, "delayLevel": 1}
+                    await self.admin.call(cluster.address(leader), RequestCode.CONSUMER_SEND_MSG_BACK, fields)
+                reached[queue] = result.next_offset
+
+        async with (
+            uncommitted(self.mq, cluster, *DISCARDING[change], is_lost=True) as leader,
+            trio.open_nursery() as nursery,
+        ):
+            for queue_id in range(2):
+                nursery.start_soon(fail, quorate.MessageQueue("jobs", "broker-a", queue_id))
+        for queue, offset in reached.items():
+            await consumer.commit(queue, offset)
 
     async def together(self, *steps):
         async with trio.open_nursery() as nursery:

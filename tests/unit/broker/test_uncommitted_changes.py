@@ -1,0 +1,85 @@
+"""A consumer that meets an operator's uncommitted change neither acts on it nor undoes it."""
+
+from contextlib import suppress
+
+import pytest
+import trio
+
+import quorate
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.jobs import DISCARDING, WORK, declare, finish_all, uncommitted
+from tests.support.client.whole_cluster import whole_cluster
+
+QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
+
+
+def send_back(state, level):
+    fields = {"group": "g", "offset": state.queues.first_position("jobs", 0, 0), "delayLevel": level}
+    return RequestCode.CONSUMER_SEND_MSG_BACK, fields
+
+
+def put_topic(topic, queues, attributes=""):
+    fields = {"topic": topic, "readQueueNums": queues, "writeQueueNums": queues, "perm": 6, "attributes": attributes}
+    return RequestCode.UPDATE_AND_CREATE_TOPIC, fields
+
+
+@pytest.mark.parametrize("change", ["purge", "delete"])
+async def test_a_failed_task_outlasts_a_removal_that_is_never_committed(tmp_path, change):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        offset = 0
+        async with uncommitted(mq, cluster, *DISCARDING[change], is_lost=True) as leader:
+            with suppress(quorate.QuorateError):
+                await mq.admin.call(cluster.address(leader), *send_back(cluster.nodes[leader].state, 1))
+                offset = 1
+        await mq.pull_consumer("g").commit(QUEUE, offset)
+        assert await finish_all(mq, "g") == [b"0"]
+
+
+async def test_a_pull_skips_nothing_for_a_reset_that_is_never_committed(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 3, WORK, "g")
+        consumer = mq.pull_consumer("g")
+        await consumer.pull(QUEUE, 0)
+        async with uncommitted(mq, cluster, *DISCARDING["reset"], is_lost=True):
+            result = await consumer.pull(QUEUE, 0, max_messages=1)
+        await consumer.commit(QUEUE, result.next_offset)
+        assert [each.body for each in result.messages] + await finish_all(mq, "g") == [b"0", b"1", b"2"]
+
+
+async def request_behind(mq, cluster, change, request):
+    """Let the leader handle `request` while `change` is uncommitted. Both succeed."""
+    async with trio.open_nursery() as nursery, uncommitted(mq, cluster, *change, is_lost=False) as leader:
+        nursery.start_soon(mq.admin.call, cluster.address(leader), *request)
+        await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize("attributes", ["+work.queue=true", "+hold.unread=true"])
+async def test_a_dead_letter_does_not_undo_a_change_of_its_topic(tmp_path, exists, attributes):
+    async with whole_cluster(tmp_path, 3, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 1, {}, "g")
+        if exists:
+            await mq.admin.create_topic("%DLQ%g", queues=1)
+        await request_behind(mq, cluster, put_topic("%DLQ%g", 1, attributes), send_back(node.state, -1))
+        await pass_traffic(node)
+        assert node.state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
+
+
+async def test_a_send_back_closes_no_queue_of_a_retry_topic_that_is_being_changed(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        state = cluster.nodes[await cluster.leader()].state
+        await declare(mq, 1, WORK, "g")
+        await request_behind(mq, cluster, put_topic("%RETRY%g", 3), send_back(state, 1))
+        assert state.topics.get("%RETRY%g").read_queue_nums == 3
+
+
+async def test_a_pull_does_not_undo_the_settings_of_a_group_that_is_being_created(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 1, {})
+        create = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName": "g", "retryMaxTimes": 99}'
+        async with uncommitted(mq, cluster, *create, is_lost=False) as leader:
+            await mq.pull_consumer("g").pull(QUEUE, 0)
+        assert cluster.nodes[leader].state.groups.get_pending("g").retry_max_times == 99
