@@ -5,18 +5,20 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from broker.peer_versions import TASK_READERS_SINCE
-from broker.service import Done, ErrorCode, Failure
+from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.task_readers import Filters
 from broker.state.topics import is_subscribable
+from broker.steps import Steps, in_parts
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
 
 if TYPE_CHECKING:
@@ -29,6 +31,32 @@ RETRY_S: Final = 0.5
 """The pause after the log has rejected offsets."""
 ROLLBACK_S: Final = 35.0
 """How long a group's former filter waits for members with the present one, whose heartbeats are up to 30 s apart."""
+
+
+def log_starts(
+    state: BrokerState, group: str, topic: str, count: int, starts_of: Callable[[Iterable[int]], dict[int, int]]
+) -> Steps[Failure | None]:
+    """Log a group's first offsets in a topic's first `count` queues. `starts_of` chooses those of some queues."""
+    term, offsets, had_group = state.term, state.offsets, state.groups.get_pending(group) is not None
+    starts: dict[int, int] = {}
+    for part, pause in (parts := in_parts(range(count))):
+        yield from pause
+        starts |= starts_of(part)
+    # If the leader changes between two parts, the other queues are read from their start. So the zeros come last.
+    for part, pause in in_parts(sorted(starts, key=lambda queue_id: not starts[queue_id])):
+        yield from pause
+        is_gone = state.topics.get_pending(topic) is None or (had_group and state.groups.get_pending(group) is None)
+        if len(parts) > 1 and (is_gone or not state.is_ready_leader or state.term != term):
+            return OUTCOME_UNKNOWN
+        for key in ((group, topic, queue_id) for queue_id in part):
+            if (offsets.query(*key), state.tables.pop.next_offset(key)) == (None, None) and not offsets.has_unlogged(
+                *key
+            ):
+                offsets.update(*key, starts[key[2]])
+        failure: Failure | None = yield state.proposer.log_offsets
+        if failure is not None:
+            return failure
+    return None
 
 
 class Subscribers:
@@ -62,18 +90,17 @@ class Subscribers:
                 self.subscribe(*first)
                 await trio.lowlevel.checkpoint()
 
-    def declare(self, group: str, topic: str, done: Done) -> None:
+    def declare(self, group: str, topic: str) -> Steps[Failure | None]:
         """Subscribe a group to a topic, unless it is subscribed. It starts at the end of a topic that is not held."""
         state = self._state
         if state.groups.get_pending(group) is None:
-            done(Failure(ErrorCode.GROUP_NOT_FOUND, f"consumer group {group} does not exist"))
-        elif state.topics.get(topic) is None or state.topics.is_being_deleted(topic):
-            done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic {topic} does not exist"))
-        elif not is_subscribable(state.config, topic):
-            done(Failure(ErrorCode.INVALID_ARGUMENT, f"{topic} is a system or retry topic: subscribe to another one"))
-        else:
-            self.subscribe(group, topic, is_declared=True)
-            state.proposer.log_offsets(done)
+            return Failure(ErrorCode.GROUP_NOT_FOUND, f"consumer group {group} does not exist")
+        if state.topics.get(topic) is None or state.topics.is_being_deleted(topic):
+            return Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic {topic} does not exist")
+        if not is_subscribable(state.config, topic):
+            return Failure(ErrorCode.INVALID_ARGUMENT, f"{topic} is a system or retry topic: subscribe to another one")
+        starts_of = partial(self._starts, group, topic, is_declared=True)
+        return (yield from log_starts(state, group, topic, self.count_new(group, topic), starts_of))
 
     def joined(self, group: str, client_id: str) -> None:
         """Subscribe a group to the held topics of a member. In other topics, the member chooses the start itself."""
@@ -186,17 +213,25 @@ class Subscribers:
             state.proposer.log_offsets()
         return None
 
-    def subscribe(self, group: str, topic: str, *, is_declared: bool = False) -> None:
-        """Buffer the offsets of a new subscription, at the first messages or, if declared and not held, at the end."""
+    def subscribe(self, group: str, topic: str) -> None:
+        """Buffer the offsets of a new subscription, at the first messages."""
+        if count := self.count_new(group, topic):
+            for queue_id, start in self._starts(group, topic, range(count)).items():
+                self._state.offsets.update(group, topic, queue_id, start)
+
+    def count_new(self, group: str, topic: str) -> int:
+        """Return the number of queues in which a subscription would give the group an offset."""
         state, offsets = self._state, self._state.offsets
         config, connected = state.topics.get_pending(topic), self._clients.consumer_group(group)
         if config is None or state.groups.get_pending(group) is None or offsets.has_offsets(group, topic):
-            return
+            return 0
         if offsets.was_recreated(topic) and connected is not None and connected.pulls(topic):
-            return  # a stored offset would hide that the members must be redirected, which subscribes the group too
-        count = max(config.read_queue_nums, config.write_queue_nums)
-        new = [queue_id for queue_id in range(count) if not offsets.has_unlogged(group, topic, queue_id)]
+            return 0  # a stored offset would hide that the members must be redirected, which subscribes the group too
+        return max(config.read_queue_nums, config.write_queue_nums)
+
+    def _starts(self, group: str, topic: str, queue_ids: Iterable[int], *, is_declared: bool = False) -> dict[int, int]:
+        state = self._state
+        new = [queue_id for queue_id in queue_ids if not state.offsets.has_unlogged(group, topic, queue_id)]
         at_end = is_declared and topic not in state.holds
         wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
-        for queue_id, start in state.holds.reserve(group, topic, wanted, is_declared=is_declared).items():
-            offsets.update(group, topic, queue_id, start)
+        return state.holds.reserve(group, topic, wanted, is_declared=is_declared)

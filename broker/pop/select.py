@@ -7,7 +7,7 @@ are, and nothing is read or returned before that.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from errno import EIO
 from itertools import accumulate, pairwise
 from operator import itemgetter
@@ -22,12 +22,10 @@ from broker.consume.pop_waits import PopWaits
 from broker.errors import TRANSIENT_ERRNOS, LogUnreadable
 from broker.pop.batcher import Opened, PopBatcher
 from broker.produce.policy import has_priorities
-from broker.service import Failure
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import RELEASED_MS, Batch, BatchKey, QueueKey
 from broker.state.pop_order import Window
-from broker.steps import Steps, in_parts
 from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT, UNIT_BYTES, properties_start
 from quorate.remoting.attributes import PRIORITY_FACTOR
@@ -133,39 +131,21 @@ class Selector:
         self._resets = resets
         self._rng = state.env.rng("broker.pop_priority")
 
-    def begin(
-        self, group: str, config: TopicConfig, check: Callable[[], Failure | None], *, from_end: bool
-    ) -> Steps[Failure | None]:
-        """Fix where a group that is new to a topic starts in all queues, and log that, unless `check` objects.
+    def starts(self, group: str, topic: str, queue_ids: Iterable[int], *, from_end: bool) -> dict[int, int]:
+        """Return where a group that is new to a topic starts, in those of the queues in which it has no offset.
 
         With `from_end` it starts at each queue's last message, except in a retry topic, a held topic or a new queue.
         """
-        state, topic = self._state, config.topic_name
-        from_end = from_end and topic not in state.holds
-        starts: dict[int, int] = {}
-        for part, pause in in_parts(range(max(config.read_queue_nums, config.write_queue_nums))):
-            yield from pause
-            for queue_id in self._without_offset(group, topic, part):
+        from_end = from_end and topic not in self._state.holds
+        starts = {}
+        for queue_id in () if self._state.topics.is_being_deleted(topic) else queue_ids:
+            queue = group, topic, queue_id
+            if self._batcher.next_offset(*queue) is None and not self._state.offsets.has_unlogged(*queue):
                 low, high = self._queues.offsets_of(topic, queue_id)
                 is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
                 is_late = is_late and not is_new_queue(self._state, topic, queue_id)
                 starts[queue_id] = high - 1 if is_late else self._state.holds.reserve_start(group, topic, queue_id)
-        # If the leader changes between two parts, the other queues are read from their start. So the zeros come last.
-        for part, pause in in_parts(sorted(starts, key=lambda queue_id: not starts[queue_id])):
-            yield from pause
-            if pause and (failure := check()) is not None:
-                return failure
-            for queue_id in self._without_offset(group, topic, part):
-                state.offsets.update(group, topic, queue_id, starts[queue_id])
-            if (failure := (yield state.proposer.log_offsets)) is not None:
-                break
-        return failure
-
-    def _without_offset(self, group: str, topic: str, queue_ids: Iterable[int]) -> Iterator[int]:
-        for queue_id in () if self._state.topics.is_being_deleted(topic) else queue_ids:
-            queue = group, topic, queue_id
-            if self._batcher.next_offset(*queue) is None and not self._state.offsets.has_unlogged(*queue):
-                yield queue_id
+        return starts
 
     def unread_queues(self, group: str, topic: str, count: int) -> list[int]:
         """Return, cheaply, those of a topic's first `count` queues that may have messages for the group."""

@@ -20,6 +20,7 @@ from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
 from broker.consume.offsets import OffsetService
 from broker.consume.pop_waits import ANY_QUEUE, PopWaits, Waiting, WaitKey
 from broker.consume.rates import ConsumeRates
+from broker.consume.subscribers import log_starts
 from broker.consume.subscriptions import AnyFilter, as_filters, is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
@@ -33,7 +34,6 @@ from broker.service import (
     BUSY,
     GROUP_DELETED,
     LOG_UNAVAILABLE,
-    NOT_LEADER,
     TOPIC_DELETED,
     Callback,
     Caller,
@@ -237,18 +237,14 @@ class PopService:
         config = state.topics.get_pending(request.topic)
         assert config is not None
         had_group = state.groups.get_pending(request.group) is not None
-        term, count = state.term, max(config.read_queue_nums, config.write_queue_nums)
-
-        def deletion() -> Failure | None:
-            if state.topics.get_pending(request.topic) is None:
-                return TOPIC_DELETED
-            return GROUP_DELETED if had_group and state.groups.get_pending(request.group) is None else None
-
-        def check() -> Failure | None:
-            return deletion() if state.is_ready_leader and state.term == term else NOT_LEADER
+        count = max(config.read_queue_nums, config.write_queue_nums)
 
         def resume(failure: Failure | None) -> None:
-            if (failure := failure or deletion() or self._withdrawn(pop)) is not None:
+            if state.topics.get_pending(request.topic) is None:
+                failure = failure or TOPIC_DELETED
+            elif had_group and state.groups.get_pending(request.group) is None:
+                failure = failure or GROUP_DELETED
+            if (failure := failure or self._withdrawn(pop)) is not None:
                 pop.done(failure)
             elif not pop.caller.is_closed and not (state.is_ready_leader and self._attempt(pop)):
                 self._wait(pop)
@@ -257,7 +253,8 @@ class PopService:
             self._loop.defer(partial(resume, failure))  # messages are readable only at the end of the driver iteration
             state.raft.schedule_iteration()
 
-        steps = self._selector.begin(request.group, config, check, from_end=request.from_end)
+        starts_of = partial(self._selector.starts, request.group, request.topic, from_end=request.from_end)
+        steps = log_starts(state, request.group, request.topic, count, starts_of)
         if count <= PART_ROWS:
             self._loop.steps.start(pop.caller, steps, logged, count)
         elif (request.group, request.topic) in self._offsets.resets.in_progress:

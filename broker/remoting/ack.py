@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 from collections.abc import Callable
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -189,7 +190,12 @@ def _key_of(info: PopInfo, group: str, topic: str, queue_id: int) -> BatchKey:
 
 def batches_of(request: Command) -> list[BatchAck]:
     """Decode the body of a BATCH_ACK_MESSAGE. Raises BodyError."""
-    plain = loads(request.body, REQUEST_BUDGET) if request.body else {}
+    return _decode_batches(bytes(request.body))
+
+
+@lru_cache(maxsize=1)  # the check of rights and the handler both need it
+def _decode_batches(body: bytes) -> list[BatchAck]:
+    plain = loads(body, REQUEST_BUDGET) if body else {}
     acks = plain.get("acks") if isinstance(plain, dict) else None
     if isinstance(acks, list):
         plain["acks"] = [

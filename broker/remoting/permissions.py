@@ -149,7 +149,7 @@ def _ack(a: Attempt) -> Failure | None:
 
 
 def _ack_batch(a: Attempt) -> Failure | None:
-    queues = [(ack.consumer_group, ack.topic, ack.retry) for ack in batches_of(a.request)]
+    queues = {(ack.consumer_group, ack.topic, ack.retry): None for ack in batches_of(a.request)}
     return a.needs(*[a.access.group_rights(Action.SUB, queue[0], [stored_topic(*queue)]) for queue in queues])
 
 

@@ -254,7 +254,9 @@ class ProgressProcessor:
         group, topic = require(request.ext, "consumerGroup", str), require(request.ext, "topic", str)
         if self._state.groups.get(group) is not None:
             self._broker.consumers.ensure(group)  # mqadmin finds a group's brokers by its retry topic
-        self._broker.subscribers.declare(group, topic, respond_when_done(self._broker.loop, request, conn))
+        loop, subscribers = self._broker.loop, self._broker.subscribers
+        done = respond_when_done(loop, request, conn)
+        loop.steps.start(conn, subscribers.declare(group, topic), done, subscribers.count_new(group, topic))
 
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""

@@ -31,7 +31,7 @@ def start_chosen_per_queue(patch: Any) -> None:
             self._state.offsets.update(group, topic, queue_id, high - 1)
         return start_offset(self, group, topic, queue_id, pending_end)
 
-    patch.setattr(Selector, "begin", lambda *_, **__: None)
+    patch.setattr(Selector, "starts", lambda *_, **__: {})
     patch.setattr(Selector, "_start_offset", at_the_end)
 
 

@@ -27,6 +27,7 @@ APPLY_BYTES_MAX = 2 * 1024 * 1024
 loop."""
 APPLY_SECONDS_MAX = 0.020
 APPLY_CHECK_EVERY = 16
+"""The time is also checked after each entry without messages, whose operations may take long."""
 MERGED_ENTRIES_MAX = 256
 QUICK_COMMIT_SECONDS = 0.0005
 """A commit that takes less than this proves that the network and the disks add little to a round trip."""
@@ -186,7 +187,7 @@ class Applier:
             entries += each.entries
             nbytes += each.nbytes
             if nbytes > APPLY_BYTES_MAX or (
-                not applied % APPLY_CHECK_EVERY and self._monotonic() - started > APPLY_SECONDS_MAX
+                (not applied % APPLY_CHECK_EVERY or not each.count) and self._monotonic() - started > APPLY_SECONDS_MAX
             ):
                 target = each.index
         assert self.waiting_records >= 0, "each record stops waiting once"

@@ -112,6 +112,14 @@ async def test_a_wide_topic_is_popped_cloned_and_reset_in_steps(tmp_path: Path) 
             await rig.ok("root", pop(WIDE, queueId=-1))
 
 
+async def test_a_group_subscribes_to_a_wide_topic_in_steps(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", send(WIDE, e=QUEUES - 1))
+        with at_most_per_pass(PART_ROWS, rig.broker().state.queues, "offsets_of"):
+            await rig.ok("root", Request(Code.SUBSCRIBE_GROUP, {"consumerGroup": G, "topic": WIDE}))
+        assert rig.broker().state.offsets.of_topic(G, WIDE) == dict.fromkeys(range(QUEUES), 0) | {QUEUES - 1: 1}
+
+
 async def test_many_pops_are_confirmed_and_deleted_in_steps(tmp_path: Path) -> None:
     async with with_wide_topic(tmp_path) as rig:
         tables, pops = rig.broker().state.tables, PART_CALLS + 1

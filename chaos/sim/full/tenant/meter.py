@@ -59,6 +59,15 @@ class WorkMeter(trio.abc.Instrument):
         finally:
             trio.lowlevel.remove_instrument(self)
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        trio.lowlevel.remove_instrument(self)
+        try:
+            yield
+        finally:
+            self._in_pass.clear()
+            trio.lowlevel.add_instrument(self)
+
     def before_io_wait(self, timeout: float) -> None:
         self._in_pass.clear()
 

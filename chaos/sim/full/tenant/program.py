@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import copy
 from functools import partial
 from typing import Any, Final
@@ -21,7 +21,7 @@ from chaos.sim.randomness import stream
 from chaos.workloads.grpc_client import CallFailed, GrpcClient
 from chaos.workloads.pipelines import Dial
 from quorate import Credentials
-from quorate._limits import REQUEST_LOCKS
+from quorate._limits import REQUEST_LOCKS, TOPIC_QUEUES
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectionLost
@@ -31,12 +31,25 @@ SECRET_KEY: Final = "simulated-secret"
 KEYS: Final = Credentials(access_key=OWN, secret_key=SECRET_KEY)
 PATIENCE_S: Final = 0.05
 BURST_PATIENCE_S: Final = 1.0
+LONG_PATIENCE_S: Final = 10.0
 BURST_MAX: Final = 2_000
 FILLED_GROUPS: Final = 8
-STRAINS: Final = {"full table": 3, "burst": 3, "burst of calls": 2, "longest list": 1}
+STRAINS: Final = {"full table": 3, "burst": 3, "burst of calls": 2, "longest list": 0.8, "widest topic": 0.2}
 """The weights of the costly activities. A seed has only one, so that many seeds can be run."""
 LARGE: Final = {"topic|topiclist|(consumer)?group|groupname": f"{OWN}-large", "(read|write)queuenums": ITEMS}
 """A second topic and group, whose many queues fill tables and make reports long."""
+WIDEST: Final = {
+    "topic(list|name)?|(consumer|src)?group|groupname": f"{OWN}-widest",
+    "(read|write)queuenums": TOPIC_QUEUES,
+}
+WIDEST_OPERATIONS: Final = 20_000_000
+ATOMIC_LISTS: Final = (
+    RequestCode.SEND_BATCH_MESSAGE,
+    RequestCode.UPDATE_AND_CREATE_TOPIC_LIST,
+    RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST,
+)
+"""Each of these is one log entry, and at its limit is known to exceed the bound on a pass."""
+LIST_LIMITS: Final = [each for each in LIMITS if ITEMS < each <= REQUEST_LOCKS]
 PROPERTIES: Final = (
     *("DELAY", "TIMER_DELAY_MS", "TIMER_DELAY_SEC", "TIMER_DELIVER_MS", "CHECK_IMMUNITY_TIME_IN_SECONDS", "UNIQ_KEY"),
     *("REAL_TOPIC", "REAL_QID", "RETRY_TOPIC", "RECONSUME_TIME", "MAX_RECONSUME_TIMES", "1ST_POP_TIME", "POP_CK"),
@@ -55,7 +68,6 @@ class Tenant:
         self._grpc = grpc
         self._rng = stream(world.plan.seed, "tenant")
         self._lists: list[Shape] = []
-        self.has_longest_list = False
         self._known: dict[str, Any] = {}
         """The handles and positions that responses have held."""
 
@@ -64,8 +76,12 @@ class Tenant:
     ) -> None:
         """Send every request, and strain the brokers in one way. `foreign` returns values that name others' things."""
         rng, by_code = self._rng, {shape.code: shape for shape in shapes}
-        for code in (RequestCode.UPDATE_AND_CREATE_TOPIC, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP):
-            await self._ask([Requests(rng, known).command(by_code[code]) for known in ({}, LARGE)], BURST_PATIENCE_S)
+        creations = (
+            by_code[RequestCode.UPDATE_AND_CREATE_TOPIC],
+            by_code[RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP],
+        )
+        for shape in creations:
+            await self._ask([Requests(rng, known).command(shape) for known in ({}, LARGE, WIDEST)], BURST_PATIENCE_S)
         await self._store_odd_messages(by_code[RequestCode.SEND_MESSAGE_V2], by_code[RequestCode.POP_MESSAGE])
         costs = {each.code: await self._cost(self._requests().command(each)) for each in shapes if not each.is_deletion}
         allowed = [by_code[code] for code, cost in costs.items() if cost]
@@ -82,7 +98,9 @@ class Tenant:
             case "burst of calls":
                 await self._burst_of_calls(*strains.choice(list(methods.items())))
             case "longest list":
-                self.has_longest_list = True
+                await self._send_longest_list(strains.choice(self._lists), strains.choice(LIST_LIMITS))
+            case "widest topic":
+                await self._use_widest_topic(allowed, methods)
         for known in foreign():
             await self._ask([Requests(rng, known).command(shape) for shape in allowed], BURST_PATIENCE_S)
         await self.send_odd(rng.sample(allowed, len(allowed) // 2), foreign())
@@ -94,10 +112,24 @@ class Tenant:
             if shape.fields or shape.body:
                 await self._ask([each.command(shape, self._rng.choice((1, 1, 3))) for each in builders])
 
-    async def send_longest_list(self) -> None:
-        """Send one list whose length is at, or just beyond, a stated limit."""
-        items = self._rng.choice([each for each in LIMITS if ITEMS < each <= REQUEST_LOCKS]) + self._rng.randrange(2)
-        await self._ask([Requests(self._rng, LARGE, items).command(self._rng.choice(self._lists))], BURST_PATIENCE_S)
+    async def _send_longest_list(self, shape: Shape, limit: int) -> None:
+        """Send a list whose length is at, or just beyond, a stated limit."""
+        items = limit + (self._rng.random() < 0.2)
+        with self._meter.paused() if shape.code in ATOMIC_LISTS else nullcontext():
+            await self._ask([Requests(self._rng, WIDEST, items).command(shape)], LONG_PATIENCE_S)
+            await trio.sleep(BURST_PATIENCE_S)  # followers apply it later
+
+    async def _use_widest_topic(self, shapes: Sequence[Shape], methods: Mapping[str, Method]) -> None:
+        """Send requests for all queues of the widest topic, until they have cost enough."""
+        requests, until = Requests(self._rng, {**WIDEST, "queueid": -1}), self._meter.total + WIDEST_OPERATIONS
+        kinds: list[Shape | str] = [*shapes, *methods]
+        for each in self._rng.sample(kinds, len(kinds)):
+            if isinstance(each, Shape):
+                await self._ask([requests.command(each)], LONG_PATIENCE_S)
+            else:
+                await self._call(each, [requests.message(methods[each].request)])
+            if self._meter.total > until:
+                break
 
     def _requests(self, items: int = 1) -> Requests:
         return Requests(self._rng, self._known, items)

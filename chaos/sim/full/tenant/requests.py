@@ -21,7 +21,7 @@ from quorate.remoting.fast_headers import SendHeader, ShortSendHeader
 from quorate.remoting.message_codec import encode_batch_item
 
 ITEMS: Final = 512
-"""The length of a long list, and the number of queues in the tenant's large topic."""
+"""The length of the lists that fill a table, and the number of queues in the tenant's large topic."""
 TEXTS: Final = ("", " ", GROUP, "*", "a > 1", "||", "\x00\x01\x02", "é" * 200, "%RETRY%x", "%DLQ%", "9" * 5000)
 NUMBERS: Final = (0, 1, -1, 5, 32, 2**31 - 1, -(2**31))
 LONG_NUMBERS: Final = (*NUMBERS, 2**63 - 1, -(2**63), 2**40)
@@ -72,7 +72,7 @@ class Requests:
         rng = self._rng
         if isinstance(usual, bool):
             return not usual
-        if name.endswith("QueueNums"):  # with many more queues, a single request overfills a pass
+        if name.endswith("QueueNums"):  # adding many more queues to a topic with subscribers overfills a pass
             return rng.choice((*LONG_NUMBERS, ITEMS, _limits.TOPIC_QUEUES + 1))
         if isinstance(usual, int):
             return rng.choice(LONG_NUMBERS) if rng.random() < 0.7 else rng.choice(LIMITS) + rng.randrange(2)

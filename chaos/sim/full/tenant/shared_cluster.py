@@ -106,8 +106,6 @@ class TenantSystem(ClusterSystem):
             with meter.running():
                 await tenant.run(shapes, front.handlers.methods, self._foreign)
                 await trio.sleep(AFTERMATH_S)
-            if tenant.has_longest_list:
-                await tenant.send_longest_list()
             await trio.sleep(ABANDONED_S)
             with meter.running():
                 await tenant.send_odd([each for each in shapes if each.is_deletion], self._foreign())
