@@ -412,6 +412,7 @@ class Network:
         self.latency = 0.0005
         self.jitter = 0.0
         self.short_reads = 0.05
+        self.windows: Sequence[int] = WINDOW_BYTES
         self.short_writes = 0.02
         self.hosts: dict[str, Machine] = {}
         self.listeners: dict[tuple[str, int], SimListener] = {}
@@ -494,7 +495,7 @@ class Network:
         here = process.machine.host
         port = self._ports[here] = self._ports.get(here, 40_000) + 1
         local, peer = (here, port), (host, listener.address[1])
-        window = self._rng.choice(WINDOW_BYTES)
+        window = self._rng.choice(self.windows)
         out, back = Pipe(self, self.link(here, host), window), Pipe(self, self.link(host, here), window)
         near = SimStream(process, self, local, peer, out, f"{host}:{peer[1]}>{here}:{port}")
         far = SimStream(listener.process, self, peer, local, back, f"{here}:{port}>{host}:{peer[1]}")

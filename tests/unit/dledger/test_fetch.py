@@ -206,6 +206,19 @@ async def test_heartbeats_wait_for_one_piece_of_bulk_at_most(tmp_path: Path) -> 
         nursery.cancel_scope.cancel()
 
 
+async def test_a_backlog_of_raft_messages_does_not_starve_a_forwarded_response(nursery: trio.Nursery) -> None:
+    stream = Narrow()
+    link = Link("n1", stream, MessageReader(MESSAGE_BYTES_MAX), 0.0)  # type: ignore[arg-type]
+    for _ in range(10):
+        link.send(AppendReply(1, 2, True, 3, 3))
+    link.send_app(b"response")
+    nursery.start_soon(link.write_queued)
+    for _ in range(3):
+        stream.room.release()
+    await wait_until(lambda: len(stream.sent) == 3, what="three messages")
+    assert stream.sent[2].endswith(b"response")
+
+
 def test_queries_and_answers_are_read_back_or_refused() -> None:
     (received,) = MessageReader(MESSAGE_BYTES_MAX).feed(b"".join(encode_fetch(Fetch(7, FetchKind.ENTRIES, 1, 9, 5))))  # type: ignore[arg-type]
     assert received.kind == KIND_FETCH and decode_fetch(received) == Fetch(7, FetchKind.ENTRIES, 1, 9, 5)

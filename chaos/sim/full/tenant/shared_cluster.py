@@ -14,7 +14,7 @@ from chaos.sim.full.tenant.meter import BROKER, WorkMeter
 from chaos.sim.full.tenant.program import KEYS, SECRET_KEY, Tenant
 from chaos.sim.full.tenant.shapes import shapes_of
 from chaos.sim.full.world import World, until
-from chaos.sim.machines.network import SimNet
+from chaos.sim.machines.network import WINDOW_BYTES, SimNet
 from chaos.sim.machines.process import Process
 from chaos.workloads.grpc_client import GrpcClient
 from chaos.workloads.neighbour import GROUPS, SECRET, TOPIC
@@ -78,6 +78,8 @@ class TenantSystem(ClusterSystem):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         world.add_machine(OWN)
+        # Any machine's work delays all acknowledgements here, which would turn a small window into a very slow link.
+        world.network.windows = WINDOW_BYTES[-1:]
         world.credentials = Credentials(access_key="neighbour", secret_key=SECRET_KEY)
         self._has_ended = trio.Event()
 
