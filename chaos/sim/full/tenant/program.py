@@ -34,7 +34,7 @@ BURST_PATIENCE_S: Final = 1.0
 LONG_PATIENCE_S: Final = 10.0
 BURST_MAX: Final = 2_000
 FILLED_GROUPS: Final = 8
-STRAINS: Final = {"full table": 3, "burst": 3, "burst of calls": 2, "longest list": 0.8, "widest topic": 0.2}
+STRAINS: Final = {"full table": 3, "burst": 3, "burst of calls": 2, "longest list": 1}
 """The weights of the costly activities. A seed has only one, so that many seeds can be run."""
 LARGE: Final = {"topic|topiclist|(consumer)?group|groupname": f"{OWN}-large", "(read|write)queuenums": ITEMS}
 """A second topic and group, whose many queues fill tables and make reports long."""
@@ -42,7 +42,6 @@ WIDEST: Final = {
     "topic(list|name)?|(consumer|src)?group|groupname": f"{OWN}-widest",
     "(read|write)queuenums": TOPIC_QUEUES,
 }
-WIDEST_OPERATIONS: Final = 20_000_000
 ATOMIC_LISTS: Final = (
     RequestCode.SEND_BATCH_MESSAGE,
     RequestCode.UPDATE_AND_CREATE_TOPIC_LIST,
@@ -99,8 +98,6 @@ class Tenant:
                 await self._burst_of_calls(*strains.choice(list(methods.items())))
             case "longest list":
                 await self._send_longest_list(strains.choice(self._lists), strains.choice(LIST_LIMITS))
-            case "widest topic":
-                await self._use_widest_topic(allowed, methods)
         for known in foreign():
             await self._ask([Requests(rng, known).command(shape) for shape in allowed], BURST_PATIENCE_S)
         await self.send_odd(rng.sample(allowed, len(allowed) // 2), foreign())
@@ -118,18 +115,6 @@ class Tenant:
         with self._meter.paused() if shape.code in ATOMIC_LISTS else nullcontext():
             await self._ask([Requests(self._rng, WIDEST, items).command(shape)], LONG_PATIENCE_S)
             await trio.sleep(BURST_PATIENCE_S)  # followers apply it later
-
-    async def _use_widest_topic(self, shapes: Sequence[Shape], methods: Mapping[str, Method]) -> None:
-        """Send requests for all queues of the widest topic, until they have cost enough."""
-        requests, until = Requests(self._rng, {**WIDEST, "queueid": -1}), self._meter.total + WIDEST_OPERATIONS
-        kinds: list[Shape | str] = [*shapes, *methods]
-        for each in self._rng.sample(kinds, len(kinds)):
-            if isinstance(each, Shape):
-                await self._ask([requests.command(each)], LONG_PATIENCE_S)
-            else:
-                await self._call(each, [requests.message(methods[each].request)])
-            if self._meter.total > until:
-                break
 
     def _requests(self, items: int = 1) -> Requests:
         return Requests(self._rng, self._known, items)
