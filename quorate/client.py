@@ -467,7 +467,7 @@ class Client:
         with trio.CancelScope(shield=True):  # in the client's nursery, because a running loop can outlast the block
             await self._nursery.start(subscription.run_until_left, partial(self.inboxes.pop, inbox.group))
         async with background_nursery() as nursery:
-            nursery.start_soon(subscription.wait_ended)
+            nursery.start_soon(subscription.wait_failed)
             try:
                 await subscription.member.wait_ready()
                 try:

@@ -295,9 +295,8 @@ async def query_offset_and_reset(
         accept=(ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND),
         timeout=timeout,
     )
-    if response.code != ResponseCode.SUCCESS or "offset" not in response.ext:
-        return None, 0
-    return int(response.ext["offset"]), optional(response.ext, "resetId", int, 0)
+    is_found = response.code == ResponseCode.SUCCESS and "offset" in response.ext
+    return int(response.ext["offset"]) if is_found else None, optional(response.ext, "resetId", int, 0)
 
 
 async def update_offset(

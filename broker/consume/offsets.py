@@ -212,9 +212,10 @@ class OffsetService:
         """Return whether a request is from before the queue's latest reset. Stock clients send no id."""
         if reset_id is None:
             return False
-        latest = self._state.tables.reset_ids.rows.get(key, reset_id)
+        ids = self._state.tables.reset_ids
+        latest = ids.latest(key)
         # A higher id is from before a deletion or a restore, unless this node lags.
-        return reset_id != latest if self._state.raft.is_ready_leader else reset_id < latest
+        return reset_id != latest if self._state.raft.is_ready_leader and key in ids.rows else reset_id < latest
 
     def evict(self) -> None:
         """Forget the groups' latest pull offsets if they are too many. Call this periodically."""

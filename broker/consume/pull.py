@@ -251,8 +251,11 @@ class PullService:
         """If the pull is from before a reset, respond with the group's offset and the reset's id, and return True."""
         if not self._offsets.has_missed_reset(key, pull.request.reset_id):
             return False
-        stored, latest = self._state.offsets.query(*key), self._state.tables.reset_ids.rows[key]
-        offsets = pull.request.offset if stored is None else stored, *self._queues.offsets_of(*key[1:])
+        stored, latest = self._state.offsets.query(*key), self._state.tables.reset_ids.latest(key)
+        (low, high), recreated = self._queues.offsets_of(*key[1:]), self._offsets.recreated
+        offsets = low if stored is None else stored, low, high
+        if self._raft.is_ready_leader and recreated.is_lost(*key, pull.caller):  # or it would be moved twice
+            recreated.move(*key, pull.caller, low)
         self._leader_checks.make_due(key)  # or the leader would repeat the reset after some messages
         pull.done(PullResult(PullStatus.MOVED, "OFFSET_RESET", *offsets, reset_id=latest))
         return True

@@ -12,7 +12,8 @@ A consumer group is assumed to have an old offset in these cases:
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
 
-The first two cases are tracked in the Raft log, and the third only in memory.
+The first two cases are tracked in the Raft log, and the third only in memory. They take a group's word for all of its
+members, so a consumer that sends the id of its latest reset is also checked by that (`broker.state.resets.ResetIds`).
 
 A follower that is cut off from the leader does not learn of the deletion. A consumer that reaches only that follower
 gets the old messages, and may later skip the same number of new messages.

@@ -38,7 +38,14 @@ class WindowService:
         return row.writer if row and row.writer.startswith(prefix) else prefix + self._state.env.ids.salt(4).hex()
 
     def open(
-        self, caller: Caller, key: QueueKey, client_id: str, writer: str, start: int, done: Callback[Window]
+        self,
+        caller: Caller,
+        key: QueueKey,
+        client_id: str,
+        writer: str,
+        start: int,
+        done: Callback[Window],
+        reset_id: int | None = None,
     ) -> None:
         """Make `writer` the one that may commit a queue's window. A group without an offset begins at `start`."""
         state = self._state
@@ -50,7 +57,7 @@ class WindowService:
             return
         row = self._table.committed(key)
         if row is None:
-            window = Window(self._start(caller, key, start))
+            window = Window(self._start(caller, key, 0 if self._offsets.has_missed_reset(key, reset_id) else start))
         else:
             passed_ms = int(1000 * (state.env.clock.monotonic() - row.at))
             retries = [(offset, times, max(0, wait_ms - passed_ms)) for offset, times, wait_ms in row.window.retries]

@@ -128,12 +128,13 @@ class ConsumerProcessor:
         if optional(ext, "isPrefix", bool, False):
             writer = self._windows.complete_writer(_queue_of(request), writer)
         opening = require(ext, "clientID", str), writer, require(ext, "startOffset", int)
-        fence = {"writer": writer, "resetId": self._reset_ids.rows.get(_queue_of(request), 0)}
+        fence = {"writer": writer, "resetId": self._reset_ids.latest(_queue_of(request))}
 
         def encode(window: Window) -> bytes:
             return encode_response(request, ResponseCode.SUCCESS, fence, msgspec.json.encode(window))
 
-        self._windows.open(conn, _queue_of(request), *opening, respond_with(self._loop, request, conn, encode, {}))
+        reset_id, done = optional(ext, "resetId", int, None), respond_with(self._loop, request, conn, encode, {})
+        self._windows.open(conn, _queue_of(request), *opening, done, reset_id)
 
     def commit_window(self, request: Command, conn: Client) -> None:
         """Handle COMMIT_WINDOW."""

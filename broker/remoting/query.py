@@ -18,7 +18,7 @@ from broker.remoting.responses import (
     respond_with,
     start_job,
 )
-from broker.remoting.stale_offsets import offset_response, respond_with_stale_offset
+from broker.remoting.stale_offsets import offset_response, reset_fields, respond_with_stale_offset
 from broker.service import ErrorCode, Failure
 from broker.storage.records import UNIT, decode_record, store_timestamp_of
 from broker.storage.store_times import LOWER, earliest_store_time
@@ -223,7 +223,8 @@ class QueryProcessor:
                 response = offset_response(self._broker.state, request, (group, topic, queue_id), result)
                 respond_later(self._broker.loop, request, conn, response)
             elif result.code is ErrorCode.OFFSET_NOT_FOUND:
-                respond_later(self._broker.loop, request, conn, failure_response(request, result, {}))
+                fields = reset_fields(self._broker.state, (group, topic, queue_id))
+                respond_later(self._broker.loop, request, conn, failure_response(request, result, fields))
             else:
                 respond_with_stale_offset(self._broker, request, conn)
 

@@ -42,9 +42,11 @@ def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
 
 def offset_response(state: BrokerState, request: Command, key: tuple[str, str, int], offset: int) -> bytes:
     """Build a response with a consumer offset, and the id of its latest reset if it had one."""
-    resets = state.tables.reset_ids.rows
-    fence = {"resetId": resets[key]} if key in resets else {}
-    return encode_response(request, ResponseCode.SUCCESS, {"offset": offset, **fence})
+    return encode_response(request, ResponseCode.SUCCESS, {"offset": offset, **reset_fields(state, key)})
+
+
+def reset_fields(state: BrokerState, key: tuple[str, str, int]) -> dict[str, int]:
+    return {"resetId": latest} if (latest := state.tables.reset_ids.latest(key)) else {}
 
 
 def respond_with_stale_offset(broker: BrokerContext, request: Command, conn: Client) -> None:

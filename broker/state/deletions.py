@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE
+from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
 from broker.state.holds import has_hold
@@ -168,6 +168,8 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
 
 def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:
     existing = [topic for topic in dict.fromkeys(topics) if state.topics.get_pending(topic) is not None]
+    if not state.raft.older_members(UNSEEN_RESETS_SINCE):
+        ops += [("topic_reset", topic) for topic in existing]
     ops += [("topic_del", topic) for topic in existing]
     if existing and not state.raft.older_members(FENCES_SINCE):
         try:

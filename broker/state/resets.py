@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from broker.state.offsets import FORMER_MAX
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_leases import Owner
 from broker.state.table import LazyRows, Operation
@@ -59,19 +60,40 @@ class ResetIds(_ByQueue):
 
     rows: dict[QueueKey, int]
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.deleted: dict[str, int] = {}
+        """The ids of the latest deletions of topics, oldest first. A deletion resets all offsets in its topic."""
+
+    def latest(self, key: QueueKey) -> int:
+        return self.rows.get(key) or self.deleted.get(key[1], 0)
+
     def operations(self) -> dict[str, Operation]:
+        """["topic_reset", topic, time] precedes a "topic_del"."""
         deletions = {name: each for name, each in super().operations().items() if name in ("topic_del", "group_del")}
-        return deletions | {"resets_unseen": Operation(apply=self._advance, has_timestamp=True)}
+        return deletions | {
+            "resets_unseen": Operation(apply=self._advance, has_timestamp=True),
+            "topic_reset": Operation(apply=self._advance_topic, has_timestamp=True),
+        }
 
     def _advance(self, _term: int, queues: list[list[Any]], wall_ms: int) -> None:
         # The time keeps an id from recurring after a deletion or a restore.
-        self.rows |= {key: max(self.rows.get(key, 0) + 1, wall_ms) for key in map(tuple, queues)}
+        self.rows |= {key: max(self.latest(key) + 1, wall_ms) for key in map(tuple, queues)}
+
+    def _advance_topic(self, _term: int, topic: str, wall_ms: int) -> None:
+        former = [self.deleted.pop(topic, 0), *(each for key, each in self.rows.items() if key[1] == topic)]
+        self.deleted[topic] = max(max(former) + 1, wall_ms)
+        if len(self.deleted) > FORMER_MAX:
+            del self.deleted[next(iter(self.deleted))]
 
     def snapshot(self) -> LazyRows:
-        return LazyRows.of(self.rows, lambda key, reset_id: [*key, reset_id])
+        deleted = {("", topic, age): reset_id for age, (topic, reset_id) in enumerate(self.deleted.items())}
+        return LazyRows.of(self.rows | deleted, lambda key, reset_id: [*key, reset_id])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self.rows = {(row[0], row[1], row[2]): row[3] for row in snapshot or ()}
+        rows = sorted(snapshot or (), key=lambda row: 0 if row[0] else row[2])
+        self.rows = {(row[0], row[1], row[2]): row[3] for row in rows if row[0]}
+        self.deleted = {row[1]: row[3] for row in rows if not row[0]}
 
 
 class InterruptedPops(_ByQueue):

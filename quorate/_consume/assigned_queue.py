@@ -63,7 +63,7 @@ class AssignedQueue(MessageSource):
         self.is_draining = False
         self.writer: str | None = None
         """The name under which the window is open. The broker ignores its commits once that has changed."""
-        self.reset_id = None if by_key else 0
+        self.reset_id: int | None = 0
         """Sent with pulls and commits, so that none undoes a later reset. It comes with the stored progress."""
         self.busy_key: Hashable = None
         self._by_key = by_key

@@ -80,7 +80,8 @@ class KeyedMember(PullMember):
     async def _open(self, state: AssignedQueue, timeout: float) -> OpenWindow | int | None:
         writer = self._client.env.ids.salt(12).hex()
         fields = {"writer": writer, "clientID": self._client.client_id, "startOffset": state.progress.committed}
-        response = await self._call(RequestCode.OPEN_WINDOW, state.queue, {**fields, "isPrefix": True}, b"", timeout)
+        fields |= {"isPrefix": True, "resetId": state.reset_id}
+        response = await self._call(RequestCode.OPEN_WINDOW, state.queue, fields, b"", timeout)
         if response.code != ResponseCode.SUCCESS:
             self._warn_offsets_only(state.queue, "they are Apache's, or older than Quorate 0.6.0")
             return await super()._open(state, timeout)

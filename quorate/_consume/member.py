@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import trio
@@ -111,6 +111,8 @@ class Member(ABC):
         self._missing_topics: dict[str, float] = {}
         """When each topic was first found to have no route, or infinity once the warning has been logged."""
         self.has_unregistered = False
+        self.on_error: Callable[[Exception], None] | None = None
+        """Takes the exception of a rebalance, such as a strategy's. The member then keeps its locks until it leaves."""
         self.expects_order_keys = False
         """Whether the next pulled message without an `order_key` causes a warning."""
         self.joined = trio.Event()
@@ -149,7 +151,13 @@ class Member(ABC):
         while True:
             await self._rebalance_wanted.wait()
             self._rebalance_wanted = trio.Event()
-            balanced = await self._rebalance()
+            try:
+                balanced = await self._rebalance()
+            except Exception as error:
+                if self.on_error is None:
+                    raise
+                self.on_error(error)
+                await trio.sleep_forever()
             if balanced:
                 self.joined.set()
                 self.assigned.set()

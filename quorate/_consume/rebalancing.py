@@ -275,7 +275,7 @@ class PullMember(Member):
                     if (puller := self._assignments.get(queue)) is None:
                         start, reset_id = await self._start_offset(queue)
                         state = AssignedQueue(self._dispatcher, queue, start, granted_until[queue], by_key=self._by_key)
-                        state.reset_id = None if self._by_key else reset_id
+                        state.reset_id = reset_id
                         puller = opened[queue] = self._new_puller(state)
                     await self._synchronize(puller, 5.0, is_commit_due=False)
             except (RequestRefused, Unavailable) as error:

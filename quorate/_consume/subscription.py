@@ -76,6 +76,7 @@ class Subscription:
         self.exit_at = math.inf
         self._serving, self._ended = trio.CancelScope(), trio.Event()
         self._errors: list[Exception] = []
+        self._has_failed = trio.Event()
         self.kept: dict[Ticket, tuple[object, Callable[[Any], bool]]] = {}
         """The messages that a cancelled task has taken out of an ordered loop, with that task and a test of its end."""
         self.failed = 0
@@ -295,15 +296,25 @@ class Subscription:
                 self._nursery = None
 
     async def run_until_left(self, on_end: Callable[[], object], task_status: Any) -> None:
-        """Like `run`, but end once the member has left, and leave an error to `wait_ended`."""
+        """Like `run`, but end once the member has left, and leave an error to `wait_failed` or `wait_ended`."""
+        self.member.on_error = self._fail
         try:
             with self._serving:
                 await self.run(task_status)
         except Exception as error:
-            self._errors.append(error)
+            self._fail(error)
         finally:
             on_end()
             self._ended.set()
+
+    def _fail(self, error: Exception) -> None:
+        self._errors.append(error)
+        self._has_failed.set()
+
+    async def wait_failed(self) -> None:
+        await self._has_failed.wait()
+        if self._errors:
+            raise self._errors.pop()
 
     async def wait_ended(self) -> None:
         await self._ended.wait()

@@ -16,6 +16,7 @@ WIDE_ON_PURPOSE = {
     "_call_readers": "raises it in the task whose reader has failed",
     "_call_selector": "calls the user's code, and tells whoever waits for the message",
     "_in_context": "throws it into the coroutine that it runs",
+    "_rebalance_forever": "calls the user's strategy, and raises it in the task of the `subscribe` block",
     "_run_program": "raises it later, outside the simulation",
     "_send_part": "tells whoever waits for the messages",
     "admit": "calls the user's code, and raises it later, where the message is handled",

@@ -110,6 +110,7 @@ async def play(folder: Path) -> Node:
     node.settle()
     state.proposer.propose_ops([("delay", 2, 2), ("offsets", [["G1", "Kept", 0, 3]])], ignore_result)
     log("resets_unseen", [["G1", "Kept", 0], ["G1", "Kept", 1]])
+    log("topic_reset", "Gone")
     log("resets_seen", [["G1", "Kept", 1]])
     node.settle()
     await state.checkpoint()

@@ -988,3 +988,28 @@ async def test_a_closing_client_keeps_the_queue_of_a_running_loop(tmp_path, mode
         async with worker(namesrv, seen.handle, PULL | mode):
             await wait_until(lambda: seen.count == 3, limit=120, every=0.1)
     seen.check(3)
+
+
+@pytest.mark.parametrize("mode", [{"order_by": "key"}, {"orderly": True}], ids=["by key", "orderly"])
+async def test_a_failing_strategy_gives_away_no_queue_whose_call_is_running(tmp_path, mode):
+    seen = Seen()
+
+    async def handle(message):
+        with trio.CancelScope(shield=True):  # like a thread
+            await seen.handle(message, 70)
+
+    async def fail_beside_another():
+        with pytest.raises(ExceptionGroup) as raised:
+            async with worker(
+                namesrv, handle, PULL | mode | {"strategy": lambda _, queues, ids: {1: queues}[len(ids)]}
+            ):
+                await trio.sleep_forever()
+        assert raised.group_contains(KeyError)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 2)
+        nursery.start_soon(fail_beside_another)
+        await wait_until(lambda: seen.calls)
+        async with worker(namesrv, seen.handle, PULL | mode | {"strategy": lambda _, queues, _ids: queues}):
+            await wait_until(lambda: seen.count == 2, limit=100)
+    seen.check(2)

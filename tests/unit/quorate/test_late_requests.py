@@ -10,7 +10,8 @@ import quorate
 from quorate._consume.keyed_member import KeyedMember
 from quorate._consume.queue_puller import QueuePuller
 from quorate.errors import Unavailable
-from quorate.pull import update_offset
+from quorate.pull import pull_from, update_offset
+from quorate.remoting.errors import RequestTimeout
 from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -366,3 +367,51 @@ async def test_a_lagging_follower_sends_no_new_member_to_the_offset_before_a_res
             patch.setattr(QueuePuller, "_address", lambda _: cluster.address(follower))
             async with mq.subscribe("events", **ORDERLY) as inbox:
                 assert (await inbox.receive(timeout=10)).body == b"a0"
+
+
+@pytest.mark.parametrize("event", ["a tool queries", "a member joins", "a response is lost", "a commit is late"])
+@pytest.mark.parametrize("mode", [BY_KEY, ORDERLY, PLAIN], ids=["by key", "orderly", "plain"])
+async def test_an_offset_of_a_deleted_topic_skips_nothing_in_its_successor(tmp_path, monkeypatch, mode, event):
+    async def lose_redirect(*arguments, **options):
+        if (result := await pull_from(*arguments, **options)).status != "OFFSET_ILLEGAL":
+            return result
+        monkeypatch.setattr("quorate._consume.queue_puller.pull_from", pull_from)
+        raise RequestTimeout("no response")
+
+    if event == "a response is lost":
+        monkeypatch.setattr("quorate._consume.queue_puller.pull_from", lose_redirect)
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 5)
+        link, bodies = Link(client), []
+        async with client.subscribe("events", **mode) as inbox:
+            for _ in range(5):
+                (await inbox.receive()).ack()
+            if event != "a commit is late":
+                await inbox.persist_now()
+            (link.pause if event in ("a response is lost", "a commit is late") else link.kill)()
+            await mq.admin.delete_topic("events")
+            await trio.sleep(6 if event == "a commit is late" else 1)
+            await send_events(mq, "b", 8)
+            if event == "a tool queries":
+                await mq.pull_consumer("g").query(quorate.MessageQueue("events", "broker-a", 0))
+            elif event != "a response is lost":
+                async with quorate.connect(namesrv) as other, other.subscribe("events", **mode) as second:
+                    await second.assigned.wait()
+                    Link(other).kill()
+            link.resume()
+            while message := await inbox.receive(timeout=70):
+                bodies.append(message.body)
+                message.ack()
+    assert list(dict.fromkeys(bodies)) == [b"b%d" % number for number in range(8)]
+
+
+@pytest.mark.parametrize("mode", [BY_KEY, PLAIN, PLAIN | {"broadcast": True}], ids=["by key", "plain", "broadcast"])
+async def test_a_new_member_begins_at_its_start_in_a_recreated_topic(tmp_path, mode):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        await mq.admin.delete_topic("events")
+        await send_events(mq, "b", 3)
+        async with quorate.connect(namesrv) as client, client.subscribe("events", **mode | {"start": "last"}) as inbox:
+            await inbox.assigned.wait()
+            await send_events(mq, "b", 1, first=3)
+            assert (await inbox.receive(timeout=10)).body == b"b3"
