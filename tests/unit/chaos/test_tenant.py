@@ -19,6 +19,7 @@ async def test_the_tenant_finds_the_required_fields_and_the_body_of_every_reques
     async with secured(tmp_path) as rig:
         for shape in shapes_of(rig.cluster.nodes[rig.leader].router.routes):
             command = requests.command(shape)
+            assert command.body or "BATCH" not in shape.code.name
             remark = (await rig.ask("other", Request(command.code, command.ext, command.body))).remark or ""
             assert "> is null" not in remark and "body" not in remark, shape
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import cache
-from inspect import getsource, isfunction
+from inspect import getsource, isfunction, unwrap
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
@@ -54,7 +54,7 @@ def _reached(pending: list[Any], processor: object) -> Iterator[Any]:
     """Yield the `pending` functions, and all functions of the protocol front that they name."""
     seen = set()
     while pending:
-        function = pending.pop()
+        function = unwrap(pending.pop())
         function = getattr(function, "__func__", getattr(function, "func", function))
         if isfunction(function) and function.__module__.startswith("broker.remoting") and function not in seen:
             seen.add(function)
