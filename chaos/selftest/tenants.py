@@ -54,5 +54,5 @@ INJECTED = (
     InjectedBug(redeliveries_fail_together, 0, "deadlines: the redelivery", CARELESS),
     InjectedBug(report_shows_denied_keys, 0, "reads a denied topic", CARELESS),
     InjectedBug(bursts_served_at_once, 12, "operations in one pass", CARELESS),
-    InjectedBug(empty_locks_scan, 64, "release_expired", CARELESS),
+    InjectedBug(empty_locks_scan, 87, "release_expired", CARELESS),
 )
