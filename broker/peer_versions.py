@@ -47,7 +47,7 @@ WINDOWS_SINCE: Final = 7  # the table of windows, and queue locks with an owner
 # Release 0.7.0
 RAFT_GROUPS_SINCE: Final = 8  # the table of the cluster's other Raft groups
 TASK_READERS_SINCE: Final = 8  # the table of which tasks each group of a work queue receives
-PURGED_BEFORE_SINCE: Final = 8  # the table of the times before which work queues were purged
+PURGED_BEFORE_SINCE: Final = 8  # the table of the times before which topics were purged
 KEEP_NEEDED_SINCE: Final = 8  # the `keep_needed` operation
 UNSEEN_RESETS_SINCE: Final = 8  # the table of the offset resets that no consumer has seen
 GONE_OWNERS_SINCE: Final = 8  # the mark on a queue lock whose owner has gone

@@ -87,7 +87,7 @@ class PopReviver:
             await trio.lowlevel.checkpoint()  # there may be many after a restart
             redeliveries: list[_Redelivery] = []
             gone: list[tuple[BatchKey, int]] = []
-            nbytes = 0
+            nbytes, leadership = 0, (self._state.term, self._state.runs)
             for key in keys:
                 self._table.reschedule(key, now + RETRY_AFTER_S)
                 if now < self._paused_until:
@@ -110,7 +110,8 @@ class PopReviver:
                         nbytes += size
             if redeliveries:
                 self._log(redeliveries)
-            if gone:
+            # A change of leader during a read may have discarded an uncommitted deletion.
+            if gone and (self._state.term, self._state.runs) == leadership:
                 self._batcher.log((), gone, ignore_result)
 
     def _redelivery_of(self, key: BatchKey, bit: int, data: bytes) -> _Redelivery | None:

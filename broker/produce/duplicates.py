@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.produce.due_times import recall_handle_of, timer_property
 from broker.produce.request import IncomingSend, RestartSend, SendResult
-from broker.service import Failure
+from broker.service import BUSY, NOT_LEADER, Failure
 from broker.state.topics import HALF_TOPIC
 from broker.storage.dedup import WAITING, destination_of
 from broker.storage.records import Record, find_property, int_or_zero, properties_dict
@@ -206,8 +206,10 @@ class Duplicates:
             return True
         if original.topic == _HALF and state.transactions.is_open(original.queue_offset):
             return False  # a purge spares it
-        # A work queue also hides the tasks that are finished, and a system topic the messages that are delivered.
         is_purged = state.tables.purged_before.is_fenced(topic, b"", original.store_timestamp)
+        if original.topic == _HALF and is_purged:
+            return True  # the time of its commit is unknown
+        # A work queue also hides the tasks that are finished, and a system topic the messages that are delivered.
         may_be_finished = topic != original.topic or (state.holds.is_work_queue(topic.decode()) and not is_purged)
         is_removed = state.is_hidden(original) and not may_be_finished
         return is_removed or state.tables.purges.is_fenced(topic, b"", position)
@@ -239,7 +241,17 @@ class Duplicates:
         positions = [record.physical_offset for record in records]
         unique = keys[0][0].decode() if not request.is_batch else ""
         handle = self._recall_handle_of(first)
-        send.done(SendResult(first.store_host, positions, queue_id, first.queue_offset, unique, handle))
+        result = SendResult(first.store_host, positions, queue_id, first.queue_offset, unique, handle)
+        raft = self._state.raft
+
+        def confirmed(problem: str | None) -> None:
+            send.done(result if problem is None else BUSY if raft.is_ready_leader else NOT_LEADER)
+            raft.schedule_iteration()
+
+        if request.has_chosen_id:  # a newer leader may have discarded the first message
+            raft.read_index(raft.before_transfer(confirmed))
+        else:
+            send.done(result)
 
     def _recall_handle_of(self, original: Record) -> str:
         """Rebuild the handle with which the producer can recall (cancel) the stored timer message `original`.

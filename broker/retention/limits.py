@@ -487,12 +487,10 @@ class TopicRetention:
             done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
         else:
             floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}
-            # A repeated send must tell a purged task from a finished one, and the floors do not.
+            # A repeated send must know whether a task or a transaction was purged, which the floors do not show.
             state, before_ms = self._state, min(before_ms, self._state.staging.last_store_ms + 1)
             is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
-            is_logged = (
-                is_new and state.holds.is_work_queue(topic) and not state.raft.older_members(PURGED_BEFORE_SINCE)
-            )
+            is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
             self._log_purge(topic, floors, [("topic_purge_before", topic, before_ms)] if is_logged else [], done)
 
     def _purge_all(self, topic: str, done: Callback[int]) -> None:

@@ -6,7 +6,7 @@ may be deleted and recreated meanwhile. A message stored before the fence is the
 A fence is logged as a separate operation, so that `topic_del` entries in older logs replay unchanged.
 
 A second such table records purges. They drop the same messages, except for the half messages of open transactions.
-A third has store times instead of positions: those before which work queues were purged.
+A third has store times instead of positions: those before which topics were purged.
 """
 
 from __future__ import annotations

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import Any
 
+import pytest
 import trio
 
 import quorate
@@ -14,7 +16,8 @@ from quorate._consume.pop import pop
 from quorate.pull import subscription_of
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import encode_command
-from tests.support.broker.node_rig import Cluster
+from quorate.remoting.message import PROPERTY_CHOSEN_ID
+from tests.support.broker.node_rig import Cluster, send_ext
 from tests.support.env import wait_until
 
 HELD = {"hold.unread": True}
@@ -142,6 +145,52 @@ async def uncommitted(mq, cluster, code, fields, body=b"", *, is_lost):
     await cluster.nodes[await cluster.leader()].registration.routed.wait()
     if is_lost:
         await cluster.start(leader)
+
+
+@contextmanager
+def isolated(cluster, name):
+    """Cut a member off as a firewall does that refuses connections. The others then elect a leader at once."""
+
+    def send_unless_cut(origin, send, peer, message):
+        if name not in (origin, peer):
+            send(peer, message)
+
+    async def dial_unless_cut(dial, *address, **options):
+        if address == cluster.configs[name].group.peers[name]:
+            raise ConnectionRefusedError
+        return await dial(*address, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster.env.net, "dial", partial(dial_unless_cut, cluster.env.net.dial))
+        for origin, node in cluster.nodes.items():
+            peers = node.group._driver.peers
+            patch.setattr(peers, "send", partial(send_unless_cut, origin, peers.send))
+            peers.disconnect(name, "partitioned")
+        yield
+
+
+async def successor_of(cluster, name):
+    """Wait until another member leads, and return its name."""
+    others = {each: node.group for each, node in cluster.nodes.items() if each != name}
+    await wait_until(lambda: any(group.is_ready_leader for group in others.values()))
+    return next(each for each, group in others.items() if group.is_ready_leader)
+
+
+async def repeat_at_deposed_leader(mq, cluster, change, body):
+    """Send a job with a chosen id, let a new leader discard it, and repeat it, first at the unaware former leader."""
+    old, fields = await cluster.leader(), send_ext(topic="jobs")
+    fields["i"] = f"UNIQ_KEY\x01{body}\x02{PROPERTY_CHOSEN_ID}\x01true\x02"
+    send = RequestCode.SEND_MESSAGE_V2, fields, body.encode()
+    await mq.admin.call(cluster.address(old), *send)
+    with isolated(cluster, old):
+        new = cluster.address(await successor_of(cluster, old))
+        await mq.admin.call(new, *DISCARDING[change])
+        assert cluster.nodes[old].group.is_ready_leader
+        try:
+            await mq.admin.call(cluster.address(old), *send)
+        except quorate.QuorateError:
+            await mq.admin.call(new, *send)
+    await wait_until(lambda: not cluster.nodes[old].group.is_ready_leader)
 
 
 async def expired(mq):

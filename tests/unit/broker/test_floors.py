@@ -274,3 +274,18 @@ async def test_a_retry_that_only_another_group_has_read_is_not_finished(tmp_path
         await fill_segments(cluster.nodes["n0"])
         await trio.sleep(2 * SCAN_INTERVAL_S)
         assert await finish_all(mq, "g", pop=True) == [b"failed"]
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+@pytest.mark.parametrize("is_retry", [True, False])
+async def test_a_fetched_message_that_fails_after_a_whole_purge_is_not_retried(tmp_path, is_whole, is_retry):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await fill(mq, 1)
+        async with mq.subscribe("jobs", group="g", start="first") as inbox:
+            if is_retry:
+                await (await receive(inbox)).nak(1)
+            message = await receive(inbox)
+            await trio.sleep(1)
+            await mq.admin.purge_topic("jobs", before=None if is_whole else now(mq))
+            await message.nak(1)
+            assert (await inbox.receive(timeout=10) is None) == is_whole

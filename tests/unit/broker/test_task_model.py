@@ -20,7 +20,15 @@ from broker.storage.records import decode_record
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import DISCARDING, WORK, abandon, declare, send_retry, uncommitted
+from tests.support.client.jobs import (
+    DISCARDING,
+    WORK,
+    abandon,
+    declare,
+    repeat_at_deposed_leader,
+    send_retry,
+    uncommitted,
+)
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 from tests.support.env import wait_until
 
@@ -82,6 +90,7 @@ def draw(seed):
     ]
     steps = [("create", each, True, 1) for each in groups if rng.random() < 0.7] + [("send", "abca")]
     if LAYOUTS[seed % len(LAYOUTS)][0] > 1:
+        steps.insert(0, ("repeat_purged",))
         steps.append(("fail_during", [*DISCARDING][seed % len(DISCARDING)]))
     steps += [*steps_of(names, rng.randint(10, 30)), ("wait", pick([0, 21]))]
     return [*steps, ("drain", pick([*KINDS]), pick(["all", "new", "old"]))]
@@ -282,6 +291,11 @@ class Model:
                 nursery.start_soon(fail, quorate.MessageQueue("jobs", "broker-a", queue_id))
         for queue, offset in reached.items():
             await consumer.commit(queue, offset)
+
+    async def repeat_purged(self):
+        self.given_up |= self.sent
+        await repeat_at_deposed_leader(self.mq, self.clusters["broker-a"], "purge", task := f"x{len(self.sent)}")
+        self.sent.add(task)
 
     async def together(self, *steps):
         async with trio.open_nursery() as nursery:

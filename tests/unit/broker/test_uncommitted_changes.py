@@ -1,6 +1,7 @@
 """A consumer that meets an operator's uncommitted change neither acts on it nor undoes it."""
 
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 
 import pytest
 import trio
@@ -8,8 +9,18 @@ import trio
 import quorate
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import DISCARDING, WORK, declare, finish_all, uncommitted
+from tests.support.client.jobs import (
+    DISCARDING,
+    WORK,
+    abandon,
+    declare,
+    finish_all,
+    isolated,
+    successor_of,
+    uncommitted,
+)
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
 
@@ -83,3 +94,35 @@ async def test_a_pull_does_not_undo_the_settings_of_a_group_that_is_being_create
         async with uncommitted(mq, cluster, *create, is_lost=False) as leader:
             await mq.pull_consumer("g").pull(QUEUE, 0)
         assert cluster.nodes[leader].state.groups.get_pending("g").retry_max_times == 99
+
+
+@pytest.mark.parametrize("change", ["purge", "delete"])
+async def test_a_slow_redelivery_outlasts_a_removal_that_is_never_committed(tmp_path, change):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 2, WORK, "g")
+        old, may_read, partition = await cluster.leader(), trio.Event(), ExitStack()
+        state = cluster.nodes[old].state
+
+        async def read_slowly(name, read, queues, topic, queue_id, offset):
+            if offset == 1 or name != old:
+                await may_read.wait()
+            return await read(queues, topic, queue_id, offset)
+
+        def propose_alone(*arguments):
+            del state.proposer.propose_ops
+            partition.enter_context(isolated(cluster, old))
+            state.proposer.propose_ops(*arguments)
+
+        assert await abandon(mq, "g", 2, invisible_ms=20_000) == 2
+        await trio.sleep(19.9)
+        state.proposer.propose_ops = propose_alone
+        for name, node in cluster.nodes.items():
+            node.state.reader.read_queued = partial(read_slowly, name, node.state.reader.read_queued)
+        with partition, pytest.raises(quorate.QuorateError):
+            await mq.admin.call(cluster.address(old), *DISCARDING[change])
+        new = await successor_of(cluster, old)
+        await wait_until(lambda: state.raft.leader_id == new and not state.in_flight)
+        assert await cluster.nodes[new].group.transfer_and_wait(old) is None
+        await wait_until(lambda: state.is_ready_leader)
+        may_read.set()
+        assert sorted(await finish_all(mq, "g", pop=True)) == [b"0", b"1"]

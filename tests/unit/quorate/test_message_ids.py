@@ -5,7 +5,7 @@ import trio
 
 import quorate
 from quorate._admin.message_trace import MessageTracer
-from tests.support.client.jobs import WORK, declare, finish_all
+from tests.support.client.jobs import WORK, declare, finish_all, repeat_at_deposed_leader
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
@@ -186,12 +186,24 @@ async def test_a_repeat_after_a_purge_or_a_deletion_is_stored_once(tmp_path, kin
         assert await stored(mq) == [b"event"]
 
 
-async def test_a_repeat_after_a_purge_by_time_is_stored(tmp_path):
+@pytest.mark.parametrize("change", ["purge", "delete"])
+async def test_a_deposed_leader_acknowledges_no_repeat_of_a_discarded_message(tmp_path, change):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        await repeat_at_deposed_leader(mq, cluster, change, "event")
+        assert await stored(mq) == [b"event"]
+
+
+@pytest.mark.parametrize("kind", ["plain", "transaction"])
+@pytest.mark.parametrize("attributes", [{}, WORK], ids=["ordinary", "work queue"])
+async def test_a_repeat_after_a_purge_by_time_is_stored(tmp_path, kind, attributes):
     async with whole_cluster(tmp_path) as (mq, _, _cluster):
-        await send_event(mq, "jobs", "plain")
+        await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+        await send_event(mq, "jobs", kind)
         await trio.sleep(1)
         assert await mq.admin.purge_topic("jobs", before=mq.clock.wall_ms()) == 1
-        await send_event(mq, "jobs", "plain")
+        for _ in range(2):
+            await send_event(mq, "jobs", kind)
         assert await stored(mq) == [b"event"]
 
 
