@@ -30,6 +30,7 @@ from dledger.config import GroupConfig
 from quorate import _limits
 from quorate.remoting.codes import HALF_TOPIC, TIMER_TOPIC
 from quorate.remoting.codes import RequestCode as Code
+from quorate.remoting.message_codec import encode_batch_item
 from quorate.runtime import limits
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.collector import Collector
@@ -49,6 +50,8 @@ ROWS = {
 }
 """The size of each table. Queues and locks have no limit."""
 EXPIRY = "expiry of the polls"
+BATCH_MESSAGES = 21_000
+"""About as many of the smallest messages as a log entry takes."""
 HOUR_MS = 3_600_000
 OWNER = {"clientID": "10.0.0.1@12345#1234567890123", "invisibleTime": HOUR_MS}
 
@@ -130,9 +133,10 @@ def frame(code: int, ext: Mapping[str, object], body: object = b"") -> bytes:
 PING = frame(Code.GET_MAX_OFFSET, {"topic": "empty", "queueId": 0})
 
 
-def create(topic: str, queues: int = 1) -> bytes:
+def create(topic: str, queues: int = 1, **ext: object) -> bytes:
     return frame(
-        Code.UPDATE_AND_CREATE_TOPIC, {"topic": topic, "readQueueNums": queues, "writeQueueNums": queues, "perm": 6}
+        Code.UPDATE_AND_CREATE_TOPIC,
+        {"topic": topic, "readQueueNums": queues, "writeQueueNums": queues, "perm": 6, **ext},
     )
 
 
@@ -291,6 +295,13 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "messages": owned,
     }
     locks, wide = range(min(rows["locks"], _limits.REQUEST_LOCKS)), {"topic": "wide", "group": "late"}
+    batch = encode_batch_item(0, b"x", b"") * BATCH_MESSAGES
+    topics = [{"topicName": f"listed-{each}"} for each in range(_limits.REQUEST_CHANGES)]
+    groups = [{"groupName": f"listed-{each}"} for each in range(_limits.REQUEST_CHANGES)]
+    commit = {"consumerGroup": "keyed", "topic": "grown", "queueId": 0, "commitOffset": 0}
+    tasks = create("tasks", _limits.TOPIC_QUEUES, attributes="+work.queue=true")
+    broker.ask([tasks, create("grown"), frame(Code.UPDATE_CONSUMER_OFFSET, commit)], 1)
+    yield "creating the widest work queue"
     for name, request in {
         "largest unlock request": lock(locks, Code.UNLOCK_BATCH_MQ),
         "largest lock request": lock(locks),
@@ -300,6 +311,13 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "next pop from all queues": pop("wide", "late", queueId=-1),
         "reset of all queues": frame(Code.INVOKE_BROKER_TO_RESET_OFFSET, {**wide, "isForce": "true"}),
         "clone of all queues": frame(Code.CLONE_GROUP_OFFSET, {**wide, "srcGroup": "late", "destGroup": "copy"}),
+        "largest batch": send("orders", body=batch, m="true"),
+        "largest batch, as a topic's first send": send("empty", body=batch, m="true"),
+        "longest list of topics": frame(Code.UPDATE_AND_CREATE_TOPIC_LIST, {}, {"topicConfigList": topics}),
+        "longest list of groups": frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, {"groupConfigList": groups}),
+        "widening a topic with a subscriber": create("grown", _limits.TOPIC_QUEUES),
+        "subscribing to the widest work queue": frame(Code.UPDATE_CONSUMER_OFFSET, {**commit, "topic": "tasks"}),
+        "leaving with all locks": frame(Code.UNREGISTER_CLIENT, {"clientID": "client", "consumerGroup": "keyed"}),
         "deleting the topic of all pops and modes": frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
     }.items():
         broker.ask([request])
