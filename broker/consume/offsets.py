@@ -311,7 +311,9 @@ class OffsetService:
             outcome = self.update(caller, group, topic, queue_id, offset)
         if done is None:
             return
-        if outcome is True:
+        if outcome is True and not state.offsets.has_unlogged(*key):
+            state.proposer.confirm(lambda failure: done(failure or True))
+        elif outcome is True:
             # Log the whole batch, so that an older update waiting in it cannot overwrite this one.
             state.proposer.log_offsets(lambda failure: done(failure or True))
         else:
@@ -582,6 +584,7 @@ class OffsetService:
 
     def _store_reset(self, group: str, topic: str, offsets: dict[int, int], done: Callback[Reset]) -> None:
         offsets, rows = self._changes(group, topic, offsets)
+        earlier = {queue_id: self.resets.get(group, topic, queue_id) for *_, queue_id, _offset in rows}
         # Ignore the members' updates from now on, and drop the unlogged ones, which would overwrite the reset.
         for *_, queue_id, offset in rows:
             self.resets.put(group, topic, queue_id, offset)
@@ -595,6 +598,8 @@ class OffsetService:
                 if failure is None:
                     for listener in self.on_reset:
                         listener(group, topic, queue_id)
+                elif (unseen := earlier[queue_id]) is not None and is_backpressure(failure):
+                    self.resets.put(group, topic, queue_id, unseen)
                 else:
                     self.resets.take(group, topic, queue_id)
             done(failure or Reset(offsets, is_stored=True))

@@ -9,7 +9,7 @@ A send with a repeated UNIQ_KEY counts as a new message in these cases:
 - A consumer is resending a message that it received. Such a message has properties that are added on delivery.
 - The first message was recalled, and the send asks for another time.
 - The send is one-way. Clients never retry one-way sends.
-- The application chose the id, and the first message has been discarded, for example by a purge.
+- The application chose the id or resends a dead letter, and the first message has been discarded, as by a purge.
 
 For a send that a follower forwarded, the first case applies only within 2 s of the first send. After 2.5 s the follower
 may have reported a timeout to the client, which then retries. It never applies to gRPC clients, which create a new id
@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.produce.due_times import recall_handle_of, timer_property
 from broker.produce.request import IncomingSend, RestartSend, SendResult
-from broker.service import BUSY, NOT_LEADER, Failure
+from broker.service import Failure
 from broker.state.topics import HALF_TOPIC
 from broker.storage.dedup import WAITING, destination_of
 from broker.storage.records import Record, find_property, int_or_zero, properties_dict
 from quorate.remoting.codes import TIMER_TOPIC
-from quorate.remoting.message import host_to_bytes
+from quorate.remoting.message import PROPERTY_RESENT, host_to_bytes
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 _TIMER: Final = TIMER_TOPIC.encode()
 _HALF: Final = HALF_TOPIC.encode()
+_RESENT: Final = PROPERTY_RESENT.encode()
 _BY_BROKER: Final = b"CLUSTER\x01"
 """The start of the CLUSTER property, which is the first property that the broker appends to a message."""
 _MARKS: Final = (_BY_BROKER, b"MIN_OFFSET\x01", b"MAX_OFFSET\x01")
@@ -149,7 +150,7 @@ class Duplicates:
                 and self._has_same_topic(send, records[0])
             ):
                 # Only the newest matching message matters.
-                if send.request.has_chosen_id and self._is_discarded(records[0]):
+                if (send.request.has_chosen_id or _RESENT in send.pairs) and self._is_discarded(records[0]):
                     return False
                 if self._is_rescheduled(send, records[0]):
                     return False
@@ -242,14 +243,15 @@ class Duplicates:
         unique = keys[0][0].decode() if not request.is_batch else ""
         handle = self._recall_handle_of(first)
         result = SendResult(first.store_host, positions, queue_id, first.queue_offset, unique, handle)
-        raft = self._state.raft
 
-        def confirmed(problem: str | None) -> None:
-            send.done(result if problem is None else BUSY if raft.is_ready_leader else NOT_LEADER)
-            raft.schedule_iteration()
+        def confirmed(failure: Failure | None) -> None:
+            if failure is None and self._may_be_rolled_back(first):
+                self._restart_after_iteration(send)
+            else:
+                send.done(failure or result)
 
-        if request.has_chosen_id:  # a newer leader may have discarded the first message
-            raft.read_index(raft.before_transfer(confirmed))
+        if request.has_chosen_id:  # a newer leader, or an uncommitted rollback, may have discarded the first message
+            self._state.proposer.confirm(confirmed)
         else:
             send.done(result)
 

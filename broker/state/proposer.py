@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 import trio
 
-from broker.service import NOT_LEADER, Done, Failure, failure_of, is_backpressure
+from broker.service import BUSY, NOT_LEADER, Done, Failure, failure_of, is_backpressure
 from broker.state.groups import with_retry_queues
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
 from broker.state.staging import Draft, PendingEntries, Staged, Staging
@@ -262,6 +262,19 @@ class Proposer:
             newest.wait(done)
         else:
             done(None)
+
+    def confirm(self, done: Done) -> None:
+        """Like `after_in_flight`, but fail if a newer leader exists. For a request that seems to need no change."""
+        raft = self._raft
+
+        def checked(problem: str | None) -> None:
+            if problem is None:
+                self.after_in_flight(done)
+            else:
+                done(BUSY if raft.is_ready_leader else NOT_LEADER)
+            raft.schedule_iteration()
+
+        raft.read_index(raft.before_transfer(checked))
 
 
 async def is_committed(propose: Callable[[Done], None]) -> bool:

@@ -7,7 +7,12 @@ import pytest
 import trio
 
 import quorate
-from quorate.remoting.codes import RequestCode
+from broker.service import BUSY
+from quorate.remoting.codes import FLAG_ONEWAY, RequestCode
+from quorate.remoting.command import encode_command
+from quorate.remoting.frames import FrameReader, decode_frame
+from quorate.remoting.message import PROPERTY_CHOSEN_ID
+from tests.support.broker.secured import T, end_transaction, secured, send
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.jobs import (
     DISCARDING,
@@ -126,3 +131,55 @@ async def test_a_slow_redelivery_outlasts_a_removal_that_is_never_committed(tmp_
         await wait_until(lambda: state.is_ready_leader)
         may_read.set()
         assert sorted(await finish_all(mq, "g", pop=True)) == [b"0", b"1"]
+
+
+async def test_a_deposed_leader_acknowledges_no_rewind_to_its_outdated_offset(tmp_path):
+    def commit(node, offset):
+        fields = {"consumerGroup": "g", "topic": "jobs", "queueId": 0, "commitOffset": offset}
+        return mq.admin.call(cluster.address(node), RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 3, {}, "g")
+        await commit(old := await cluster.leader(), 1)
+        with isolated(cluster, old):
+            await commit(await successor_of(cluster, old), 3)
+            with pytest.raises(quorate.QuorateError):
+                await commit(old, 1)
+
+
+async def test_a_rejected_reset_leaves_an_earlier_one_in_force(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 3, {}, "g")
+        consumer, proposer = mq.pull_consumer("g"), cluster.nodes["n0"].state.proposer
+        await consumer.commit(QUEUE, 3)
+        code, fields = DISCARDING["reset"]
+        await mq.admin.call(cluster.address("n0"), code, {**fields, "timestamp": 0})
+        proposer.propose_ops = lambda _ops, done: done(BUSY)
+        with pytest.raises(quorate.QuorateError):
+            await mq.admin.call(cluster.address("n0"), code, fields)
+        del proposer.propose_ops
+        assert (await consumer.pull(QUEUE, 3)).next_offset == 0
+
+
+async def test_a_repeat_does_not_join_a_transaction_that_is_being_rolled_back(tmp_path):
+    half = send(T, f"TRAN_MSG\x01true\x02UNIQ_KEY\x01id\x02{PROPERTY_CHOSEN_ID}\x01true\x02", f=4)
+    async with secured(tmp_path) as rig:
+        first = await rig.ok("root", half)
+        rollback = await rig.signed("root", end_transaction(first, commitOrRollback=12))
+        rollback.flag |= FLAG_ONEWAY
+        stream = await rig.cluster.env.net.dial(*rig.broker().config.listen)
+        await stream.send_parts([encode_command(rollback) + encode_command(await rig.signed("root", half))])
+        reader, frames = FrameReader(), []
+        while not frames:
+            frames = reader.parse(await stream.receive_some())
+        await rig.ok("root", end_transaction(decode_frame(frames[0])))
+
+
+async def test_a_dead_letter_is_resent_after_its_first_copy_was_purged(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, servers, cluster), quorate.connect(servers) as other:
+        await declare(mq, 1, WORK, "g")
+        state = cluster.nodes["n0"].state
+        await mq.admin.call(cluster.address("n0"), *send_back(state, -1))
+        assert await mq.admin.resend_dead_letters("g") == await mq.admin.purge_topic("%RETRY%g") == 1
+        assert await other.admin.resend_dead_letters("g") == 1
+        assert state.queues.offsets_of("%RETRY%g", 0) == (1, 2)
