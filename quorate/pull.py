@@ -51,6 +51,8 @@ class PullResult:
     max_offset: int
     suggested_broker_id: int = 0
     reset_id: int | None = None
+    epoch_end: int | None = None
+    """Set if only the leader has changed since the pull's `reset_id`: the end of the queue when that happened."""
 
 
 def subscription_of(topic: str, expression: Filter, version: int) -> SubscriptionData:
@@ -131,6 +133,7 @@ async def pull_from(
         optional(ext, "maxOffset", int, 0),
         optional(ext, "suggestWhichBrokerId", int, 0),
         optional(ext, "resetId", int, reset_id),
+        optional(ext, "epochEnd", int, None),
     )
 
 

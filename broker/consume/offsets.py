@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -38,8 +39,10 @@ from broker.state.offsets import OffsetRow
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
 from broker.steps import PART_ROWS, Steps, in_parts
+from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
+from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.names import validate_group
 
@@ -169,6 +172,7 @@ class OffsetService:
         self._subscribers = subscribers
         self.tasks = TaskReads(state, clients, subscribers, flush_pops)
         self.resets = PendingResets()
+        self._is_epoch_pending = False
         state.holds.resetting = self.resets.in_progress
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
@@ -177,6 +181,7 @@ class OffsetService:
         self.recreated = RecreatedTopics(state, clients, self.pulled)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
+        state.on_leading.append(self._begin_epoch)
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
@@ -189,6 +194,23 @@ class OffsetService:
                 self.resets.forget(group=name)
                 for key in [key for key in self.pulled if key[0] == name]:
                     del self.pulled[key]
+
+    def _begin_epoch(self) -> None:
+        """Log where this leader's messages begin (see `ResetIds`)."""
+        state = self._state
+        if state.term <= 1 or state.raft.older_members(UNSEEN_RESETS_SINCE):  # no log precedes the first term
+            return
+
+        def logged(_failure: Failure | None) -> None:
+            self._is_epoch_pending = False
+            self.resets.count += 1
+
+        try:
+            position = state.raft.position_for(0)
+        except (NotLeader, Overloaded, TooLarge):
+            return
+        self._is_epoch_pending = True
+        state.proposer.propose_op(("epoch", position), logged)
 
     def resume_resets(self) -> None:
         """Take over the resets that no consumer has seen. Call this when the node becomes the leader."""
@@ -213,9 +235,30 @@ class OffsetService:
         if reset_id is None:
             return False
         ids = self._state.tables.reset_ids
-        latest = ids.latest(key)
         # A higher id is from before a deletion or a restore, unless this node lags.
-        return reset_id != latest if self._state.raft.is_ready_leader and key in ids.rows else reset_id < latest
+        is_unknown = reset_id > ids.latest(key) and self._state.raft.is_ready_leader and key in ids.rows
+        return is_unknown or reset_id < ids.last_reset(key)
+
+    def epoch_end(self, key: QueueKey, reset_id: int | None) -> int | None:
+        """Return the queue's offset at which the epoch of `reset_id` has ended, if it has. Raises UnitsLost."""
+        ids = self._state.tables.reset_ids
+        if reset_id is None or reset_id >= ids.epoch:
+            return None
+        end = next(position for epoch, position in ids.epochs if epoch > reset_id)
+        low, high = self._queues.offsets_of(*key[1:])
+        return bisect_left(
+            range(high), end, low, key=lambda at: int.from_bytes(self._queues.units(*key[1:], at, 1)[:8])
+        )
+
+    def is_outdated(self, key: QueueKey, reset_id: int | None, offset: int) -> bool:
+        """Return whether a consumer's offset is from before a reset, or may count messages that the log has lost."""
+        try:
+            end = self.epoch_end(key, reset_id)
+        except UnitsLost:
+            return True
+        if end is None and self._is_epoch_pending:
+            end = self._queues.max_offset(*key[1:])
+        return self.has_missed_reset(key, reset_id) or (end is not None and offset > end)
 
     def evict(self) -> None:
         """Forget the groups' latest pull offsets if they are too many. Call this periodically."""
@@ -303,7 +346,7 @@ class OffsetService:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
         elif lock is not None and not state.locks.is_current(key, *lock):
             outcome = False  # a later holder may have repeated only some of the messages before this offset
-        elif self.has_missed_reset(key, reset_id) or (
+        elif self.is_outdated(key, reset_id, offset) or (
             is_first and (state.offsets.query(*key), state.offsets.uncommitted(*key)) != (None, None)
         ):
             outcome = False

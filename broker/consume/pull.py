@@ -118,6 +118,7 @@ class PullResult(Struct, gc=False):
     """For a zero-copy response, the ConsumeQueue entries that locate the messages in the log."""
     suggested_broker_id: int = 0
     reset_id: int | None = None
+    epoch_end: int | None = None
 
 
 class Filtering(Enum):
@@ -238,7 +239,8 @@ class PullService:
                 pull.done = partial(self._tasks_served, caller, key, used, done)
             elif subscribers.is_new_filter(*key[:2], used) or subscribers.is_changing(*key):
                 filters = used
-        if request.commit_offset >= 0 and self._raft.is_ready_leader:
+        commits = request.commit_offset >= 0 and self._raft.is_ready_leader
+        if commits and not self._offsets.is_outdated(key, request.reset_id, request.commit_offset):
             self._offsets.update(caller, *key, request.commit_offset)
         if subscribers.is_noting(request.group, request.topic):  # another leader would not know this filter
             self._state.proposer.after_in_flight(partial(self._checked, pull))
@@ -250,7 +252,7 @@ class PullService:
     def _redirect_outdated(self, pull: _Pull, key: QueueKey) -> bool:
         """If the pull is from before a reset, respond with the group's offset and the reset's id, and return True."""
         if not self._offsets.has_missed_reset(key, pull.request.reset_id):
-            return False
+            return self._announce_epoch(pull, key)
         stored, latest = self._state.offsets.query(*key), self._state.tables.reset_ids.latest(key)
         (low, high), recreated = self._queues.offsets_of(*key[1:]), self._offsets.recreated
         offsets = low if stored is None else stored, low, high
@@ -259,6 +261,18 @@ class PullService:
         self._leader_checks.make_due(key)  # or the leader would repeat the reset after some messages
         pull.done(PullResult(PullStatus.MOVED, "OFFSET_RESET", *offsets, reset_id=latest))
         return True
+
+    def _announce_epoch(self, pull: _Pull, key: QueueKey) -> bool:
+        """If the pull's epoch has ended, respond with its end, the group's offset and the new id, and return True."""
+        try:
+            end = self._offsets.epoch_end(key, pull.request.reset_id)
+        except UnitsLost as error:
+            pull.done(Failure(ErrorCode.UNAVAILABLE, str(error)))
+            return True
+        if end is not None:
+            stored, latest = self._state.offsets.query(*key) or 0, self._state.tables.reset_ids.latest(key)
+            pull.done(PullResult(PullStatus.MOVED, "NEW_EPOCH", stored, 0, 0, reset_id=latest, epoch_end=end))
+        return end is not None
 
     def _takes_tasks(self, caller: Caller, request: PullRequest) -> bool:
         """Return whether a pull reads a work queue for a consumer whose offsets the broker keeps."""

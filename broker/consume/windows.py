@@ -57,7 +57,7 @@ class WindowService:
             return
         row = self._table.committed(key)
         if row is None:
-            window = Window(self._start(caller, key, 0 if self._offsets.has_missed_reset(key, reset_id) else start))
+            window = Window(self._start(caller, key, 0 if self._offsets.is_outdated(key, reset_id, start) else start))
         else:
             passed_ms = int(1000 * (state.env.clock.monotonic() - row.at))
             retries = [(offset, times, max(0, wait_ms - passed_ms)) for offset, times, wait_ms in row.window.retries]
@@ -87,7 +87,7 @@ class WindowService:
     ) -> None:
         """Store a window and its offset, unless `writer` has already committed a later one."""
         # A late request may have opened the window for `writer` again after a reset.
-        row = None if self._offsets.has_missed_reset(key, reset_id) else self._table.committed(key)
+        row = None if self._offsets.is_outdated(key, reset_id, window.end) else self._table.committed(key)
         if (failure := self._validate(key, writer)) is not None:
             done(failure)
         elif row is None or row.writer != writer or window.end > self._state.queues.max_offset(*key[1:]):

@@ -111,8 +111,8 @@ class _Response(Struct):
             ext = {"forbiddenType": _FORBIDDEN_TYPES[result.scope]} if isinstance(result, Forbidden) else {}
             conn.write(encode_response(opaque, RESPONSE_CODES[result.code], ext, remark=result.message))
         elif result.reset_id is not None:
-            ext = {"nextBeginOffset": result.next_offset, "resetId": result.reset_id}
-            conn.write(encode_response(opaque, _CODES[result.status], ext, remark=result.reason))
+            moved = {"nextBeginOffset": result.next_offset, "resetId": result.reset_id, "epochEnd": result.epoch_end}
+            conn.write(encode_response(opaque, _CODES[result.status], moved, remark=result.reason))
         else:
             conn.write(
                 format_pull_response_head(

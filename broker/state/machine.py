@@ -120,6 +120,8 @@ class BrokerState:
         self.changes = Changes()
         self.on_dispatch: list[DispatchListener] = []
         self.on_role: list[RoleListener] = []
+        self.on_leading: list[Callable[[], None]] = []
+        """Called once when this node has become a ready leader, before it stores a message."""
         self.on_loss: list[Callable[[int], Callable[[], None]]] = []
         """Called with the position of a trim that may delete needed messages. The result is called after the trim."""
         self.live: LiveData | None = None
@@ -268,6 +270,7 @@ class BrokerState:
         if ready and not self.ready:
             self.holds.note_needed(0)  # only the leader notes what pops take
             self.locks.leading()
+            self._callback_boundary.call_each(self.on_leading)
         if not ready:
             self.offsets.drop_delta()
         self.ready = ready

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from broker.state.offsets import FORMER_MAX
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_leases import Owner
 from broker.state.table import LazyRows, Operation
+
+EPOCHS_MAX: Final = 1_000
 
 
 class _ByQueue:
@@ -56,7 +58,11 @@ class UnseenResets(_ByQueue):
 
 
 class ResetIds(_ByQueue):
-    """A growing id for each offset's latest reset. A consumer repeats it, which shows if its request is from before."""
+    """A growing id for each offset's latest reset. A consumer repeats it, which shows if its request is from before.
+
+    Each leader also begins an *epoch*, which advances all ids but resets nothing. As in Kafka's KIP-320, a consumer
+    with an earlier id has seen no message of that epoch. If its offset says otherwise, the log has lost its tail.
+    """
 
     rows: dict[QueueKey, int]
 
@@ -64,17 +70,31 @@ class ResetIds(_ByQueue):
         super().__init__()
         self.deleted: dict[str, int] = {}
         """The ids of the latest deletions of topics, oldest first. A deletion resets all offsets in its topic."""
+        self.epochs: list[tuple[int, int]] = []
+        """The id and the first log position of the latest epochs, oldest first."""
+
+    @property
+    def epoch(self) -> int:
+        return self.epochs[-1][0] if self.epochs else 0
 
     def latest(self, key: QueueKey) -> int:
+        return max(self.last_reset(key), self.epoch)
+
+    def last_reset(self, key: QueueKey) -> int:
         return self.rows.get(key) or self.deleted.get(key[1], 0)
 
     def operations(self) -> dict[str, Operation]:
-        """["topic_reset", topic, time] precedes a "topic_del"."""
+        """["topic_reset", topic, time] precedes a "topic_del", and ["epoch", position, time] a leader's messages."""
         deletions = {name: each for name, each in super().operations().items() if name in ("topic_del", "group_del")}
         return deletions | {
             "resets_unseen": Operation(apply=self._advance, has_timestamp=True),
             "topic_reset": Operation(apply=self._advance_topic, has_timestamp=True),
+            "epoch": Operation(apply=self._begin_epoch, has_timestamp=True),
         }
+
+    def _begin_epoch(self, _term: int, position: int, wall_ms: int) -> None:
+        former = max([self.epoch, *self.rows.values(), *self.deleted.values()])
+        self.epochs = [*self.epochs, (max(former + 1, wall_ms), position)][-EPOCHS_MAX:]
 
     def _advance(self, _term: int, queues: list[list[Any]], wall_ms: int) -> None:
         # The time keeps an id from recurring after a deletion or a restore.
@@ -82,18 +102,20 @@ class ResetIds(_ByQueue):
 
     def _advance_topic(self, _term: int, topic: str, wall_ms: int) -> None:
         former = [self.deleted.pop(topic, 0), *(each for key, each in self.rows.items() if key[1] == topic)]
-        self.deleted[topic] = max(max(former) + 1, wall_ms)
+        self.deleted[topic] = max(max(self.epoch, *former) + 1, wall_ms)
         if len(self.deleted) > FORMER_MAX:
             del self.deleted[next(iter(self.deleted))]
 
     def snapshot(self) -> LazyRows:
         deleted = {("", topic, age): reset_id for age, (topic, reset_id) in enumerate(self.deleted.items())}
-        return LazyRows.of(self.rows | deleted, lambda key, reset_id: [*key, reset_id])
+        epochs = {("", "", position): epoch for epoch, position in self.epochs}
+        return LazyRows.of(self.rows | deleted | epochs, lambda key, reset_id: [*key, reset_id])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         rows = sorted(snapshot or (), key=lambda row: 0 if row[0] else row[2])
         self.rows = {(row[0], row[1], row[2]): row[3] for row in rows if row[0]}
-        self.deleted = {row[1]: row[3] for row in rows if not row[0]}
+        self.deleted = {row[1]: row[3] for row in rows if not row[0] and row[1]}
+        self.epochs = [(row[3], row[2]) for row in rows if not row[1]]
 
 
 class InterruptedPops(_ByQueue):

@@ -69,6 +69,9 @@ class BroadcastPuller(QueuePuller):
         super().jump(offset)
         self._skip_earlier()
 
+    def _leave_epoch(self, end: int, stored: int) -> None:
+        """Leave it to the bookmark, which the next pull checks. The group's offset is not this member's."""
+
     def _skip_earlier(self) -> None:
         """Keep the bookmark from undoing a reset of the offset."""
         self.bookmark.unseen_ms, self.bookmark.seen_end = self._client.clock.wall_ms() + 1, 0

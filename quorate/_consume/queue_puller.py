@@ -161,7 +161,7 @@ class QueuePuller:
         also refreshes the topic's route.
         """
         client, state, is_probe = self._client, self.state, self.is_full
-        queue, offset = state.queue, state.progress.next_pull
+        queue, offset, reset_id = state.queue, state.progress.next_pull, state.reset_id
         try:
             result = await pull_from(
                 client,
@@ -199,7 +199,11 @@ class QueuePuller:
         if state.progress.next_pull != offset:
             return None  # the response arrived together with a jump
         self.last_pulled_at = client.clock.wall_ms()
-        if result.status == "OFFSET_ILLEGAL":
+        if result.epoch_end is not None:
+            if state.reset_id == reset_id:  # otherwise a window has been opened meanwhile
+                self._leave_epoch(result.epoch_end, result.next_offset)
+                state.reset_id = result.reset_id
+        elif result.status == "OFFSET_ILLEGAL":
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
             state.jump(result.next_offset, is_reset=offset >= result.min_offset)
@@ -211,6 +215,17 @@ class QueuePuller:
             self._wanted = min(2 * self._wanted, GROWS_TO * self._batch_size) if has_backlog else self._batch_size
             self._add(result.messages, result.next_offset)
         return None
+
+    def _leave_epoch(self, end: int, stored: int) -> None:
+        """Go back if this member has pulled messages that a new leader lacks, because others reuse their offsets."""
+        state, progress = self.state, self.state.progress
+        if max(progress.next_pull, progress.end) > end:
+            offset = max(stored, min(progress.committed, end))
+            if offset < progress.next_pull:
+                self._client.log.warning(
+                    "queue was set back", queue=str(state.queue), old=progress.next_pull, new=offset
+                )
+            state.jump(offset, is_reset=True)
 
     def _add(self, messages: list[MessageExt], next_offset: int) -> None:
         """Cache the messages that fit, and at least one. A small response can be large once it is decompressed."""

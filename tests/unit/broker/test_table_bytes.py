@@ -111,6 +111,7 @@ async def play(folder: Path) -> Node:
     state.proposer.propose_ops([("delay", 2, 2), ("offsets", [["G1", "Kept", 0, 3]])], ignore_result)
     log("resets_unseen", [["G1", "Kept", 0], ["G1", "Kept", 1]])
     log("topic_reset", "Gone")
+    log("epoch", 4096)
     log("resets_seen", [["G1", "Kept", 1]])
     node.settle()
     await state.checkpoint()

@@ -1,0 +1,87 @@
+"""A consumer keeps running while the log loses its tail, and new messages reuse the offsets."""
+
+import shutil
+
+import pytest
+import trio
+
+import quorate
+from quorate.pull import update_offset
+from quorate.remoting.message import MessageQueue
+from tests.support.client.events import Link, send_events
+from tests.support.client.whole_cluster import whole_cluster
+
+MODES = [{}, {"orderly": True}, {"order_by": "key"}, {"broadcast": True}, {"pop": True}]
+
+
+@pytest.mark.parametrize("mode", MODES, ids=str)
+@pytest.mark.parametrize("lost", ["nothing", "messages", "a term"])
+async def test_a_running_consumer_receives_exactly_the_new_messages(tmp_path, mode, lost):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 1)
+        link = Link(client)
+        async with client.subscribe("events", group="g", start="first", **mode) as inbox:
+            (await inbox.receive()).ack()
+            assert await inbox.receive(timeout=6.1) is None
+            shutil.copytree(tmp_path / "n0", tmp_path / "synced")
+            if lost == "a term":
+                await cluster.kill("n0")
+                await cluster.start("n0")
+                await cluster.leader()
+            await send_events(mq, "a", 3, first=1)
+            for _ in range(3):
+                (await inbox.receive()).ack()
+            link.kill()
+            await cluster.kill("n0")
+            if lost != "nothing":
+                shutil.rmtree(tmp_path / "n0")
+                shutil.copytree(tmp_path / "synced", tmp_path / "n0")
+            await trio.sleep(1)  # the outage
+            await cluster.start("n0")
+            await cluster.leader()
+            await send_events(mq, "b", 5, first=1)
+            link.resume()
+            bodies = []
+            while message := await inbox.receive(timeout=40):
+                bodies.append(message.body)
+                message.ack()
+            assert bodies == [b"b1", b"b2", b"b3", b"b4", b"b5"]
+
+
+async def lose_tail(cluster, folder):
+    await cluster.kill("n0")
+    shutil.rmtree(folder / "n0")
+    shutil.copytree(folder / "synced", folder / "n0")
+    await cluster.start("n0")
+    return cluster.nodes[await cluster.leader()]
+
+
+async def test_a_commit_of_lost_messages_is_ignored(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await send_events(mq, "a", 1)
+        async with mq.subscribe("events", group="g", start="first") as inbox:
+            (await inbox.receive()).ack()
+        shutil.copytree(tmp_path / "n0", tmp_path / "synced")
+        await send_events(mq, "a", 1, first=1)
+        node = await lose_tail(cluster, tmp_path)
+        await send_events(mq, "b", 2)
+        queue = MessageQueue(topic="events", broker_name=node.config.broker_name, queue_id=0)
+        assert not await update_offset(mq._instance, "g", queue, 2, reset_id=0)
+        assert await update_offset(mq._instance, "g", queue, 1, reset_id=0)
+
+
+async def test_the_acknowledgement_of_a_lost_pop_finishes_no_new_message(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await send_events(mq, "a", 1)
+        async with mq.subscribe("events", group="g", start="first", pop=True) as inbox:
+            (await inbox.receive()).ack()
+            assert await inbox.receive(timeout=1) is None
+            shutil.copytree(tmp_path / "n0", tmp_path / "synced")
+            await send_events(mq, "a", 1, first=1)
+            lost = await inbox.receive()
+            await lose_tail(cluster, tmp_path)
+            await send_events(mq, "b", 1)
+            assert (await inbox.receive()).body == b"b0"
+            lost.ack()
+        async with mq.subscribe("events", group="g", pop=True) as inbox:
+            assert (await inbox.receive(timeout=120)).body == b"b0"
