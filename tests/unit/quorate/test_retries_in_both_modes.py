@@ -223,7 +223,7 @@ async def test_a_nak_delay_may_be_40_days(tmp_path: Path, monkeypatch: pytest.Mo
 async def test_a_nak_delay_is_rounded_up_while_timer_messages_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(DueTimes, "_check_capacity", lambda _self: Failure(ErrorCode.OVERLOADED, "full"))
+    monkeypatch.setattr(DueTimes, "_check_capacity", lambda *_: Failure(ErrorCode.OVERLOADED, "full"))
     async with whole_cluster(tmp_path) as (mq, _, _):
         await fill(mq, 1)
         async with mq.subscribe("jobs", group="g", start="first") as inbox:
