@@ -107,7 +107,7 @@ class Member(ABC):
         self._locked_since: dict[str, int] = {}
         """By Raft group, a number that grows whenever the broker gives this member a lock that it did not have."""
         self._registered_at = 0.0
-        self._is_paused = False
+        self._is_paused = self._expects_retry = False
         self._missing_topics: dict[str, float] = {}
         """When each topic was first found to have no route, or infinity once the warning has been logged."""
         self.has_unregistered = False
@@ -151,6 +151,7 @@ class Member(ABC):
         while True:
             await self._rebalance_wanted.wait()
             self._rebalance_wanted = trio.Event()
+            expects_retry, self._expects_retry = self._expects_retry, False
             try:
                 balanced = await self._rebalance()
             except Exception as error:
@@ -161,7 +162,8 @@ class Member(ABC):
             if balanced:
                 self.joined.set()
                 self.assigned.set()
-            with self._clock.move_on_after(self._rebalance_interval if balanced else 1.0):
+            # The name servers may learn of a new retry topic only after the send-back has succeeded.
+            with self._clock.move_on_after(self._rebalance_interval if balanced and not expects_retry else 1.0):
                 await self._rebalance_wanted.wait()
             self._rebalance_wanted.set()
 
@@ -175,6 +177,7 @@ class Member(ABC):
         Call this after sending a message back for redelivery, which may have made the broker create the retry topic.
         """
         if self.wants(self.retry_topic) and self._client.routes.known(self.retry_topic) is None:
+            self._expects_retry = True
             self.rebalance_soon()
 
     def _report_missing_route(self, topic: str, error: Exception) -> None:
