@@ -6,10 +6,11 @@ the value of the `yield`. Any state may change meanwhile. Work that fits into on
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import count
+from itertools import count, islice
+from operator import length_hint
 from typing import Any, Final, TypeVar
 
 import trio
@@ -69,19 +70,38 @@ class Stepper:
         """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
         self._advance(_Work(steps, done, caller, caller.principal, rows + PART_ROWS))
 
-    def for_each(self, items: Sequence[T], call: Callable[[T], None]) -> None:
-        """Call a function with each item, at once if they are few. The caller bounds the items that wait."""
+    def one_step(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield the first items, until the caller has spent a time slice on them. A filter can make any item costly."""
+        until = self._monotonic() + SLICE_S
+        for item in islice(items, PART_CALLS):
+            yield item
+            if self._monotonic() >= until:
+                return
+
+    def for_each(self, items: Sequence[T], call: Callable[[T], None], user: Callable[[T], str] | None = None) -> None:
+        """Call a function with each item, at once if that fits into a step. The caller bounds the items that wait."""
+        if len(items) == 1:  # saves time whenever a message wakes a consumer
+            call(items[0])
+            return
+        rest = iter(items)
+        for item in self.one_step(rest) if len(items) <= PART_CALLS else ():
+            call(item)
+        by_user: defaultdict[str, list[T]] = defaultdict(list)
+        for item in rest:
+            by_user[user(item) if user else ""].append(item)
+        for name, own in by_user.items():
+            self.later(name, own, call)
+
+    def later(self, user: str, items: list[T], call: Callable[[T], None]) -> None:
+        """Call a function with each item, in the user's next steps."""
 
         def steps() -> Steps[None]:
-            for part, pause in in_parts(items, PART_CALLS):
-                yield from pause
-                self._failures.request("step").call_each(partial(call, item) for item in part)
+            rest = iter(items)
+            while length_hint(rest):
+                yield None
+                self._failures.request("step").call_each(partial(call, item) for item in self.one_step(rest))
 
-        if len(items) > PART_CALLS:
-            self._advance(_Work(steps(), ignore_result))
-        else:  # saves time whenever a message wakes a consumer
-            for item in items:
-                call(item)
+        self._advance(_Work(steps(), ignore_result, principal=Principal(user, "")))
 
     def _advance(self, work: _Work, value: object = None) -> None:
         caller = work.caller

@@ -17,6 +17,8 @@ BYTES_SCANNED_MAX: Final = 1 << 21
 """A filter scan stops once it has read this many bytes of messages."""
 TERMS_SCANNED_MAX: Final = 16_000
 """Limits a scan to about 3 ms: the number of messages times the number of terms in the filter expression."""
+_TERM_BYTES: Final = 512
+"""A term counts once more for each this many bytes of a message's properties, which it may have to search."""
 _GAP_MAX: Final = 16_384
 """Messages that are at most this many bytes apart in the log are fetched with one read.
 
@@ -97,6 +99,8 @@ class PropertyScan:
         """The matching messages, as stored in the log."""
         self.nbytes = 0
         """Total size of the matching messages."""
+        self.terms = 0
+        """The work so far, in the unit of `TERMS_SCANNED_MAX`."""
 
     @property
     def next_offset(self) -> int:
@@ -143,7 +147,9 @@ class PropertyScan:
         for position, size, _code in units:
             start = position - base
             end = start + size
-            if self._filter.matches(data, properties_start(data, start), end):
+            properties = properties_start(data, start)
+            self.terms += self._filter.size * (1 + (end - properties) // _TERM_BYTES)
+            if self._filter.matches(data, properties, end):
                 if self.found and self.nbytes + size > self._bytes_max:
                     self._is_full = True
                     break
@@ -151,6 +157,7 @@ class PropertyScan:
                 self.nbytes += size
                 self._is_full = len(self.found) == self._messages_max
             self._done += 1
+            self._is_full |= self.terms >= TERMS_SCANNED_MAX
             if self._is_full:
                 break
         return True

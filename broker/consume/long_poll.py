@@ -8,6 +8,8 @@ that waits for a rare tag does not appear to lag.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
@@ -24,6 +26,7 @@ SHORT_POLLING_MS: Final = 1_000
 """How long a pull or pop waits for messages if long polling is disabled."""
 SUSPEND_MAX_MS: Final = 30_000
 """The longest time that a pull waits for messages. Older Go clients ask for longer, but time out after 30 s."""
+_USER: Final = attrgetter("user")
 
 
 class Parked(Struct):
@@ -54,6 +57,8 @@ class LongPollTable:
         self._steps = steps
         self._queues: dict[tuple[str, int], list[Parked]] = {}
         self._notified: list[Parked] = []
+        self._wakes = 0
+        """Counts the calls of `_wake`, which misses the pulls whose filter waits for its step."""
         self._count = 0
         self._slots = Shares()
         self._next_skipped = 0.0
@@ -112,14 +117,14 @@ class LongPollTable:
         """
         if self._notified:
             notified, self._notified = self._notified, []
-            matched = []
-            for parked in notified:
-                if parked.has_match is None or parked.has_match(parked):
-                    matched.append(parked)
-                else:
-                    parked.has_skipped = True
-                    self._queues.setdefault(parked.queue, []).append(parked)
-            self._steps.for_each(matched, self._release)
+            self._steps.for_each(notified, partial(self._release_if_matched, self._wakes), _USER)
+
+    def _release_if_matched(self, wakes: int, parked: Parked) -> None:
+        if parked.has_match is None or wakes != self._wakes or parked.caller.is_closed or parked.has_match(parked):
+            self._release(parked)
+        else:
+            parked.has_skipped = True
+            self._queues.setdefault(parked.queue, []).append(parked)
 
     def wake_all(self) -> None:
         """Resume all waiting pulls, so that they are validated again after a change of leader or of access rights."""
@@ -133,7 +138,8 @@ class LongPollTable:
         self._wake([key])
 
     def _wake(self, keys: list[tuple[str, int]]) -> None:
-        self._steps.for_each([parked for key in keys for parked in self._queues.pop(key, ())], self._release)
+        self._wakes += 1
+        self._steps.for_each([parked for key in keys for parked in self._queues.pop(key, ())], self._release, _USER)
 
     def sweep(self, now: float) -> None:
         """Resume the pulls whose wait has expired, and drop those whose caller has disconnected."""
@@ -147,7 +153,7 @@ class LongPollTable:
                 is_over = parked.deadline <= now or (with_skipped and parked.has_skipped) or parked.caller.is_closed
                 (ended if is_over else keep).append(parked)
             self._put_back(key, keep)
-        self._steps.for_each(ended, self._release)
+        self._steps.for_each(ended, self._release, _USER)
 
     def _release(self, parked: Parked) -> None:
         self._count -= 1

@@ -33,6 +33,7 @@ from broker.service import (
     is_backpressure,
 )
 from broker.settings import BrokerSettings
+from broker.shares import Reserve, user_of
 from broker.state.locks import Fence
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
@@ -43,6 +44,7 @@ from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate._limits import RESERVE_PERCENT
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.names import validate_group
 
@@ -90,6 +92,7 @@ class PendingResets:
         self._offsets: dict[tuple[str, str, int], int] = {}
         self._told: dict[QueueKey, list[tuple[str, bool]]] = {}
         """The latest addresses whose pulls have been redirected, and whether those had waited."""
+        self._reserve = Reserve()
         self.count = 0
         """Grows whenever an offset may have been reset. Cached pulls must then be validated again."""
         self.in_progress: Counter[tuple[str, str]] = Counter()
@@ -98,13 +101,20 @@ class PendingResets:
     def __bool__(self) -> bool:
         return bool(self._offsets)
 
-    def has_space(self, count: int) -> bool:
-        return len(self._offsets) + count <= RESETS_MAX
+    def admits(self, user: str, group: str, topic: str, queue_ids: Sequence[int]) -> bool:
+        """Return whether a running group's reset fits into the table, or else into the user's share of its reserve."""
+        count, total, last = len(queue_ids), len(self._offsets), (group, topic, max(queue_ids, default=0))
 
-    def put(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
+        def exists() -> bool:
+            return last in self._offsets or (group, topic) in self.in_progress
+
+        return total + count <= RESETS_MAX or self._reserve.take(user, RESETS_MAX, (last, count), exists, count, total)
+
+    def put(self, group: str, topic: str, queue_id: int, offset: int, *, is_admitted: bool = False) -> bool:
         """Record the group's new offset in this queue. Return False if too many resets are pending."""
         key = (group, topic, queue_id)
-        if len(self._offsets) >= RESETS_MAX and key not in self._offsets:
+        limit = RESETS_MAX + is_admitted * RESETS_MAX * RESERVE_PERCENT // 100
+        if len(self._offsets) >= limit and key not in self._offsets:
             return False
         self._offsets[key] = offset
         self._told.pop(key, None)
@@ -214,7 +224,7 @@ class OffsetService:
 
     def resume_resets(self) -> None:
         """Take over the resets that no consumer has seen. Call this when the node becomes the leader."""
-        for key in self._state.tables.unseen_resets.rows:
+        for key in reversed(self._state.tables.unseen_resets.rows):  # the newest first, in case not all fit
             if (offset := self._state.offsets.query(*key)) is not None:
                 self.resets.put(*key, offset)
 
@@ -463,7 +473,9 @@ class OffsetService:
         try:
             attempt({})
         except NotCached as missing:
-            if not self._jobs.start(partial(from_disk, missing), done, caller.peer_text):
+            if not self._jobs.start(
+                partial(from_disk, missing), done, caller.peer_text, user=user_of(caller.principal)
+            ):
                 done(TOO_MANY_READS)
 
     # ---------------------------------------------------------------------------------------------------- resetting
@@ -495,7 +507,9 @@ class OffsetService:
             queue_ids = [each for each in state.offsets.of_topic(group, topic) if each < config.write_queue_nums]
             if not queue_ids:
                 return Failure(ErrorCode.FAILED, f"THe consumer group <{group}> not exist")  # RocketMQ's spelling
-        elif not self.resets.has_space(len(queue_ids)) and self._clients.consumer_group(group) is not None:
+        elif self._clients.consumer_group(group) is not None and not self.resets.admits(
+            user_of(caller.principal), group, topic, queue_ids
+        ):
             message = f"{RESETS_MAX} resets await their consumers: stop the members of {group}, then reset again"
             return Failure(ErrorCode.FAILED, message)
         if not state.offsets.has_offsets(group, topic):
@@ -630,7 +644,7 @@ class OffsetService:
         earlier = {queue_id: self.resets.get(group, topic, queue_id) for *_, queue_id, _offset in rows}
         # Ignore the members' updates from now on, and drop the unlogged ones, which would overwrite the reset.
         for *_, queue_id, offset in rows:
-            self.resets.put(group, topic, queue_id, offset)
+            self.resets.put(group, topic, queue_id, offset, is_admitted=self._clients.consumer_group(group) is not None)
             self._state.offsets.drop_unlogged(group, topic, queue_id)
 
         def logged(failure: Failure | None) -> None:

@@ -15,7 +15,6 @@ from attrs import define
 
 from broker.service import Caller
 from broker.shares import Shares
-from broker.steps import PART_CALLS
 from quorate._limits import WAITING_POLLS
 
 if TYPE_CHECKING:
@@ -105,7 +104,7 @@ class PopWaits:
         if self._by_topic:
             queues = self._state.in_flight.queues_after(self._state.raft.end_position)
             keys = {key: None for queue in queues for key in self._keys_of(queue.topic, queue.queue_id)}
-            for key in list(keys)[:PART_CALLS]:  # the others are retried after the commit
+            for key in self._loop.steps.one_step(keys):  # the others are retried after the commit
                 self.retry(key)
 
     def wake(self, group: str, topic: str, queue_id: int) -> None:
@@ -152,9 +151,12 @@ class PopWaits:
 
     def _retry_woken(self) -> None:
         woken, self._woken = self._woken, {}
-        keys = [key for key in woken if key not in self._retrying]
+        keys = [key for key in woken if key in self._by_key and key not in self._retrying]
         self._retrying.update(keys)
-        self._loop.steps.for_each(keys, self._retry_once)
+        self._loop.steps.for_each(keys, self._retry_once, self._user_of)
+
+    def _user_of(self, key: WaitKey) -> str:
+        return self._by_key[key].waiting[0].user if self.count(key) else ""
 
     def _retry_once(self, key: WaitKey) -> None:
         self._retrying.remove(key)
@@ -164,14 +166,18 @@ class PopWaits:
         """Run the requests that wait for `key` again, oldest first, until one must keep waiting."""
         if (waiters := self._by_key.get(key)) is None:
             return
-        while waiters.waiting:
+        for _ in self._loop.steps.one_step(iter(lambda: len(waiters.waiting), 0)):
             first = waiters.waiting[0]
             if not first.caller.is_closed and not self._try(first):
                 return
             waiters.waiting.popleft()
             self._count -= 1
             self._slots.add(first.user, -first.slots)
-        self._remove(key)
+        if not waiters.waiting:
+            self._remove(key)
+        elif key not in self._retrying:
+            self._retrying.add(key)
+            self._loop.steps.later(self._user_of(key), [key], self._retry_once)
 
     def _try(self, waiting: Waiting) -> bool:
         with self._loop.failures.request("waiting pop", waiting.caller.peer_text):
@@ -211,7 +217,7 @@ class PopWaits:
             waiters.waiting = keep
             if not keep:
                 self._remove(key)
-        self._loop.steps.for_each(ended, self._release)
+        self._loop.steps.for_each(ended, self._release, lambda each: each.user)
 
     def _release(self, waiting: Waiting) -> None:
         self._count -= 1

@@ -6,6 +6,7 @@ table. A pull whose data is not in memory waits for a background reader.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import Enum, IntEnum, auto
 from functools import partial
@@ -37,7 +38,7 @@ from broker.loop import NodeLoop
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
-from broker.shares import user_of
+from broker.shares import Shares, user_of
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
@@ -206,9 +207,9 @@ class PullService:
         self._host = host
         self._monotonic = state.env.clock.monotonic
         self._memory_reach = state.env.ids.memory_bytes * 2 // 5
-        self._cold_send, self._cold_receive = trio.open_memory_channel[
-            tuple[_Pull, Callable[[], Awaitable[PullResult | Failure]]]
-        ](COLD_JOBS_MAX)
+        self._cold: dict[str, deque[tuple[_Pull, Callable[[], Awaitable[PullResult | Failure]]]]] = {}
+        """The pulls that wait for the disk, by user. The first user has the next turn."""
+        self._cold_shares, self._cold_count = Shares(), trio.Semaphore(0)
         self._leader_checks = LeaderChecks(state, forwarder, self._move_for)
 
     def fetch(
@@ -697,6 +698,8 @@ class PullService:
 
         As a side effect, the pull's offset advances past the messages that do not match.
         """
+        if not self._raft.is_serving:
+            return True
         low, high = self._queues.offsets_of(request.topic, request.queue_id)
         if not low <= request.offset < high:
             return True
@@ -714,7 +717,13 @@ class PullService:
 
         This runs as a background task, so that pulls served from memory never wait for the disk.
         """
-        async for pull, read in self._cold_receive:
+        while True:
+            await self._cold_count.acquire()
+            own = self._cold.pop(user := next(iter(self._cold)))
+            pull, read = own.popleft()
+            self._cold_shares.add(user, -1)
+            if own:
+                self._cold[user] = own
             with self._boundary(pull):
                 result = await read()
                 if not pull.caller.is_closed:
@@ -722,9 +731,11 @@ class PullService:
             self._loop.flush_responses()
 
     def _read_later(self, pull: _Pull, read: Callable[[], Awaitable[PullResult | Failure]]) -> None:
-        try:
-            self._cold_send.send_nowait((pull, read))
-        except trio.WouldBlock:
+        if self._cold_shares.room(user := user_of(pull.principal), COLD_JOBS_MAX):
+            self._cold_shares.add(user, 1)
+            self._cold.setdefault(user, deque()).append((pull, read))
+            self._cold_count.release()
+        else:
             pull.done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many pulls wait for the disk"))
 
     async def _read_cold(self, pull: _Pull, units: bytes, next_offset: int) -> PullResult | Failure:

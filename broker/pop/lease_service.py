@@ -22,6 +22,7 @@ from broker.pop.ack import AckService
 from broker.pop.batcher import PopBatcher
 from broker.pop.service import Popped, PoppedBatch, PopRequest, PopService
 from broker.service import Callback, Caller, Failure, ignore_result
+from broker.shares import user_of
 from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
@@ -89,7 +90,9 @@ class LeaseService:
                 lost = lease
         if lost is None:
             self._pops.receive(caller, request, done)
-        elif not self._jobs.start(partial(self._resend, caller, request, lost, done), done, caller.peer_text):
+        elif not self._jobs.start(
+            partial(self._resend, caller, request, lost, done), done, caller.peer_text, user=user_of(caller.principal)
+        ):
             done(TOO_MANY_READS)
 
     def _responded(

@@ -130,6 +130,8 @@ class Selector:
         self._batcher = batcher
         self._resets = resets
         self._rng = state.env.rng("broker.pop_priority")
+        self.terms = 0
+        """The work of all scans that have made progress, in the unit of `TERMS_SCANNED_MAX`."""
 
     def starts(self, group: str, topic: str, queue_ids: Iterable[int], *, from_end: bool) -> dict[int, int]:
         """Return where a group that is new to a topic starts, in those of the queues in which it has no offset.
@@ -221,6 +223,7 @@ class Selector:
                 self._select_by_sql92(selection, wanted.sql92, messages_max, bytes_max)
             else:
                 self._select_by_tags(selection, wanted, messages_max, bytes_max, queue, end)
+                self.terms += selection.next_offset - offset
         except OSError as error:
             if error.errno not in TRANSIENT_ERRNOS and error.errno != EIO:
                 raise
@@ -290,7 +293,9 @@ class Selector:
         scan = PropertyScan(wanted, units, selection.next_offset, *limits, raft.log_position, raft.is_intact)
         if not scan.run(raft.read_cached) and not scan.found:
             raise DiskNeeded(scan, selection, self._batcher.next_offset(*selection.queue))
+        offset = selection.next_offset
         self._add_matches(selection, scan)
+        self.terms += scan.terms if selection.next_offset > offset else 0
 
     async def search_cold(self, needed: DiskNeeded, has_new_filter: Callable[[], bool]) -> Selection | None:
         """Finish a selection that raised DiskNeeded, by reading the messages from disk.

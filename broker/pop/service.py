@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from attrs import Factory, define, frozen
 
 from broker.access.service import AccessService
+from broker.consume.filters import TERMS_SCANNED_MAX
 from broker.consume.groups import GroupService
 from broker.consume.heartbeats import validate_client_id
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
@@ -66,6 +67,8 @@ from quorate.remoting.codes import PERM_READ, RETRY_TOPIC_PREFIX
 from quorate.remoting.names import validate_group, validate_size, validate_topic
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
+POP_TERMS_MAX: Final = 4 * TERMS_SCANNED_MAX
+"""Bounds the work of one pop's filter in all queues together."""
 MESSAGES_MAX: Final = 32
 FILTERS_AT_ONCE: Final = 8
 """How many different filters of a group's recent pops from a work queue are remembered."""
@@ -190,6 +193,7 @@ class PopService:
         self._batcher = batcher
         self._acks = acks
         self._offsets = offsets
+        self._unread: list[tuple[_Pop, list[Selection], int]] = []
         self._tasks = offsets.tasks
         self._waits = waits
         self._rates = rates
@@ -332,7 +336,9 @@ class PopService:
             selections = self._select(pop, min(pop.request.messages_max, capacity, allowed))
         except DiskNeeded as needed:
             filters = self._groups.subscribers.filter_of(group, pop.request.topic)
-            if self._jobs.start(partial(self._search_cold, pop, needed, filters), pop.done, pop.caller.peer_text):
+            if self._jobs.start(
+                partial(self._search_cold, pop, needed, filters), pop.done, pop.caller.peer_text, user=pop.user
+            ):
                 self._batcher.busy_queues.add(needed.queue)  # other pops may run before the job starts
             else:
                 pop.done(_DISK_BUSY)
@@ -374,7 +380,10 @@ class PopService:
         """
         selections: list[Selection] = []
         bytes_left = self._settings.pull_max_bytes
+        terms_end = self._selector.terms + POP_TERMS_MAX
         for topic, queue_id in self._queues_in_order(pop.request):
+            if self._selector.terms >= terms_end:
+                return selections or [Selection(pop.request.group, topic, queue_id, 0)]  # like a scan that ended early
             try:
                 selection = self._select_from(pop, topic, queue_id, messages_max, bytes_left)
             except DiskNeeded:
@@ -559,7 +568,19 @@ class PopService:
         else:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
             # Messages that were committed together with the pop are readable only at the end of the driver iteration.
-            self._loop.defer(partial(self._read, pop, selections, pop_ms))
+            if not self._unread:
+                self._loop.defer(self._read_logged)
+            self._unread.append((pop, selections, pop_ms))
+
+    def _read_logged(self) -> None:
+        """Respond in steps, because the gRPC front may decompress a small message to megabytes for each pop."""
+
+        def read(logged: tuple[_Pop, list[Selection], int]) -> None:
+            with self._loop.callback_boundary:
+                self._read(*logged)
+
+        unread, self._unread = self._unread, []
+        self._loop.steps.for_each(unread, read, lambda logged: logged[0].user)
 
     def _read(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
         async def read_cold() -> None:

@@ -18,6 +18,7 @@ from broker.jobs import Jobs
 from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
 from broker.peer_versions import RELAYED_REPLIES_SINCE
 from broker.service import Callback, Caller, ErrorCode, Failure
+from broker.shares import Shares, user_of
 from broker.state.topics import is_system_topic, topic_config_text
 from broker.storage.records import SYS_TRANSACTION_MASK, find_property, int_or_zero, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -106,6 +107,7 @@ class _PeerQuery:
 class _Kept:
     push: ReplyPush
     until: float
+    user: str
 
 
 class _Requester(NamedTuple):
@@ -196,9 +198,14 @@ class ReplyRelay:
         self._queries: dict[int, _PeerQuery] = {}
         self._next_id = first_request_id(state.env.ids)
         self._kept: dict[tuple[str, str], _Kept] = {}
-        self._kept_bytes = 0
+        self._kept_count, self._kept_bytes = Shares(), Shares()
         self._work = trio.Event()
         loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_OUTCOME)
+
+    def user_charged(self, replier: Caller, properties: bytes) -> str:
+        """Return whose share a reply takes: its requester's if that is connected here, as one replier serves many."""
+        client_id = (find_property(properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
+        return user_of((self._requesters.find(client_id) or replier).principal)
 
     async def push(self, client_id: str, push: ReplyPush) -> bytes:
         """Deliver the reply to the client through this node or a peer. Cancel-safe.
@@ -288,7 +295,7 @@ class ReplyRelay:
 
     # ---------------------------------------------------------------------------------------------- absent clients
 
-    def keep(self, client_id: str, correlation_id: str, push: ReplyPush, seconds: float) -> None:
+    def keep(self, client_id: str, correlation_id: str, push: ReplyPush, seconds: float, user: str) -> None:
         """Keep a reply for a disconnected requester, and push it if the client connects to this node within `seconds`.
 
         A later reply with the same `client_id` and `correlation_id` replaces this one.
@@ -296,20 +303,26 @@ class ReplyRelay:
         key = client_id, correlation_id
         self._drop(key)
         nbytes = push.nbytes
-        if seconds > 0 and len(self._kept) < KEPT_MAX and self._kept_bytes + nbytes <= KEPT_BYTES_MAX:
-            self._kept[key] = _Kept(push, self._clock.monotonic() + min(seconds, KEPT_S_MAX))
-            self._kept_bytes += nbytes
+        if (
+            seconds > 0
+            and self._kept_count.room(user, KEPT_MAX)
+            and nbytes <= self._kept_bytes.room(user, KEPT_BYTES_MAX)
+        ):
+            self._kept[key] = _Kept(push, self._clock.monotonic() + min(seconds, KEPT_S_MAX), user)
+            self._kept_count.add(user, 1)
+            self._kept_bytes.add(user, nbytes)
             self._work.set()
 
     def _drop(self, key: tuple[str, str]) -> None:
         kept = self._kept.pop(key, None)
         if kept is not None:
-            self._kept_bytes -= kept.push.nbytes
+            self._kept_count.add(kept.user, -1)
+            self._kept_bytes.add(kept.user, -kept.push.nbytes)
 
     async def _push_kept(self, key: tuple[str, str], kept: _Kept) -> None:
         """Push a reply to a reconnected requester. Keep it for later if the requester has disconnected again."""
         if await self._push_here(key[0], kept.push) is ABSENT and key not in self._kept:
-            self.keep(*key, kept.push, kept.until - self._clock.monotonic())
+            self.keep(*key, kept.push, kept.until - self._clock.monotonic(), kept.user)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Deliver replies in the background until cancelled. Cancel-safe.
@@ -353,18 +366,19 @@ class ReplyService:
 
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
         """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
+        user = self.relay.user_charged(caller, request.properties)
 
         async def job() -> None:
             stored = trio.Event()
             queue_id, queue_offset, position = self._store(caller, request, stored)
-            push_error = await self._push(request, push)
+            push_error = await self._push(request, push, user)
             await stored.wait()
             done(ReplyResult(queue_id, queue_offset, position, push_error))
 
         failure = self._validate(request)
         if failure is not None:
             done(failure)
-        elif not self.relay.jobs.start(job, done, caller.peer_text):
+        elif not self.relay.jobs.start(job, done, caller.peer_text, user=user):
             done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many replies wait for their clients"))
 
     def _validate(self, request: SendRequest) -> Failure | None:
@@ -385,7 +399,7 @@ class ReplyService:
             )
         return policy.validate_size(request.body, request.properties)
 
-    async def _push(self, request: SendRequest, push: ReplyPush) -> str | None:
+    async def _push(self, request: SendRequest, push: ReplyPush, user: str) -> str | None:
         """Deliver the reply to its requester. Return an error message if that fails, else None."""
         pairs = properties_dict(request.properties)
         client_id = pairs.get(b"REPLY_TO_CLIENT", b"").decode()
@@ -398,7 +412,7 @@ class ReplyService:
         if outcome is not ABSENT:
             return f"push reply message to {client_id} fail."
         correlation_id = pairs.get(b"CORRELATION_ID", b"").decode()
-        self.relay.keep(client_id, correlation_id, push, int_or_zero(pairs.get(b"TTL")) / 1000)
+        self.relay.keep(client_id, correlation_id, push, int_or_zero(pairs.get(b"TTL")) / 1000, user)
         return f"push reply message fail, channel of <{client_id}> not found."
 
     def _store(self, caller: Caller, request: SendRequest, stored: trio.Event) -> tuple[int, int, int | None]:

@@ -240,7 +240,7 @@ class SendBackService:
         elif from_disk is not None or not state.reader.is_cold(position):
             may_exist = state.reader.is_damaged(position)
             done(LOG_UNAVAILABLE if may_exist else Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
-        elif not self._jobs.start(read_and_retry, done, caller.peer_text):
+        elif not self._jobs.start(read_and_retry, done, caller.peer_text, user=user_of(principal)):
             done(TOO_MANY_READS)
 
     def _validate(self, request: SendBack) -> SubscriptionGroupConfig | Failure:

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
 
 import trio
 
 from broker.remoting.responses import Client, start_job
+from broker.shares import user_of
 from quorate._limits import LONG_RESPONSES
 from quorate.remoting.bodies import encode_body
 from quorate.remoting.codes import ResponseCode
@@ -84,6 +86,8 @@ class LongResponses:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
         self._builders = trio.CapacityLimiter(LONG_RESPONSES)
+        self._of_user: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
+        """Lets only one request of each user wait for a builder, so that users take turns."""
 
     def respond_with(self, request: Command, conn: Client, listing: Listing, steps: Iterator[None]) -> bytes | None:
         """Respond with `listing`, to which the generator `steps` adds the rows."""
@@ -106,10 +110,12 @@ class LongResponses:
         If the generator finishes within a few iterations, return the response. Otherwise return None: a background job
         then sends it. The job also reads those store times of `ages` that are not in the page cache.
         """
+        user = user_of(conn.principal)
 
         async def finish(_request: Command, _conn: Client) -> bytes:
+            own = self._of_user.setdefault(user, trio.CapacityLimiter(1 if user else LONG_RESPONSES))
             try:
-                async with self._builders:
+                async with own, self._builders:
                     while not _take_steps(steps):
                         await trio.lowlevel.checkpoint()
                     if ages is not None:

@@ -30,6 +30,7 @@ from broker.service import (
     failure_of,
     ignore_result,
 )
+from broker.shares import user_of
 from broker.state.deletions import pop_retry_topics_of
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE
@@ -477,7 +478,9 @@ class TopicRetention:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
             self._purge_all(topic, done)
-        elif not self._jobs.start(partial(self._purge_before, topic, before_ms, done), done, caller.peer_text):
+        elif not self._jobs.start(
+            partial(self._purge_before, topic, before_ms, done), done, caller.peer_text, user=user_of(caller.principal)
+        ):
             done(TOO_MANY_READS)
 
     async def _purge_before(self, topic: str, before_ms: int, done: Callback[int]) -> None:

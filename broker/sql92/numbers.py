@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 LONG_BITS: Final = 64
 
-_INTEGER = re.compile(r"([+-]?)0*(\d{1,40})")
+_INTEGER = re.compile(r"([+-]?)(?=\d)0*+(\d{0,40})")
 _REAL = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?[fFdD]?", re.ASCII)
 _NON_FINITE: Final = {b"NaN": 1, b"Infinity": 1, b"+NaN": 1, b"+Infinity": 1, b"-NaN": 1, b"-Infinity": -1}
 _SHORT: Final = 19
@@ -18,8 +19,13 @@ def number(text: bytes) -> int | float:
     """Parse an integer or floating-point number. Integers are returned as `int`, so large ones lose no precision."""
     if len(text) <= _SHORT and text.isdigit():
         return int(text)
+    return _parse(text)
+
+
+@lru_cache(maxsize=64)  # each of a filter's many terms may compare the same long property
+def _parse(text: bytes) -> int | float:
     found = _INTEGER.fullmatch(text.strip(_JAVA_BLANKS).decode())
-    return int(found[1] + found[2]) if found is not None else _double(text)
+    return int(f"{found[1]}0{found[2]}") if found is not None else _double(text)
 
 
 def _double(text: bytes) -> float:

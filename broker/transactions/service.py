@@ -14,6 +14,7 @@ from broker.jobs import TOO_MANY_READS, Jobs
 from broker.produce.destinations import HALF
 from broker.produce.reappend import Reappend, propose_reappends
 from broker.service import Caller, Done, ErrorCode, Failure, failure_of, ignore_result
+from broker.shares import user_of
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import decode_record, find_property
 from broker.transactions.resolve import Decision, Resolution, TransactionResolver
@@ -190,5 +191,5 @@ class TransactionService:
                 done(failure_of(error))
 
     def _start(self, caller: Caller, job: Callable[[], Awaitable[None]], done: Done) -> None:
-        if not self._jobs.start(job, done, caller.peer_text):
+        if not self._jobs.start(job, done, caller.peer_text, user=user_of(caller.principal)):
             done(TOO_MANY_READS)

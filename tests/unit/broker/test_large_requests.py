@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from itertools import count
@@ -11,24 +12,32 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from broker.consume.filters import PropertyScan
 from broker.consume.long_poll import LongPollTable, Parked
+from broker.grpc import outgoing
 from broker.loop import NodeLoop
 from broker.service import ignore_result
+from broker.sql92 import numbers
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.turns import BUSY
 from quorate.access.control import Principal
 from quorate.remoting.bodies import decode_reset_offset
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
-from quorate.remoting.message import MessageQueue
+from quorate.remoting.command import encode_command
+from quorate.remoting.frames import FrameReader, decode_frame
+from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.secured import G, H, Request, Secured, heartbeat, pop, secured, send
+from tests.support.broker.secured import G, H, Request, Secured, T, heartbeat, pop, pull, secured, send
 from tests.support.env import wait_until
+from tests.support.grpc.rig import grpc_rig, messages_in, receive_request
 
 WIDE, QUEUES = "wide", 2 * PART_ROWS + 1
+LONG_FILTER = " or ".join(["a=2"] * 1_100)
 
 
 def slow_clock() -> Any:
@@ -169,3 +178,89 @@ async def test_users_take_steps_in_turn_and_share_the_room_for_paused_requests(n
             steps.start(caller, sender(), results.append, PAUSED_ROWS_MAX // 2)
         await wait_all_tasks_blocked()
         assert results == [BUSY, "a", "b", "a"]
+
+
+@pytest.mark.parametrize("kind", ["pull", "pop", "notification"])
+async def test_a_message_wakes_costly_polls_in_steps(tmp_path: Path, kind: str) -> None:
+    def poll(number: int) -> Request:
+        if kind == "pull":
+            return pull(WIDE, sysFlag=6, suspendTimeoutMillis=20_000, subscription="a=2", expressionType="SQL92")
+        if kind == "pop":
+            return pop(T, f"g{number}", pollTime=20_000, exp="a=2", expType="SQL92")
+        return pop(WIDE, pollTime=20_000)._replace(code=Code.NOTIFICATION)
+
+    async with with_wide_topic(tmp_path) as rig:
+        broker, responses = rig.broker(), [rig.in_background("root", poll(number)) for number in range(20)]
+        await wait_until(lambda: len(broker.long_poll) + len(broker.pop_waits) == len(responses))
+        with at_most_per_pass(6, *((broker.pops, "_has_message") if kind == "notification" else (PropertyScan, "run"))):
+            for value in "12":
+                await rig.ok("root", send(T if kind == "pop" else WIDE, f"a\x01{value}\x02", e=0))
+            await wait_until(lambda: all(responses))
+        assert {each.code for (each,) in responses} == {ResponseCode.SUCCESS}
+
+
+async def test_a_pull_does_not_wake_behind_all_those_of_another_user(nursery: trio.Nursery) -> None:
+    steps, woken = NodeLoop(slow_clock(), LOG).steps, []
+    table, caller = LongPollTable(steps), SimpleNamespace(is_closed=False)
+    nursery.start_soon(steps.run, lambda: None)
+    await wait_all_tasks_blocked()
+    for user in "a" * 3 * PART_CALLS + "b":
+        table.park(Parked(caller, (T, 0), 0, 1.0, lambda user=user: woken.append(user), None, user, lambda _: False))
+    table.notify(T, 0, 1, b"")
+    table.wake_notified()
+    table.wake_all()  # must also reach the pulls whose filter has yet to run
+    await wait_all_tasks_blocked()
+    assert not table and woken.index("b") <= PART_CALLS
+
+
+async def test_a_message_is_decompressed_for_many_groups_in_steps(tmp_path: Path) -> None:
+    async def receive(group: str) -> None:
+        client = await rig.connect(rig.leader)
+        assert messages_in(await client.call("ReceiveMessage", receive_request(group=group, wait_s=20), timeout=30))
+
+    async with grpc_rig(tmp_path, 3) as rig:
+        broker, topic = rig.broker(), receive_request().message_queue.topic.name
+        broker.loop.steps._monotonic = lambda: inflate.call_count * SLICE_S
+        with (
+            patch.object(outgoing, "inflate_body", wraps=outgoing.inflate_body) as inflate,
+            at_most_per_pass(4, outgoing, "_body_of"),
+        ):
+            async with trio.open_nursery() as nursery:
+                for number in range(20):
+                    nursery.start_soon(receive, f"g{number}")
+                await wait_until(lambda: len(broker.pop_waits) == 20)
+                await rig.admin(Code.SEND_MESSAGE_V2, send(topic, f=SYSFLAG_COMPRESSED).ext, zlib.compress(b"x"))
+
+
+async def test_a_pop_filters_only_some_of_many_queues_at_once(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        for queue_id in range(60):
+            await rig.ok("root", send(WIDE, e=queue_id))
+        await rig.ok("root", send(WIDE, "a\x012\x02", e=60))
+        with at_most_per_pass(25, PropertyScan, "run"):
+            codes = [
+                (await rig.ask("root", pop(WIDE, queueId=-1, exp=LONG_FILTER, expType="SQL92"))).code for _ in range(4)
+            ]
+        assert codes.count(ResponseCode.SUCCESS) == 1
+
+
+async def test_a_long_property_shortens_a_scan_and_is_parsed_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        for last in "345":
+            await rig.ok("producer", send(T, f"a\x01{'0' * 3_000}.{last}\x02"))
+        with at_most_per_pass(1, numbers, "_double"):
+            response = await rig.ask("consumer", pull(subscription=LONG_FILTER, expressionType="SQL92"))
+        assert response.ext["nextBeginOffset"] == "2"
+
+
+async def test_a_long_report_does_not_wait_for_all_those_of_another_user(tmp_path: Path) -> None:
+    report = Request(Code.GET_TOPIC_STATS_INFO, {"topic": WIDE})
+    async with with_wide_topic(tmp_path) as rig:
+        stream, reader, frames = await rig.cluster.env.net.dial(*rig.broker().config.listen), FrameReader(), []
+        requests = [await rig.signed(who, report) for who in ["viewer"] * 10 + ["root"]]
+        for number, request in enumerate(requests):
+            request.opaque = number
+        await stream.send_parts([b"".join(map(encode_command, requests))])
+        while len(frames) < len(requests):
+            frames += map(decode_frame, reader.parse(await stream.receive_some()))
+        assert [each.opaque for each in frames].index(10) < 3

@@ -6,13 +6,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import trio
 
 from broker.consume.sessions import Report
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.topics import HALF_TOPIC
 from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.command import encode_command
 from tests.support.broker.secured import (
+    REPLY_TOPIC,
     G,
     H,
     Request,
@@ -20,6 +23,7 @@ from tests.support.broker.secured import (
     T,
     U,
     commit,
+    create_group,
     create_topic,
     end_transaction,
     heartbeat,
@@ -212,3 +216,68 @@ async def test_new_topics_and_groups_leave_a_share(
         await rig.ok("other", commit(U, H))
         await rig.ok("topic-owner", send(f"{T}-new"))
         await rig.ok("root", adding(299))
+
+
+def reply(client_id: str, number: int = 0) -> Request:
+    properties = f"REPLY_TO_CLIENT\x01{client_id}\x02CORRELATION_ID\x01{number}\x02TTL\x0160000\x02"
+    return send(REPLY_TOPIC, properties)._replace(code=RequestCode.SEND_REPLY_MESSAGE_V2)
+
+
+async def test_replies_to_a_hung_requester_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.produce.replies.PUSHES_MAX", LIMIT)
+    async with secured(tmp_path) as rig:
+        hung = await rig.cluster.env.net.dial(*rig.broker().config.listen)
+        await hung.send_parts([encode_command(await rig.signed("consumer", heartbeat("hung", {}, "P")))])
+        await hung.receive_some()
+        await rig.ok("other", heartbeat("well", {}, "P"), via="own")
+        responses = [rig.in_background("producer", reply("hung")) for _ in range(2 * LIMIT)]
+        await wait_until(lambda: any(responses))
+        await rig.ok("producer", reply("well"))
+
+
+async def test_replies_to_an_absent_requester_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.produce.replies.KEPT_MAX", LIMIT)
+    async with secured(tmp_path) as rig:
+        await accepted(rig, lambda n: reply("gone", n), "producer")
+        await rig.ask("root", reply("late"))
+        await rig.ok("other", heartbeat("late", {}, "P"), via="own")
+        await wait_until(lambda: rig.pushed_to(RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT) == ["own"])
+
+
+@pytest.mark.parametrize("kind", ["pull", "search"])
+async def test_reads_from_a_slow_disk_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    def read(topic: str, group: str) -> Request:
+        search = Request(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, {"topic": topic, "queueId": 0, "timestamp": 1})
+        return pull(topic, group) if kind == "pull" else search
+
+    def slowly(real: Callable) -> Callable:
+        async def call(*arguments: object) -> object:
+            await trio.sleep(1)
+            return await real(*arguments)
+
+        return call
+
+    monkeypatch.setattr("broker.consume.pull.COLD_JOBS_MAX", LIMIT)
+    async with secured(tmp_path) as rig:
+        raft, rig.broker().jobs._limit = rig.broker().raft, LIMIT
+        for name in ("is_hot", "read", "read_cached", "view"):
+            monkeypatch.setattr(raft, name, lambda *_, **__: None)
+        for name in ("read_cold", "read_cold_parts"):
+            monkeypatch.setattr(raft, name, slowly(getattr(raft, name)))
+        responses = [rig.in_background("consumer", read(T, G)) for _ in range(2 * LIMIT)]
+        await wait_until(lambda: any(responses))
+        with trio.fail_after(4):
+            await rig.ok("other", read(U, H))
+
+
+async def test_unseen_resets_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reset(topic: str, group: str) -> Request:
+        return Request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": topic, "group": group, "timestamp": 0})
+
+    monkeypatch.setattr("broker.consume.offsets.RESETS_MAX", LIMIT)
+    async with secured(tmp_path) as rig:
+        await accepted(rig, lambda n: create_group(f"{G}{n}"))
+        await accepted(rig, lambda n: reset(T, f"{G}{n}"))
+        await rig.ok("other", heartbeat("running", {H: [U]}))
+        await rig.ok("other", reset(U, H))
+        assert (await rig.ask("other", pull(U, H, queueOffset=1))).ext["nextBeginOffset"] == "0"
