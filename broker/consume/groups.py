@@ -42,6 +42,8 @@ class Locks(NamedTuple):
     problems: list[str]
     """Error messages for an unknown group or unknown queues."""
     since: int
+    has_omitted: bool = False
+    """Whether the owner has other locks, which a request with a later fence would release."""
 
 
 class GroupService:
@@ -273,7 +275,7 @@ class GroupService:
                 return OUTCOME_UNKNOWN
             locks.granted.extend(granted)
             locks = locks._replace(since=max(locks.since, self._state.locks.since(group, granted)))
-        return locks
+        return locks._replace(has_omitted=self._state.locks.has_expired(holder.owner))
 
     def unlock(
         self, group: str, client_id: str, queues: Sequence[MessageQueue], fence: Fence = NO_FENCE

@@ -252,9 +252,13 @@ class OffsetService:
     def epoch_end(self, key: QueueKey, reset_id: int | None) -> int | None:
         """Return the queue's offset at which the epoch of `reset_id` has ended, if it has. Raises UnitsLost."""
         ids = self._state.tables.reset_ids
-        if reset_id is None or reset_id >= ids.epoch:
+        if reset_id is None or (later := ids.epochs_after(reset_id)) == []:
             return None
-        end = next(position for epoch, position in ids.epochs if epoch > reset_id)
+        if later is None:  # the whole epoch is lost, so only the group's offset is surely of this log
+            if (stored := self._state.offsets.query(*key)) is not None:
+                return stored
+            later = [each for each in ids.epochs if each[0] > reset_id] or ids.epochs[-1:]
+        end = later[0][1] if later else 0
         low, high = self._queues.offsets_of(*key[1:])
         return bisect_left(
             range(high), end, low, key=lambda at: int.from_bytes(self._queues.units(*key[1:], at, 1)[:8])

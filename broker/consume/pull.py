@@ -265,8 +265,12 @@ class PullService:
 
     def _announce_epoch(self, pull: _Pull, key: QueueKey) -> bool:
         """If the pull's epoch has ended, respond with its end, the group's offset and the new id, and return True."""
+        reset_id = pull.request.reset_id
+        if reset_id and not self._raft.is_ready_leader and self._state.tables.reset_ids.epochs_after(reset_id) is None:
+            pull.done(Failure(ErrorCode.UNAVAILABLE, "this node lags, or the log has lost its tail: ask the leader"))
+            return True
         try:
-            end = self._offsets.epoch_end(key, pull.request.reset_id)
+            end = self._offsets.epoch_end(key, reset_id)
         except UnitsLost as error:
             pull.done(Failure(ErrorCode.UNAVAILABLE, str(error)))
             return True

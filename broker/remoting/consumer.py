@@ -157,7 +157,8 @@ class ConsumerProcessor:
         def encode(locks: Locks) -> bytes:
             body = encode_body(LockBatchResponseBody(lock_ok_mq_set=locks.granted))
             remark = "; ".join(locks.problems[:PROBLEMS_REPORTED_MAX]) or None
-            fields = {"lockedSince": locks.since} if locks.since else None
+            fields = {"lockedSince": locks.since} if locks.since else {}
+            fields |= {"hasOmitted": True} if locks.has_omitted else {}
             return encode_response(request, ResponseCode.SUCCESS, fields, body=body, remark=remark)
 
         steps = self._groups.lock(conn, data.consumer_group, holder, data.mq_set, _fence_of(request))

@@ -4,7 +4,8 @@ A lock expires unless its holder renews it within the lease time. The holder is 
 time exists only in the leader's memory, so a renewal needs no log entry.
 
 A lock that names an owner (see `broker.pop.owners`) has a short lease, but does not expire by itself. It is released
-once the lease is over and the owner has gone, or renews its other locks without this one.
+once the lease is over and the owner has gone, or renews its other locks without this one. That renewal must have a
+later `Fence` than the lock, because it could otherwise be a late one from before the owner took the lock.
 
 A new leader does not know the expiry times, so it gives every lock a new lease. A failover therefore never lets two
 clients hold one lock. These leases last at most 35 s (`CLIENT_LEASE_S`), so that the locks of dead clients expire soon.
@@ -13,6 +14,7 @@ A lock whose owner was logged as gone gets none. A renewal would be logged too, 
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import takewhile
@@ -165,8 +167,8 @@ class QueueLocks:
                         leases[key] = earlier
             done(granted if failure is None else failure)
 
-        if is_last_part:
-            self.release_expired(asking.owner)  # an owner lists all of its queues in each request
+        if is_last_part:  # an owner lists all of its queues in each request
+            self.release_expired(asking.owner, fence.epoch if fence.session else math.inf)
         if changes:
             self._propose(changes, logged)
         else:
@@ -175,10 +177,15 @@ class QueueLocks:
     def _is_free_for(self, client_id: str, key: LockKey, holder: Holder, now: float) -> bool:
         return holder.client_id == client_id or self._leases.get(key, 0.0) <= now
 
-    def release_expired(self, owner: str) -> None:
+    def has_expired(self, owner: str) -> bool:
+        """Return whether an owner has a lock whose lease is over. Valid only on the leader."""
+        oldest = next(iter(self.owned.get(owner, ())), None)
+        return oldest is not None and self._leases.get(oldest, 0.0) <= self._monotonic()
+
+    def release_expired(self, owner: str, before_epoch: float = math.inf) -> None:
         """Release those locks of an owner whose lease is over. Has an effect only on the leader."""
-        now, owned = self._monotonic(), self.owned.get(owner, ())
-        oldest = takewhile(lambda key: self._leases.get(key, 0.0) <= now, owned)
+        now, owned = self._monotonic(), self.owned.get(owner, OrderedDict())
+        oldest = takewhile(lambda key: self._leases.get(key, 0.0) <= now and owned[key].epoch < before_epoch, owned)
         expired = [key for key in oldest if not self._holders.is_pending(key)]
         if expired:
             self._propose([[*key, None] for key in expired], ignore_result)

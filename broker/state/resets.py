@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import count
 from typing import Any, Final
 
 from broker.state.offsets import FORMER_MAX
@@ -11,6 +12,13 @@ from broker.state.pop_leases import Owner
 from broker.state.table import LazyRows, Operation
 
 EPOCHS_MAX: Final = 1_000
+_MARKS: Final = 2**20
+"""The remainder of an id by this is the mark of its epoch, or 0 before the first."""
+
+
+def _id_after(former: int, wall_ms: int, mark: int) -> int:
+    """Return a higher id, of 63 bits. The time keeps it from recurring after a deletion or a restore."""
+    return max(former // _MARKS + 1, wall_ms % 2**42) * _MARKS + mark % _MARKS
 
 
 class _ByQueue:
@@ -62,6 +70,7 @@ class ResetIds(_ByQueue):
 
     Each leader also begins an *epoch*, which advances all ids but resets nothing. As in Kafka's KIP-320, a consumer
     with an earlier id has seen no message of that epoch. If its offset says otherwise, the log has lost its tail.
+    A lost id may be higher than its successors if a clock was wrong, so an id names its epoch by a mark.
     """
 
     rows: dict[QueueKey, int]
@@ -76,6 +85,13 @@ class ResetIds(_ByQueue):
     @property
     def epoch(self) -> int:
         return self.epochs[-1][0] if self.epochs else 0
+
+    def epochs_after(self, reset_id: int) -> list[tuple[int, int]] | None:
+        """Return the epochs that have followed that of an id, or None if this log lacks it."""
+        for place in reversed(range(len(self.epochs))):
+            if self.epochs[place][0] % _MARKS == reset_id % _MARKS:
+                return self.epochs[place + 1 :]
+        return None if reset_id % _MARKS else self.epochs
 
     def latest(self, key: QueueKey) -> int:
         return max(self.last_reset(key), self.epoch)
@@ -94,15 +110,16 @@ class ResetIds(_ByQueue):
 
     def _begin_epoch(self, _term: int, position: int, wall_ms: int) -> None:
         former = max([self.epoch, *self.rows.values(), *self.deleted.values()])
-        self.epochs = [*self.epochs, (max(former + 1, wall_ms), position)][-EPOCHS_MAX:]
+        used = {0, *(epoch % _MARKS for epoch, _position in self.epochs)}
+        mark = next(each for each in count(wall_ms) if each % _MARKS not in used)
+        self.epochs = [*self.epochs, (_id_after(former, wall_ms, mark), position)][-EPOCHS_MAX:]
 
     def _advance(self, _term: int, queues: list[list[Any]], wall_ms: int) -> None:
-        # The time keeps an id from recurring after a deletion or a restore.
-        self.rows |= {key: max(self.latest(key) + 1, wall_ms) for key in map(tuple, queues)}
+        self.rows |= {key: _id_after(self.latest(key), wall_ms, self.epoch) for key in map(tuple, queues)}
 
     def _advance_topic(self, _term: int, topic: str, wall_ms: int) -> None:
         former = [self.deleted.pop(topic, 0), *(each for key, each in self.rows.items() if key[1] == topic)]
-        self.deleted[topic] = max(max(self.epoch, *former) + 1, wall_ms)
+        self.deleted[topic] = _id_after(max(self.epoch, *former), wall_ms, self.epoch)
         if len(self.deleted) > FORMER_MAX:
             del self.deleted[next(iter(self.deleted))]
 

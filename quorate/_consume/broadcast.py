@@ -70,7 +70,7 @@ class BroadcastPuller(QueuePuller):
         self._skip_earlier()
 
     def _leave_epoch(self, end: int, stored: int) -> None:
-        """Leave it to the bookmark, which the next pull checks. The group's offset is not this member's."""
+        super()._leave_epoch(end, 0)  # the group's offset is not this member's
 
     def _skip_earlier(self) -> None:
         """Keep the bookmark from undoing a reset of the offset."""

@@ -160,6 +160,9 @@ class Member(ABC):
                 self.on_error(error)
                 await trio.sleep_forever()
             if balanced:
+                # A queue that lacks an offset later may have been recreated, so it is read from the time of joining.
+                self._queues_at_joining.clear()
+                self._ends.clear()
                 self.joined.set()
                 self.assigned.set()
             # The name servers may learn of a new retry topic only after the send-back has succeeded.
@@ -259,6 +262,8 @@ class Member(ABC):
             response = await self._client.call_group(
                 via.broker_name, via.topic, RequestCode.LOCK_BATCH_MQ, {**fields, **fence}, body
             )
+            if "hasOmitted" in response.ext:  # let the next request release the locks whose grant got lost
+                self._client.lock_fence(is_release=True)
             since = optional(response.ext, "lockedSince", int, 0)
             self._locked_since[via.broker_name] = max(since, self._locked_since.get(via.broker_name, 0))
             return dict.fromkeys(decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set, until)

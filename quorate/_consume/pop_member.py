@@ -230,6 +230,8 @@ class PopMember(Member):
         """By the topic of the request, queue and priority."""
         self._unconfirmed_acks: dict[tuple[str, str], list[Lease]] = {}
         """Acknowledgements that the broker has not confirmed yet, by (topic, Raft group)."""
+        self._failed_acks: dict[MessageQueue, list[PoppedMessage]] = {}
+        """The finished messages of each queue's latest ordered pop whose acknowledgements have failed."""
         self._changing: set[Lease] = set()
         """Popped messages for which a request to change the invisible time is in flight."""
         self._progress = trio.lowlevel.ParkingLot()
@@ -444,13 +446,13 @@ class PopMember(Member):
             self._client.start_soon(self._send_acks, key)
 
     async def _send_acks(self, key: tuple[str, str]) -> None:
-        client, done = self._client, self._unconfirmed_acks[key]
+        done = self._unconfirmed_acks[key]
         try:
             while done:
                 part = done[:ACKS_MAX]
                 left: list[Lease] = []
                 try:
-                    await acknowledge(client, self.group, key[0], [lease.popped for lease in part])
+                    await self._acknowledge(key[0], [lease.popped for lease in part])
                 except Unavailable as error:
                     # After a pause of this process, a broker may well have kept an owned message.
                     now, earlier = self._deadline(0.0), self._deadline(-self.owner.max_pause_s)
@@ -467,6 +469,19 @@ class PopMember(Member):
         finally:
             del self._unconfirmed_acks[key]
             self._progress.unpark_all()
+
+    async def _acknowledge(self, topic: str, messages: list[PoppedMessage]) -> None:
+        """Include the failed acknowledgements of the same ordered pops, or those messages would follow later ones."""
+        pops = {each.queue: each.info.pop_ms for each in messages if self.orderly}
+        failed = [each for queue in pops for each in self._failed_acks.pop(queue, ())]
+        messages = list(dict.fromkeys(failed + messages))
+        try:
+            await acknowledge(self._client, self.group, topic, messages)
+        except (RequestRefused, Unavailable):
+            for each in messages:
+                if each.info.pop_ms == pops.get(each.queue):
+                    self._failed_acks.setdefault(each.queue, []).append(each)
+            raise
 
     def _warn_unacknowledged(self, count: int, reason: object) -> None:
         if count:

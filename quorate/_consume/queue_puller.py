@@ -248,6 +248,7 @@ class QueuePuller:
             await self._client.clock.sleep(REFUSED_PULL_S)
             return None
         if error.code == ResponseCode.SERVICE_NOT_AVAILABLE:
+            self._suggested_id = MASTER_ID
             return self._client.retry_pause()
         if error.code in UNKNOWN_MEMBER:
             self._register()

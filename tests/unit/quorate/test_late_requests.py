@@ -8,9 +8,11 @@ import trio
 
 import quorate
 from quorate._consume.keyed_member import KeyedMember
+from quorate._consume.pop import acknowledge
 from quorate._consume.queue_puller import QueuePuller
-from quorate.errors import Unavailable
+from quorate.errors import Unavailable, refusal
 from quorate.pull import pull_from, update_offset
+from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import RequestTimeout
 from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
@@ -415,3 +417,67 @@ async def test_a_new_member_begins_at_its_start_in_a_recreated_topic(tmp_path, m
             await inbox.assigned.wait()
             await send_events(mq, "b", 1, first=3)
             assert (await inbox.receive(timeout=10)).body == b"b3"
+
+
+async def test_a_late_renewal_frees_no_queue_that_a_paused_member_has_taken_since(tmp_path):
+    seen, count = Seen(), 1
+    options = BY_KEY | {"strategy": lambda _id, queues, _members: list(queues)[:count], "rebalance_interval": 1}
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "ab", 2, queues=2)
+        link = Link(client)
+        async with client.subscribe("events", **options) as inbox:
+            await inbox.receive()
+            deliver = stall(client, cluster.address(await cluster.leader()))
+            await trio.sleep(1.1)
+            count = 2
+            assert await inbox.receive(timeout=60)
+            link.pause()
+            async with worker(namesrv, seen.handle, BY_KEY | {"strategy": everything}):
+                await trio.sleep(10)
+                deliver()
+                await trio.sleep(5)
+            link.resume()
+    assert not seen.calls
+
+
+async def test_a_lock_that_its_member_does_not_know_of_is_released(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        async with mq.subscribe("events", **BY_KEY, strategy=lambda *_: []) as inbox:
+            await inbox.assigned.wait()
+            assert await inbox._membership._lock([quorate.MessageQueue("events", "broker-a", 0)])
+            async with worker(namesrv, seen.handle, BY_KEY | {"strategy": everything}):
+                await wait_until(lambda: seen.calls, limit=10)
+
+
+@pytest.mark.parametrize("rejected", [{0}, {1}, {0, 1}, {0, 2}], ids=str)
+async def test_no_ordered_acknowledgement_overtakes_a_rejected_one(tmp_path, monkeypatch, rejected):
+    async def reject_some(client, group, topic, messages):
+        if (offset := messages[-1].message.queue_offset) in rejected and seen.done["a"].count(offset) == 1:
+            raise refusal(ResponseCode.NO_PERMISSION, "the right is revoked for a moment", "n0")
+        await acknowledge(client, group, topic, messages)
+
+    seen = Seen()
+    monkeypatch.setattr("quorate._consume.pop_member.acknowledge", reject_some)
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 8)
+        async with worker(namesrv, seen.handle, ORDERLY | {"pop": True}, concurrency=4):
+            await wait_until(lambda: seen.count == 8, limit=60)
+    assert seen.done["a"] == list(range(8))
+
+
+@pytest.mark.parametrize("count", [0, 1], ids=["for the first time", "again"])
+@pytest.mark.parametrize("mode", [BY_KEY, ORDERLY, PLAIN], ids=["by key", "orderly", "plain"])
+async def test_a_running_member_skips_nothing_when_it_takes_a_recreated_queue(tmp_path, mode, count):
+    options = mode | {"start": "last", "strategy": lambda _id, queues, _members: list(queues)[:count]}
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 3)
+        async with mq.subscribe("events", **options, rebalance_interval=1) as inbox:
+            await inbox.assigned.wait()
+            count = 0
+            await wait_until(lambda: not inbox.queues)
+            await mq.admin.delete_topic("events")
+            await send_events(mq, "b", 5)
+            count = 1
+            assert (await inbox.receive(timeout=30)).body == b"b0"

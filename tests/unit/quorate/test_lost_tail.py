@@ -6,28 +6,39 @@ import pytest
 import trio
 
 import quorate
-from quorate.pull import update_offset
+from quorate.pull import pull_from, subscription_of, update_offset
 from quorate.remoting.message import MessageQueue
 from tests.support.client.events import Link, send_events
+from tests.support.client.jobs import finish_all
 from tests.support.client.whole_cluster import whole_cluster
 
 MODES = [{}, {"orderly": True}, {"order_by": "key"}, {"broadcast": True}, {"pop": True}]
 
 
 @pytest.mark.parametrize("mode", MODES, ids=str)
-@pytest.mark.parametrize("lost", ["nothing", "messages", "a term"])
-async def test_a_running_consumer_receives_exactly_the_new_messages(tmp_path, mode, lost):
+@pytest.mark.parametrize(
+    ("lost", "clock"),
+    [(lost, "is right") for lost in ("nothing", "messages", "a term")]
+    + [("a term", "falls behind"), ("a term", "was ahead"), ("a reset", "falls behind")],
+)
+async def test_a_running_consumer_receives_exactly_the_new_messages(tmp_path, monkeypatch, mode, lost, clock):
     async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        wall_ms, error_ms = type(cluster.env.clock).wall_ms, 0
+        monkeypatch.setattr(type(cluster.env.clock), "wall_ms", lambda of: wall_ms(of) + error_ms)
+        if clock == "was ahead":
+            error_ms = 3_600_000
+            await restart(cluster)
         await send_events(mq, "a", 1)
+        error_ms = 0
         link = Link(client)
         async with client.subscribe("events", group="g", start="first", **mode) as inbox:
             (await inbox.receive()).ack()
             assert await inbox.receive(timeout=6.1) is None
             shutil.copytree(tmp_path / "n0", tmp_path / "synced")
             if lost == "a term":
-                await cluster.kill("n0")
-                await cluster.start("n0")
-                await cluster.leader()
+                await restart(cluster)
+            elif lost == "a reset":
+                await mq.admin.reset_offsets("g", "events", "latest")
             await send_events(mq, "a", 3, first=1)
             for _ in range(3):
                 (await inbox.receive()).ack()
@@ -37,6 +48,7 @@ async def test_a_running_consumer_receives_exactly_the_new_messages(tmp_path, mo
                 shutil.rmtree(tmp_path / "n0")
                 shutil.copytree(tmp_path / "synced", tmp_path / "n0")
             await trio.sleep(1)  # the outage
+            error_ms = -60_000 if clock == "falls behind" else 0
             await cluster.start("n0")
             await cluster.leader()
             await send_events(mq, "b", 5, first=1)
@@ -46,6 +58,12 @@ async def test_a_running_consumer_receives_exactly_the_new_messages(tmp_path, mo
                 bodies.append(message.body)
                 message.ack()
             assert bodies == [b"b1", b"b2", b"b3", b"b4", b"b5"]
+
+
+async def restart(cluster):
+    await cluster.kill("n0")
+    await cluster.start("n0")
+    await cluster.leader()
 
 
 async def lose_tail(cluster, folder):
@@ -85,3 +103,13 @@ async def test_the_acknowledgement_of_a_lost_pop_finishes_no_new_message(tmp_pat
             lost.ack()
         async with mq.subscribe("events", group="g", pop=True) as inbox:
             assert (await inbox.receive(timeout=120)).body == b"b0"
+
+
+async def test_a_follower_serves_no_pull_of_an_epoch_that_it_lacks(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await send_events(mq, "a", 2)
+        await finish_all(mq, "g", "events", start="first")
+        follower = cluster.address(min(cluster.nodes.keys() - {await cluster.leader()}))
+        queue, everything = MessageQueue("events", "broker-a", 0), subscription_of("events", "*", 0)
+        with pytest.raises(quorate.RequestRefused, match="ask the leader"):
+            await pull_from(mq._instance, follower, "g", queue, 1, everything, max_messages=1, suspend_s=0, reset_id=7)
