@@ -42,6 +42,7 @@ from dledger.recovery.install import SegmentCatchUp
 from dledger.store.log_store import RESERVES_PER_SEGMENT, LogStore
 from dledger.store.lone_trim import drop_lone_trim, read_lone_trim, write_lone_trim
 from dledger.store.manifest import SegmentSpan
+from dledger.store.quarantine import drop_quarantine
 from dledger.store.rows import DISK_FULL
 from dledger.wake_up import WakeUp
 from quorate.runtime.env import Env
@@ -438,6 +439,7 @@ class Retention:
         await self._ages.save_slowest(self._env, self._config.data_dir)
         await self._disk.refresh_usage()
         if self._disk.is_under_pressure:
+            await self._env.run_in_thread(drop_quarantine, self._env.files, self._config.data_dir)
             if not await self._catch_up.delete_abandoned():
                 return  # an install is replacing the files, so they say nothing of what this node lacks
             await self._make_room_to_delete()

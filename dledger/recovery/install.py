@@ -39,6 +39,7 @@ from dledger.store.incoming import (
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import Manifest
 from dledger.store.meta import MetaFile
+from dledger.store.quarantine import drop_quarantine
 from dledger.store.retained import RetainedFile, cover
 from dledger.store.rows import DISK_FULL
 from dledger.transport.wire import FetchKind, FetchStatus
@@ -185,7 +186,9 @@ class Installer:
                     self._log.warning("no disk space for segments", error=str(error))
                     self._release_leases()  # the peers' files must be able to shrink until they fit
                     before = self._client.bytes_received  # what was not stored is no progress
-                    if self._offered is not None and self._offered.nbytes < self._resumed_bytes:
+                    if await self._env.run_in_thread(drop_quarantine, self._env.files, self._folder):
+                        attempt -= 1  # this source's log may fit now
+                    elif self._offered is not None and self._offered.nbytes < self._resumed_bytes:
                         await self.discard()
                         attempt -= 1  # this source has a smaller log
                     elif self._offered is not None and self._needs_space is not None:

@@ -44,6 +44,13 @@ def quarantine_ranges(files: Files, folder: str, base: int, source: File, ranges
     files.sync_dir(where)
 
 
+def drop_quarantine(files: Files, folder: str) -> bool:
+    """Delete the saved copies, because messages need their space. Return whether there were any. Raises OSError."""
+    if is_there := files.exists(where := f"{folder}/{QUARANTINE_FOLDER}"):
+        files.remove_tree(where)
+    return is_there
+
+
 def _holds_anything(source: File, start: int, stop: int) -> bool:
     return any(
         read_around(source, min(_CHUNK, stop - offset), offset)[0].strip(b"\0") for offset in range(start, stop, _CHUNK)

@@ -22,6 +22,7 @@ from chaos.sim.full.world import World
 from dledger.core.types import Role
 from dledger.limits import AHEAD, KEPT_CLOSED
 from dledger.store.incoming import INCOMING_FOLDER
+from dledger.store.quarantine import QUARANTINE_FOLDER
 
 SPARED_SEGMENTS: Final = KEPT_CLOSED + 1 + AHEAD
 """No limit touches the newest closed segments, the active one and the preallocated ones, so they count in full."""
@@ -131,7 +132,8 @@ class DeletionChecker:
             machine = self._world.machines[name]
             if machine.process is not None and not machine.process.is_dead:
                 disk, sizes = machine.disk, self._system.log_bytes(name)
-                used = disk.used + disk.reserved
+                quarantined = disk.bytes_below(f"{self._system.folder(name)}/{QUARANTINE_FOLDER}")
+                used = disk.used + disk.reserved - quarantined  # those copies must go before any message
                 disks.append(Disk(int(watermark * disk.quota), used, sizes.total(), sizes[INCOMING_FOLDER] > 0))
         return disks
 

@@ -10,6 +10,7 @@ import trio
 from dledger.store.format import RETAINED_FOLDER
 from dledger.store.incoming import INCOMING_FOLDER, IncomingLog
 from dledger.store.log_store import LogStore
+from dledger.store.quarantine import QUARANTINE_FOLDER
 from dledger.store.retained import RetainedWriter
 from quorate.runtime.files import RealFiles
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
@@ -21,9 +22,8 @@ DELETING = {**SMALL, "delete_when_full": True}
 
 
 def used_bytes(folder):
-    paths = (
-        each for name in ("log", RETAINED_FOLDER, f"{INCOMING_FOLDER}/*") for each in Path(folder).glob(f"{name}/*")
-    )
+    names = "log", RETAINED_FOLDER, QUARANTINE_FOLDER, f"{INCOMING_FOLDER}/*"
+    paths = (each for name in names for each in Path(folder).glob(f"{name}/*"))
     return sum(each.stat().st_size for each in paths)
 
 

@@ -12,6 +12,7 @@ from broker.retention import visible
 from broker.retention.hiding import Hider
 from dledger.store.format import RETAINED_FOLDER
 from dledger.store.incoming import INCOMING_FOLDER
+from dledger.store.quarantine import QUARANTINE_FOLDER
 from dledger.store.retained import RetainedFiles
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans, compact, retained_files
@@ -68,6 +69,36 @@ async def test_an_abandoned_install_is_deleted_before_any_message(tmp_path):
         leave_download(folder, int(DISK_BYTES * 0.89) - before)
         await trio.sleep(30)
         assert leader.state.queues.offsets_of("jobs", 0) == (0, 150) and used_bytes(folder) <= before
+
+
+@pytest.mark.usefixtures("foreign")
+async def test_the_corrupt_bytes_that_a_repair_has_saved_are_deleted_before_any_message(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=DELETING) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        await declare(mq, 0, HELD, "g")
+        await interleave(leader, 22, jobs=10)
+        segments = sorted(tmp_path.glob(f"{name}/raft/log/*"))
+        await cluster.kill(name)
+        for path in segments[2:16]:
+            path.write_bytes(b"x" * SEGMENT_BYTES)
+        node = await cluster.start(name)
+        await trio.sleep(30)
+        assert node.group.counters["repairs"] and leader.state.queues.offsets_of("jobs", 0) == (0, 220)
+
+
+@pytest.mark.usefixtures("foreign")
+async def test_saved_corrupt_bytes_make_room_for_an_install(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        saved = tmp_path / name / "raft" / QUARANTINE_FOLDER
+        await declare(mq, 0, HELD, "g")
+        await leave_behind(mq, cluster, name)
+        await interleave(leader, 18, jobs=10)
+        saved.mkdir()
+        (saved / "00000001").write_bytes(bytes(25 * SEGMENT_BYTES))
+        node = await cluster.start(name)
+        await after_scans(lambda: node.state.applied_index == leader.state.applied_index and node.group.is_serving)
+        assert leader.state.queues.offsets_of("jobs", 0) == (0, 180)
 
 
 async def test_an_abandoned_install_is_deleted_once_the_log_grows_by_replication(tmp_path):
