@@ -357,6 +357,7 @@ def description(broker: BrokerContext, *, is_brief: bool = False) -> dict[str, A
         else broker.registration.master_address,
         **attrs.asdict(statistics, filter=lambda field, _: field.name not in left_out, value_serializer=_plain),
         "draining": broker.state.topics.is_draining,
+        "other_groups": sorted(broker.state.tables.raft_groups.names),
         "missing_groups": sorted(broker.subscriptions.missing & broker.state.tables.raft_groups.names),
         "held_by": held_by(broker),
         "largest_topics": largest_topics(broker, statistics),

@@ -92,19 +92,21 @@ async def backup(
         raise click.UsageError("--keep needs a URL such as s3://bucket/prefix, because a directory holds one backup")
     from dledger.errors import LogDamaged
     from quorate._admin.control_plane import ControlCopy, ControlPlaneReader
-    from quorate.cli.backup_copy import choose_source, copy_group
+    from quorate.cli.backup_copy import choose_sources, copy_group, require_all_groups
     from quorate.cli.backup_files import group_folder
 
     env = real_env()
     started = env.clock.monotonic()
     with _explained_errors(folder), _warnings() as warnings, _writer(env, folder, warnings) as writer:
         async with reached(target) as cluster:
+            if group_name is None:
+                require_all_groups(cluster.groups)
             if node is not None:
                 name = cluster.group(group_name).name
                 sources = [cluster.node(f"{name}/{node}")[1]]
             else:
                 groups = answering(cluster.groups) if group_name is None else [cluster.group(group_name)]
-                sources = [choose_source(each.name, each.responding, writer.last_source(each.name)) for each in groups]
+                sources = await choose_sources(env, groups, cluster.refresh, writer.last_source)
             names, control = [source.group for source in sources], ControlCopy(None, ())
             with _explained_errors(folder):  # the client would wrap these errors in an exception group
                 if group_name is None:

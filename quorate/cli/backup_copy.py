@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 from zlib import crc32
 
@@ -15,12 +16,12 @@ from dledger.store.retained import is_copy_of
 from dledger.tools.backup import Backup, BackupSink, describe_segment, finish_backup
 from quorate.cli.exits import CHECK_FAILED, CLUSTER_ANSWERED_ERROR, NOBODY_REACHED, USAGE, Failure
 from quorate.cli.output import show_progress
-from quorate.cluster.raft_groups import NodeView
+from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.runtime.env import Env
 
 _PROGRESS_BYTES: Final = 16 << 20
-_BEHIND_BYTES_MAX: Final = 16 << 20
-"""How far a node may lag and still count as current."""
+_CATCH_UP_S: Final = 0.5
+"""Followers apply entries in batches, so they get this long to reach what their leader has reported."""
 
 
 class Writer(BackupSink, Protocol):
@@ -46,6 +47,8 @@ async def copy_group(
     """
     started = env.clock.monotonic()
     report = await client.admin.raft.backup_manifest(source.address, with_retained=True)
+    if report["committed_position"] < source.raft.committed_position:
+        raise Failure(f"{source.name} has restarted, and lacks acknowledged messages; try again", NOBODY_REACHED)
     copy = _Copy(env, client, source.address, report, is_shown=is_shown)
     # The node keeps its checkpoint for one backup and a short time, so this comes before the log.
     checkpoint = await copy.checkpoint()
@@ -73,33 +76,66 @@ async def copy_group(
     }
 
 
-def choose_source(group: str, nodes: tuple[NodeView, ...], previous: str | None) -> NodeView:
-    """Choose the node to copy the backup from, among responding `nodes`. Raises Failure if none can serve its log.
+def require_all_groups(groups: Sequence[GroupView]) -> None:
+    """Raise Failure if `groups` know of another Raft group. Name servers do not list one that is down."""
+    known = {name for group in groups if group.best for name in group.best.raft.other_groups}
+    if missing := sorted(known - {group.name for group in groups}):
+        raise Failure(
+            f"Raft group {missing[0]} is down; start its nodes, back up another group with --group, or if it is gone "
+            f"for good, run `quorate raft forget {missing[0]}`",
+            NOBODY_REACHED,
+        )
 
-    Replicas' retained files differ, so the node `previous`, whose files are stored already, is preferred while it keeps
-    up. Otherwise it is the follower with the highest commit index, or the leader if no follower keeps up.
-    """
-    serving = [node for node in nodes if node.raft.state == "serving"]
+
+async def choose_sources(
+    env: Env,
+    groups: Sequence[GroupView],
+    refresh: Callable[[], Awaitable[list[GroupView]]],
+    previous: Callable[[str], str | None],
+) -> list[NodeView]:
+    """Choose a node of each Raft group that has all that was acknowledged before the backup began. Raises Failure."""
+    ends, later = {group.name: _committed_position(group) for group in groups}, {}
+    if any(node.raft.committed_position < ends[group.name] for group in groups for node in group.responding):
+        await env.clock.sleep(_CATCH_UP_S)
+        later = {group.name: group.responding for group in await refresh()}
+    return [
+        choose_source((*later.get(group.name, ()), *group.responding), ends[group.name], previous(group.name))
+        for group in groups
+    ]
+
+
+def _committed_position(group: GroupView) -> int:
+    """Return where a Raft group's acknowledged entries end, which only a leader knows. Raises Failure."""
+    serving = [node for node in group.responding if node.raft.state == "serving"]
     if not serving:
         raise Failure(
-            f"no node of Raft group {group} has its log available now; start its nodes, or back up another group with "
-            "--group",
+            f"no node of Raft group {group.name} has its log available now; start its nodes, or back up another group "
+            "with --group",
             NOBODY_REACHED,
         )
-    if not any(node.raft.leader_id for node in serving):
+    if group.leader is None:
         raise Failure(
-            f"Raft group {group} has no leader, so its nodes may lack acknowledged messages; start the other nodes, or "
-            "back up one as it is with --node",
+            f"Raft group {group.name} has no leader that responds, so its nodes may lack acknowledged messages; start "
+            "the other nodes, or back up one as it is with --node",
             NOBODY_REACHED,
         )
-    recent = max(node.raft.committed_position for node in serving) - _BEHIND_BYTES_MAX
+    return max(node.raft.committed_position for node in serving)
+
+
+def choose_source(nodes: Sequence[NodeView], position: int, previous: str | None) -> NodeView:
+    """Choose the node to copy the backup from, among those whose committed log reaches `position`.
+
+    Replicas' retained files differ, so the node `previous`, whose files are stored already, is preferred. Otherwise it
+    is the follower with the highest commit index, or the leader if no follower keeps up.
+    """
 
     def rank(node: NodeView) -> tuple[int, ...]:
         raft = node.raft
-        is_current = bool(raft.leader_id) and raft.committed_position >= recent
-        return is_current, not raft.retained_damaged, raft.node_id == previous, not raft.ready, raft.commit_index
+        is_previous = raft.node_id == previous
+        return bool(raft.leader_id), not raft.retained_damaged, is_previous, not raft.ready, raft.commit_index
 
-    return max(serving, key=rank)
+    current = (node for node in nodes if node.raft.state == "serving" and node.raft.committed_position >= position)
+    return max(current, key=rank)
 
 
 class _Copy:

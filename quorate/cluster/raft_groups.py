@@ -108,6 +108,7 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     wall_ms: int | None = None
     open_files_max: int | None = None
     draining: bool = False
+    other_groups: tuple[str, ...] = ()
     missing_groups: tuple[str, ...] = ()
     held_by: HeldBy | None = None
     largest_topics: dict[str, int] = {}

@@ -1,7 +1,7 @@
 """Backups and offline tools include the retained files of a compacted log."""
 
 import json
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -30,10 +30,11 @@ from tests.support.broker.compaction import (
     send_among_garbage,
 )
 from tests.support.broker.memory import node_config
-from tests.support.broker.small_disks import interleave, leader_and_follower
-from tests.support.broker.trims import SMALL
+from tests.support.broker.small_disks import PART, fill_to, interleave, leader_and_follower, small_disks
+from tests.support.broker.trims import SMALL, store
 from tests.support.cli import invoke, invoke_async
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.jobs import HELD, isolated
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import test_env
 from tests.support.formats import unpack
 from tests.support.trees import TESTS
@@ -256,12 +257,17 @@ async def test_a_bucket_gets_each_retained_file_once_and_drops_superseded_ones(t
 
 @pytest.mark.parametrize(
     ("state", "chosen"),
-    [({}, "n1"), ({"retained_damaged": 1}, "n0"), ({"leader_id": None}, "n0"), ({"committed_position": 0}, "n0")],
+    [
+        ({}, "n1"),
+        ({"retained_damaged": 1}, "n0"),
+        ({"leader_id": None}, "n0"),
+        ({"committed_position": (1 << 30) - 1}, "n0"),
+    ],
 )
 def test_the_previous_source_is_preferred_only_while_it_is_intact_and_current(state, chosen):
     common = {"leader_id": "n2", "committed_position": 1 << 30}
     reports = {**common, "node_id": "n0", "commit_index": 1}, {**common, "node_id": "n1", **state}
-    assert choose_source("g", tuple(NodeView("", "g", each) for each in reports), "n1").node_id == chosen
+    assert choose_source([NodeView("", "g", each) for each in reports], 1 << 30, "n1").node_id == chosen
 
 
 async def test_a_member_without_a_leader_is_backed_up_only_on_request(tmp_path):
@@ -283,4 +289,44 @@ async def test_a_member_without_a_leader_is_backed_up_only_on_request(tmp_path):
 def test_the_leader_is_preferred_to_a_follower_that_is_cut_off():
     leader = {"node_id": "n0", "leader_id": "n0", "ready": True, "commit_index": 9}
     reports = leader, {"node_id": "n1", "commit_index": 1}
-    assert choose_source("g", tuple(NodeView("", "g", each) for each in reports), None).node_id == "n0"
+    assert choose_source([NodeView("", "g", each) for each in reports], 0, None).node_id == "n0"
+
+
+@pytest.mark.parametrize("lag", ["batch", "full disk", "partition"])
+async def test_a_backup_has_all_acknowledged_messages_although_its_last_source_lags(tmp_path, monkeypatch, capsys, lag):
+    bucket, foreign = MemoryBucket(), small_disks(monkeypatch)
+    monkeypatch.setattr("quorate.cli.backup_bucket.Bucket", lambda *_: bucket)
+    async with compacted(tmp_path / "old", 3) as (mq, back_up, cluster, _bodies):
+        leader, name = await leader_and_follower(cluster)
+        await mq.admin.create_topic("audit", attributes=HELD)
+        await back_up(URL, "--node", name)
+        if lag == "full disk":
+            fill_to(foreign, cluster.nodes[name], 1.2)
+        with isolated(cluster, name) if lag == "partition" else nullcontext():
+            await store(leader, "audit", 30 if lag == "full disk" else 1, nbytes=PART)
+            capsys.readouterr()
+            await back_up(URL)
+        source, bodies = json.loads(capsys.readouterr().out)["node"], await read_all(mq, "audit")
+    stored = StoredBackup(URL, {})
+    assert await restored_bodies(stored.folder, tmp_path / "new", leader.config.group, stored) == bodies
+    assert (source == name) == (lag == "batch")
+
+
+async def test_a_raft_group_that_is_down_keeps_its_backups_until_it_is_forgotten(tmp_path, monkeypatch):
+    bucket = MemoryBucket()
+    monkeypatch.setattr("quorate.cli.backup_bucket.Bucket", lambda *_: bucket)
+    async with whole_cluster(tmp_path / "a") as (mq, namesrv, cluster), second_raft_group(tmp_path, namesrv) as other:
+        back_up = partial(invoke_async, "backup", URL, "-n", namesrv, "--keep", "1", "--strict")
+        await after_scans(lambda: cluster.nodes["n0"].state.tables.raft_groups.names)
+        await back_up()
+        before = bucket.stored.copy()
+        await other.kill("n0")
+        while "broker-b" in (await mq.admin.cluster()).broker_addr_table:
+            await mq.clock.sleep(0.1)
+        for flags in ((), ("--node", "n0")):
+            with pytest.raises(Failure, match="broker-b is down"):
+                await back_up(*flags)
+        assert bucket.stored == before
+        await invoke_async("backup", str(tmp_path / "part"), "-n", namesrv, "--group", "broker-a")
+        await invoke_async("raft", "forget", "broker-b", "-n", namesrv)
+        await back_up()
