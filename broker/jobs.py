@@ -39,7 +39,8 @@ class Jobs:
         peer: str,
         code: int = 0,
         nbytes: int = 0,
-        user: str = "",
+        *,
+        user: str,
     ) -> bool:
         """Start `job` in the background. Return False if too many jobs are running or the node is not running.
 

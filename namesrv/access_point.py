@@ -32,6 +32,7 @@ from quorate._limits import (
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
+from quorate.access.shares import Shares
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import qualified_name
@@ -63,6 +64,7 @@ _MESSAGES: Final = (
     *("AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
 )
 _LOSSES: Final = "lost responses"
+_USER: Final = "first user"
 
 
 @define
@@ -70,20 +72,21 @@ class _Budget:
     """Counts the calls of one kind that wait for a broker. Clients without a valid signature may use half of it."""
 
     calls_max: int
-    calls: int = 0
-    nbytes: int = 0
+    calls: Shares = field(factory=Shares)
+    nbytes: Shares = field(factory=Shares)
 
-    def take(self, nbytes: int, *, is_authenticated: bool) -> bool:
-        share = 1 if is_authenticated else 0.5
-        if self.calls >= self.calls_max * share or self.nbytes + nbytes > GRPC_RELAYED_BYTES * share:
+    def take(self, user: str, nbytes: int, *, is_authenticated: bool) -> bool:
+        parts = 1 if is_authenticated else 2
+        calls_max, bytes_max = self.calls_max // parts, GRPC_RELAYED_BYTES // parts
+        if not self.calls.room(user, calls_max) or nbytes > self.nbytes.room(user, bytes_max):
             return False
-        self.calls += 1
-        self.nbytes += nbytes
+        self.calls.add(user, 1)
+        self.nbytes.add(user, nbytes)
         return True
 
-    def release(self, nbytes: int) -> None:
-        self.calls -= 1
-        self.nbytes -= nbytes
+    def release(self, user: str, nbytes: int) -> None:
+        self.calls.add(user, -1)
+        self.nbytes.add(user, -nbytes)
 
 
 @define
@@ -154,6 +157,7 @@ class AccessPoint:
                 found = identify(self._access.control, Signature.of(call.headers), connection.peer[0])
                 if isinstance(found, Principal):
                     principal, connection.is_authenticated = found, True
+                    connection.attributes.setdefault(_USER, found.user)
             if call.method == TELEMETRY:
                 call_id = next(self._call_ids)
                 self._streams[call_id] = _Stream(call, principal)
@@ -190,14 +194,15 @@ class AccessPoint:
         self, call: Call, relayed: RelayedCall, budget: _Budget, serve: Callable[[Call, RelayedCall], Awaitable[None]]
     ) -> None:
         """Run `serve` in a task of its own, within `budget` and within the call's failure boundary."""
+        user = call.connection.attributes.get(_USER, "")
 
         async def run() -> None:
             try:
                 await self._contained(call, partial(serve, call, relayed))
             finally:
-                budget.release(len(relayed.body))
+                budget.release(user, len(relayed.body))
 
-        if budget.take(len(relayed.body), is_authenticated=call.connection.is_authenticated):
+        if budget.take(user, len(relayed.body), is_authenticated=call.connection.is_authenticated):
             self._nursery.start_soon(run)
         else:
             _reject(call, pb.Code.TOO_MANY_REQUESTS, "too many calls wait for a broker: try again later")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -46,6 +47,13 @@ class Locks(NamedTuple):
     """Whether the owner has other locks, which a request with a later fence would release."""
 
 
+class Joining(NamedTuple):
+    """The groups of a heartbeat in progress, without those that its client has left since."""
+
+    consumers: set[str]
+    producers: set[str]
+
+
 class GroupService:
     """Registers this node's clients. On the leader, also auto-creates consumer groups and grants queue locks."""
 
@@ -58,6 +66,7 @@ class GroupService:
         self._access = access
         self._log = log
         self._creating: set[str] = set()
+        self._joining: dict[tuple[Caller, str], dict[int, Joining]] = {}
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
         self.subscribers = Subscribers(state, self.clients)
         self.on_rebalance: list[Callable[[Caller, str], None]] = []
@@ -121,10 +130,27 @@ class GroupService:
             return excess
         return self._register(caller, client, consumers, producer_groups)
 
+    @contextmanager
+    def tracking(self, caller: Caller, client_id: str, joining: Joining) -> Iterator[None]:
+        """Keep `joining` up to date while a heartbeat may pause, because later requests overtake it."""
+        own = self._joining.setdefault((caller, client_id), {})
+        own[id(joining)] = joining
+        try:
+            yield
+        finally:
+            del own[id(joining)]
+            if not own:
+                del self._joining[caller, client_id]
+
     def heartbeat_in_steps(
-        self, caller: Caller, client: ClientInfo, consumers: Sequence[ConsumerInfo], producer_groups: Sequence[str]
+        self,
+        caller: Caller,
+        client: ClientInfo,
+        consumers: Sequence[ConsumerInfo],
+        producer_groups: Sequence[str],
+        joining: Joining,
     ) -> Steps[bool | Failure]:
-        """Like `heartbeat`, for any number of groups."""
+        """Like `heartbeat`, for any number of groups. It skips those that have been removed from `joining`."""
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         results = []
@@ -132,6 +158,8 @@ class GroupService:
             yield from pause
             if caller.is_closed:
                 break
+            part = [each for each in part if each.group in joining.consumers]
+            producer_groups = [name for name in producer_groups if name in joining.producers]
             # Other heartbeats may have reached a limit meanwhile.
             results.append((self.heartbeat if pause else self._register)(caller, client, part, producer_groups))
             producer_groups = ()
@@ -180,6 +208,9 @@ class GroupService:
         self, caller: Caller, client_id: str, producer_group: str, consumer_group: str, fence: Fence = NO_FENCE
     ) -> None:
         """Remove a client from the named groups, and release its locks. Either name may be empty."""
+        for joining in self._joining.get((caller, client_id), {}).values():
+            joining.consumers.discard(consumer_group)
+            joining.producers.discard(producer_group)
         self.clients.unregister(caller, client_id, producer_group, consumer_group)
         if consumer_group:
             # Otherwise a waiting pop would take messages for a client that is about to exit.

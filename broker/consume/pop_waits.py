@@ -8,7 +8,7 @@ pop can share their round of replication, and after their commit, for the reques
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
 from attrs import define
@@ -63,6 +63,8 @@ class PopWaits:
         self._by_key: dict[WaitKey, _WaitQueue] = {}
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
+        self._grown: dict[tuple[str, int], None] = {}
+        """The queues that have got messages in this driver iteration."""
         self._retrying: set[WaitKey] = set()
         """The woken keys that wait for their step."""
         self._count, self._slots = 0, Shares()
@@ -93,17 +95,23 @@ class PopWaits:
         return True
 
     def _dispatched(self, topic: str, queue_id: int, _max_offset: int, _units: bytes) -> None:
-        for key in self._keys_of(topic, queue_id) if topic in self._by_topic else ():
-            self._schedule(key)
+        if topic in self._by_topic:
+            self._defer_retry()
+            self._grown[topic, queue_id] = None
 
-    def _keys_of(self, topic: str, queue_id: int) -> list[WaitKey]:
-        return [key for key in self._by_topic.get(topic, ()) if topic != key[1] or key[2] in (ANY_QUEUE, queue_id)]
+    def _keys_of(self, queues: Collection[tuple[str, int]]) -> dict[WaitKey, None]:
+        return {
+            key: None
+            for topic in {topic: None for topic, _queue_id in queues}
+            for key in self._by_topic.get(topic, ())
+            if topic != key[1] or key[2] == ANY_QUEUE or key[1:] in queues
+        }
 
     def offer_proposed(self) -> None:
         """Retry the pops that wait for the messages that the leader is about to append to its log."""
         if self._by_topic:
             queues = self._state.in_flight.queues_after(self._state.raft.end_position)
-            keys = {key: None for queue in queues for key in self._keys_of(queue.topic, queue.queue_id)}
+            keys = self._keys_of({(queue.topic, queue.queue_id): None for queue in queues})
             for key in self._loop.steps.one_step(keys):  # the others are retried after the commit
                 self.retry(key)
 
@@ -144,13 +152,16 @@ class PopWaits:
             self.wake(*key)
 
     def _schedule(self, key: WaitKey) -> None:
-        if not self._woken:
-            # New messages are readable only at the end of the driver iteration.
-            self._loop.defer(self._retry_woken)
+        self._defer_retry()
         self._woken[key] = None
 
+    def _defer_retry(self) -> None:
+        if not self._woken and not self._grown:
+            # New messages are readable only at the end of the driver iteration.
+            self._loop.defer(self._retry_woken)
+
     def _retry_woken(self) -> None:
-        woken, self._woken = self._woken, {}
+        woken, self._woken, self._grown = self._woken | self._keys_of(self._grown), {}, {}
         keys = [key for key in woken if key in self._by_key and key not in self._retrying]
         self._retrying.update(keys)
         self._loop.steps.for_each(keys, self._retry_once, self._user_of)

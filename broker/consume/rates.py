@@ -7,10 +7,11 @@ delivered, and every bucket is charged for all deliveries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import cbor2
+import trio
 from attrs import Factory, define
 
 from broker.peer_messages import DELIVERED
@@ -90,26 +91,31 @@ class ConsumeRates:
             if not self._groups:
                 await self._in_use.wait()
             await self._clock.sleep(TURN_INTERVAL_S)
+            turns = self._give_turns()
+            while list(self._loop.steps.one_step(turns)):
+                self._loop.flush_responses()
+                await trio.lowlevel.checkpoint()
             report = {}
             for group, limited in list(self._groups.items()):
-                self._give_turns(group, limited)
                 if limited.unreported:
                     report[group], limited.unreported = limited.unreported, 0
                 limited.rate.evict(self._clock.monotonic())
                 if not limited.turns and not len(limited.rate):
                     del self._groups[group]
-            self._loop.flush_responses()
             if report:
                 payload = bytes([DELIVERED]) + cbor2.dumps(report)
                 for member in set(raft.members.all) - {raft.node_id}:
                     raft.send_app(member, payload)
 
-    def _give_turns(self, group: str, limited: _Limited) -> None:
-        self._has_turn = group
-        try:
+    def _give_turns(self) -> Iterator[None]:
+        """Yield after each turn."""
+        for group, limited in list(self._groups.items()):
             for queue in list(limited.turns):
-                if not self.allowance(group):
-                    break
-                limited.turns.pop(queue)()
-        finally:
-            self._has_turn = None
+                self._has_turn = group
+                try:
+                    if not self.allowance(group):
+                        break
+                    limited.turns.pop(queue)()
+                finally:
+                    self._has_turn = None
+                yield

@@ -157,7 +157,10 @@ class Front:
             rpc.reject(pb.Code.CLIENT_ID_REQUIRED, text)
             return False
         gate = self._gate
-        if gate is None or gate.is_open(method):
+        if gate is None:
+            return True
+        if gate.is_open(method):
+            gate.recognize(rpc)
             return True
         if not gate.authenticate(rpc):
             return False
@@ -176,16 +179,16 @@ class Front:
         # The remoting front may run a driver iteration next, which must not flush sends while it applies an entry.
         self.handlers.sends.store_gathered()
 
-    def _admit(self, rpc: Rpc) -> None:
-        """Handle a call that another node has passed on."""
+    def _admit(self, rpc: Rpc, keep: Callable[[], bool] | None = None) -> None:
+        """Handle a call that another node has passed on, unless `keep` rejects it once its user is known."""
         method = self._methods.get(rpc.method)
         if method is None:
             rpc.reject(pb.Code.NOT_IMPLEMENTED, f"the RPC {rpc.method} is not supported")
         else:
-            self._contain(rpc, self._accept_passed_on, rpc, method)
+            self._contain(rpc, self._accept_passed_on, rpc, method, keep)
 
-    def _accept_passed_on(self, rpc: Rpc, method: Method) -> None:
-        if self._identify(rpc, method):
+    def _accept_passed_on(self, rpc: Rpc, method: Method, keep: Callable[[], bool] | None) -> None:
+        if self._identify(rpc, method) and (keep is None or keep()):
             self._dispatch(rpc, method, None)
 
     def _streamed(self, rpc: Rpc, method: Method, body: bytes) -> None:

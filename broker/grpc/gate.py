@@ -11,7 +11,7 @@ from broker.grpc.rpc import Rpc
 from broker.service import Failure
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
-from quorate.grpc.signature import Signature, authenticate
+from quorate.grpc.signature import Signature, authenticate, identify
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -31,6 +31,14 @@ class Gate:
     def is_open(self, method: Method) -> bool:
         """Return whether the RPC is served without a signature."""
         return self._has_open_routes and method.permission is permissions.route
+
+    def recognize(self, rpc: Rpc) -> None:
+        """Set the principal of an open call if its signature is valid, so that it gets that user's shares."""
+        sender = rpc.sender
+        signature, host = Signature(sender.authorization, sender.date), sender.host
+        found = Principal(sender.user, host) if sender.user else identify(self._control, signature, host)
+        if isinstance(found, Principal):
+            rpc.principal = found
 
     def authenticate(self, rpc: Rpc) -> bool:
         """Set `rpc.principal`. Return False, after rejecting the call, if its sender cannot be authenticated."""

@@ -18,6 +18,7 @@ from broker.cluster.forwarding import RETRY_INTERVAL_S
 from broker.grpc.backlog import Backlog, Pending, Withdrawn
 from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
+from broker.shares import Shares, user_of
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import decode_responses, relay_request
 from quorate.remoting.codes import ResponseCode
@@ -215,17 +216,19 @@ class OtherGroups:
         self._methods = methods
         self._withdrawn = withdrawn
         self._links: dict[str, _Link] = {}
+        self._opened = Shares()
 
     def submit(self, rpc: Rpc, broker_name: str) -> None:
         """Let the Raft group `broker_name` answer a call."""
         link = self._links.get(broker_name)
         if link is None:
-            if len(self._links) >= GROUPS_MAX:
+            if not self._opened.room(user := user_of(rpc.principal), GROUPS_MAX):
                 rpc.reject(pb.Code.TOO_MANY_REQUESTS, "calls wait for too many Raft groups; try again")
                 return
             backlog = Backlog(self._methods, self._withdrawn)
             link = self._links[broker_name] = _Link(self._state, self._loop, self._registration, broker_name, backlog)
-            self._loop.failures.start_soon(self._nursery, self._run, broker_name, link)
+            self._loop.failures.start_soon(self._nursery, self._run, broker_name, link, user)
+            self._opened.add(user, 1)
         link.backlog.add(rpc)
         link.wake.set()
         if rpc.method == _SEND:
@@ -236,10 +239,11 @@ class OtherGroups:
         link = self._links.get(broker_name)
         return link is None or link.health.is_available(self._state.env.clock.monotonic())
 
-    async def _run(self, broker_name: str, link: _Link) -> None:
+    async def _run(self, broker_name: str, link: _Link, user: str) -> None:
         while link.backlog:  # a call may arrive while the link's tasks are ending
             await link.run()
         del self._links[broker_name]
+        self._opened.add(user, -1)
 
     def reject_withdrawn(self) -> None:
         for link in self._links.values():

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hashlib import md5
 from typing import Any, Final
 
-from broker.storage.records import Record, time_of
-from quorate._limits import MESSAGE_BYTES
+from broker.storage.records import Record, decode_record, time_of
+from quorate._limits import LARGE_POP_BYTES, MESSAGE_BYTES
 from quorate.grpc import messages as pb
 from quorate.remoting.errors import BodyError
 from quorate.remoting.inflate import inflate_body
@@ -37,6 +37,7 @@ _DEAD_LETTERS: Final = b"%DLQ%"
 _IDENTITY: Final = pb.Encoding.IDENTITY.value
 _MD5: Final = pb.DigestType.MD5.value
 """The only digest that all stock clients format alike."""
+_SYS_FLAG_LOW_BYTE: Final = 39
 _INT32_MAX: Final = 2**31 - 1
 
 
@@ -132,6 +133,21 @@ class MessageEncoder:
             system.dead_letter_queue.message_id = message_id
         for name in properties.keys() - SYSTEM_PROPERTIES:
             message.user_properties[name] = properties[name]
+
+
+def compressed_among(records: list[bytes]) -> list[bytes]:
+    return [data for data in records if data[_SYS_FLAG_LOW_BYTE] & SYSFLAG_COMPRESSED]
+
+
+def may_be_large(compressed: list[bytes]) -> bool:
+    """Return False if the bodies of these records decompress to at most `LARGE_POP_BYTES` together."""
+    left = LARGE_POP_BYTES
+    try:
+        for record in map(decode_record, compressed):
+            left -= len(inflate_body(record.body, record.sys_flag, max(left, 1)))
+    except BodyError:
+        return True
+    return left < 0
 
 
 def _body_of(record: Record) -> tuple[bytes, int]:

@@ -10,7 +10,7 @@ from broker.consume.pop_waits import ANY_QUEUE, Waiting
 from broker.consume.subscriptions import split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
-from broker.grpc.outgoing import MessageEncoder
+from broker.grpc.outgoing import MessageEncoder, compressed_among, may_be_large
 from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
@@ -40,6 +40,8 @@ DEADLINE_MARGIN_MS: Final = 1_500
 """A wait ends this long before the call's deadline, because waiting pops are checked for expiry once a second."""
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 """No more messages are added to a response of this size. Only decompression can make one so large."""
+INFLATE_WAIT_MS: Final = 3_000
+"""The longest wait for the memory to decompress popped messages. It takes at most a tenth of their invisible time."""
 NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
 
 
@@ -50,6 +52,7 @@ class ReceiveHandler:
         self._routes = routes
         self._state = broker.state
         self._leases = broker.leases
+        self._memory = broker.pops.memory
         self._acks = broker.acks
         self._waits = broker.pop_waits
         self._dead_letters = broker.dead_letters
@@ -70,8 +73,8 @@ class ReceiveHandler:
             rpc.forward_to_group(broker_name)
             return
         if not request.auto_renew and wait_ms > SHARED_WAIT_MS:
-            if (route := route or self._routes.get(topic)) is None:
-                self._routes.fetch(topic, partial(rpc.resume, self.receive, rpc, request))
+            if (route := route or self._routes.get(rpc, topic)) is None:
+                self._routes.fetch(rpc, topic, partial(rpc.resume, self.receive, rpc, request))
                 return
             if isinstance(route, Route) and sum(each.readable > 0 for each in route.groups) > 1:
                 wait_ms = SHARED_WAIT_MS
@@ -129,26 +132,39 @@ class ReceiveHandler:
     def _respond(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, result: Popped | Failure) -> None:
         if isinstance(result, Failure):
             rpc.fail(result)
-        elif messages := self._encode(rpc, pop, encoder, result):
+            return
+        reply = partial(self._reply, rpc, pop, encoder, result)
+        records = [data for batch in result.batches for data in batch.messages.values()]
+        if compressed := compressed_among(records):
+            wait_s = min(INFLATE_WAIT_MS, pop.invisible_ms / 10) / 1000
+            until = min(self._clock.monotonic() + wait_s, rpc.deadline - DEADLINE_MARGIN_MS / 1000)
+            is_large = partial(may_be_large, compressed)
+            self._memory.inflate(user_of(rpc.principal), sum(map(len, records)), is_large, until, reply)
+        else:
+            reply(True)
+
+    def _reply(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, has_room: bool) -> int:
+        if messages := self._encode(rpc, pop, encoder, popped, RESPONSE_BYTES if has_room else 0):
             sent = pb.ReceiveMessageResponse()
             sent.delivery_timestamp.FromMilliseconds(self._clock.wall_ms())
             rpc.reply(OK_RESPONSE, *messages, sent)
         else:
             rpc.reply(NO_MESSAGE)
+        return sum(map(len, messages))
 
-    def _encode(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped) -> list[bytes]:
+    def _encode(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, room: int) -> list[bytes]:
         """Encode one response for each popped message that the client gets, and dispose of the other messages."""
         responses: list[bytes] = []
         hashes = tag_hashes(pop.expression) if pop.expression_type == TAG else None
         tags = frozenset(split_tags(pop.expression) if hashes else ())
         group = self._state.groups.find(pop.group) if pop.is_ordered else None
-        bytes_left = 0 if rpc.is_closed else RESPONSE_BYTES
+        bytes_left = 0 if rpc.is_closed else room
         for key, records, redeliveries in popped.batches:
             prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)
             for offset, data in records.items():
                 times = redeliveries.get(offset, 0)
                 if bytes_left <= 0:
-                    # The client has gone, or decompression has filled the response. This does not count as an attempt.
+                    # The client has gone, or decompression has no more room. This does not count as an attempt.
                     receipt = Receipt(key, offset, pop.is_ordered)
                     self._acks.change_invisible_time(rpc, receipt, 0, ignore_result, suspend=True)
                     continue

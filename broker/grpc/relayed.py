@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from broker.grpc.calls import RelayedRpc, RelayedStream
 from broker.grpc.rpc import Dispatcher, Rpc
+from broker.shares import Shares, user_of
 from quorate._limits import GRPC_RELAYED_WAITS
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import CANCEL, RENEW_S, TELEMETRY, RelayedCall
@@ -28,7 +30,13 @@ WATCH_INTERVAL_S: Final = 0.25
 class RelayedCalls:
     """Turns relayed calls into `Rpc`s, and passes them to `admit`."""
 
-    def __init__(self, state: BrokerState, loop: NodeLoop, front: Dispatcher, admit: Callable[[Rpc], None]) -> None:
+    def __init__(
+        self,
+        state: BrokerState,
+        loop: NodeLoop,
+        front: Dispatcher,
+        admit: Callable[[Rpc, Callable[[], bool] | None], None],
+    ) -> None:
         self._state = state
         self._loop = loop
         self._clock = state.env.clock
@@ -36,6 +44,7 @@ class RelayedCalls:
         self._admit = admit
         self.open: dict[tuple[Caller, int], Rpc] = {}
         """The calls that have an id, by the name server's connection and that id. Some may have just ended."""
+        self._shares = Shares()
         self._work = trio.Event()
 
     def take(self, call: RelayedCall, timeout_s: float, source: RelaySource) -> None:
@@ -47,18 +56,28 @@ class RelayedCalls:
         else:
             rpc = RelayedRpc(self._front, call, now + timeout_s, source.respond)
         if not (call.call_id or is_stream):
-            self._admit(rpc)
+            self._admit(rpc, None)
             return
         key = source.connection, call.call_id
-        old = self.open.pop(key, None)
-        if len(self.open) >= OPEN_MAX:
-            rpc.reject(pb.Code.TOO_MANY_REQUESTS, f"{OPEN_MAX} relayed calls wait at this broker: try again later")
-        elif call.method != CANCEL:
-            self.open[key] = rpc
-            self._work.set()
-            self._admit(rpc)
+        old = self._remove(key)
+        if call.method != CANCEL:
+            self._admit(rpc, partial(self._add, key, rpc))
         if old is not None:
             old.cancel()  # last, so that a client whose stream is renewed never counts as disconnected
+
+    def _add(self, key: tuple[Caller, int], rpc: Rpc) -> bool:
+        if not self._shares.room(user := user_of(rpc.principal), OPEN_MAX):
+            rpc.reject(pb.Code.TOO_MANY_REQUESTS, f"{OPEN_MAX} relayed calls wait at this broker: try again later")
+            return False
+        self._shares.add(user, 1)
+        self.open[key] = rpc
+        self._work.set()
+        return True
+
+    def _remove(self, key: tuple[Caller, int]) -> Rpc | None:
+        if (rpc := self.open.pop(key, None)) is not None:
+            self._shares.add(user_of(rpc.principal), -1)
+        return rpc
 
     async def run(self) -> None:
         """End the calls that have expired or lost their name server, until cancelled."""
@@ -70,6 +89,6 @@ class RelayedCalls:
             now = self._clock.monotonic()
             for key, rpc in list(self.open.items()):
                 if rpc.is_closed or rpc.deadline <= now or key[0].is_closed:
-                    del self.open[key]
+                    self._remove(key)
                     rpc.cancel()
             self._loop.flush_responses()

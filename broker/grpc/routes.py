@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from broker.consume.groups import group_not_found
 from broker.grpc.rpc import Rpc
 from broker.service import Callback, ErrorCode, Failure
+from broker.shares import Shares, user_of
 from broker.state.topics import is_system_topic
 from quorate.grpc import messages as pb
 from quorate.grpc.routes import Address, GroupRoute, Viewer, assigned_queues, ip_version, route_queues
@@ -92,12 +93,12 @@ class RouteCache:
         self._clock = broker.env.clock
         self._routes: dict[str, tuple[float, Route]] = {}
         """Maps a topic to the time of its last lookup and its route, oldest first."""
-        self._waiting: dict[str, list[Callback[Route]]] = {}
-        """The callbacks of each lookup that is in flight."""
-        self._waiting_count = 0
+        self._waiting: dict[str, list[tuple[str, Callback[Route]]]] = {}
+        """The users and callbacks of each lookup that is in flight."""
+        self._waiting_count = Shares()
         self._resolved: dict[str, tuple[float, str | None]] = {}
 
-    def get(self, topic: str) -> Route | None:
+    def get(self, rpc: Rpc, topic: str) -> Route | None:
         """Return the topic's cached route, or None if the caller must use `fetch`."""
         found = self._routes.get(topic)
         if found is None:
@@ -106,21 +107,28 @@ class RouteCache:
         if age_s > USABLE_S:
             return None
         if age_s > FRESH_S:
-            self._start(topic)
+            self._start(topic, self._user_of(rpc))
         return found[1]
 
-    def fetch(self, topic: str, done: Callback[Route]) -> None:
+    def fetch(self, rpc: Rpc, topic: str, done: Callback[Route]) -> None:
         """Ask the name servers for the topic's route. The callbacks for one topic are called in order of arrival."""
-        if self._waiting_count >= WAITING_MAX or not self._start(topic):
+        user = self._user_of(rpc)
+        if not self._waiting_count.room(user, WAITING_MAX) or not self._start(topic, user):
             done(_TOO_MANY)
         else:
-            self._waiting[topic].append(done)
-            self._waiting_count += 1
+            self._waiting[topic].append((user, done))
+            self._waiting_count.add(user, 1)
 
-    def _start(self, topic: str) -> bool:
+    def _user_of(self, rpc: Rpc) -> str:
+        """With access control, unsigned calls count as one user, because jobs without a user may fill the limit."""
+        return user_of(rpc.principal) or ("(unsigned)" if self._broker.access.is_on else "")
+
+    def _start(self, topic: str, user: str) -> bool:
         """Start a lookup unless one is in flight. Return False if too many background jobs are running."""
         if topic not in self._waiting:
-            if not self._broker.jobs.start(partial(self._refresh, topic), partial(self._finish, topic), "name server"):
+            if not self._broker.jobs.start(
+                partial(self._refresh, topic), partial(self._finish, topic), "name server", user=user
+            ):
                 return False
             self._waiting[topic] = []
         return True
@@ -141,8 +149,9 @@ class RouteCache:
 
     def _finish(self, topic: str, result: Route | Failure) -> None:
         waiting = self._waiting.pop(topic, [])
-        self._waiting_count -= len(waiting)
-        for done in waiting:
+        for user, _done in waiting:
+            self._waiting_count.add(user, -1)
+        for _user, done in waiting:
             done(result)
 
     async def _look_up(self, topic: str) -> Route | Failure:
@@ -229,7 +238,7 @@ class RouteHandlers:
 
         topic = rpc.name_of(request.topic)
         if is_usable_topic(rpc, topic, self._broker.config):
-            self._routes.fetch(topic, partial(self._found, rpc, topic, respond))
+            self._routes.fetch(rpc, topic, partial(self._found, rpc, topic, respond))
 
     def query_assignment(self, rpc: Rpc, request: pb.QueryAssignmentRequest) -> None:
         """Respond with the queues from which a push consumer receives. All members of a group get the same queues."""
@@ -254,10 +263,10 @@ class RouteHandlers:
             rpc.reject(pb.Code.ILLEGAL_CONSUMER_GROUP, problem)
         elif is_usable_topic(rpc, topic, self._broker.config):
             found = partial(self._found, rpc, topic, respond)
-            if (route := self._routes.get(topic)) is not None:
+            if (route := self._routes.get(rpc, topic)) is not None:
                 found(route)
             else:
-                self._routes.fetch(topic, found)
+                self._routes.fetch(rpc, topic, found)
 
     def _viewer(self, rpc: Rpc, request: pb.QueryRouteRequest | pb.QueryAssignmentRequest) -> Viewer:
         """Describe the client. Only its request tells under which address it reaches the name server."""

@@ -59,10 +59,10 @@ class SendHandler:
             return
         if rpc.is_final:
             self._submit(rpc, request, ids, call.messages[0].system_properties.queue_id)
-        elif (route := self._routes.get(request.topic)) is not None:
+        elif (route := self._routes.get(rpc, request.topic)) is not None:
             self._place(rpc, call, request, ids, group, route)
         elif is_usable_topic(rpc, request.topic, self._config):
-            self._routes.fetch(request.topic, lambda found: self._place(rpc, call, request, ids, group, found))
+            self._routes.fetch(rpc, request.topic, lambda found: self._place(rpc, call, request, ids, group, found))
 
     def _place(
         self,

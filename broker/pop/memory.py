@@ -1,7 +1,11 @@
-"""Reserves the memory of a pop's response before the pop is logged, so that no invisible time runs while it waits."""
+"""Reserves the memory of a pop's response before the pop is logged, so that no invisible time runs while it waits.
+
+The size of a compressed message is unknown until then. Its response may wait briefly after the pop, or is given up.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from broker.consume.pop_waits import PopWaits, WaitKey
@@ -15,6 +19,9 @@ from quorate.remoting.outbox import Backlog
 STALLED_S: Final = 2.0
 """No pop waits for a client or follower that has read nothing for this long. A full pool evicts such a client."""
 RETRY_S: Final = 0.01
+
+Respond = Callable[[bool], int]
+"""Sends a response and returns its size. If called with False, it gives the messages back instead."""
 
 
 class ResponseMemory:
@@ -30,22 +37,35 @@ class ResponseMemory:
         """The bytes of the selected messages that have yet to be read."""
         self._waiting: dict[tuple[str, bool], dict[WaitKey, None]] = {}
         """The waiting pops by their user, and by whether their response is large."""
+        self._compressed: dict[str, dict[Respond, tuple[int, float]]] = {}
+        """Each user's responses that wait for decompression, with their stored size and their deadline."""
+        self._inflated = Shares()
+        """The bytes that were decompressed so recently that `unsent` may not show them."""
         self._resumed: WaitKey | None = None
         self._has_waiting = WakeUp()
 
     def admits(self, user: str, key: WaitKey, nbytes: int) -> bool:
         """Return whether a response may be built. If not, the pops that wait for `key` are retried once it may."""
         kind = user, nbytes > LARGE_POP_BYTES
-        if (kind not in self._waiting or key == self._resumed) and self._has_room(*kind):
+        if (kind not in self._waiting or key == self._resumed) and self._has_room(*kind, self.reserved):
             return True
         self._waiting.setdefault(kind, {})[key] = None
         self._has_waiting.notify()
         return False
 
-    def _has_room(self, user: str, is_large: bool) -> bool:
+    def inflate(self, user: str, nbytes: int, is_large: Callable[[], bool], until: float, respond: Respond) -> None:
+        """Respond once there is room to decompress `nbytes` of messages, or give them back at the time `until`."""
+        if (user not in self._compressed and self._has_room(user, True, self._inflated)) or not is_large():
+            self._inflated.add(user, respond(True))
+        else:
+            self._compressed.setdefault(user, {})[respond] = nbytes, until
+            self.reserved.add(user, nbytes)
+        self._has_waiting.notify()
+
+    def _has_room(self, user: str, is_large: bool, building: Shares) -> bool:
         since = self._state.env.clock.monotonic() - STALLED_S
-        own = self.reserved.by_user.get(user, 0) + self._state.raft.unsent_app_bytes(since)
-        total = self.reserved.total
+        own = building.by_user.get(user, 0) + self._state.raft.unsent_app_bytes(since)
+        total = building.total
         if not is_large:
             return own < 2 * USER_POP_BYTES and total < UNSENT_BYTES
         reading = Shares()
@@ -60,16 +80,36 @@ class ResponseMemory:
     async def run(self) -> None:
         """Retry the pops that wait for memory. Runs until cancelled."""
         while True:
-            if not self._waiting:
+            if not (self._waiting or self._compressed or self._inflated.total):
                 await self._has_waiting.wait()
             await self._state.env.clock.sleep(RETRY_S)
-            for kind, keys in list(self._waiting.items()):
-                while keys and self._has_room(*kind):
-                    self._resumed = next(iter(keys))
-                    del keys[self._resumed]
-                    self._waits.retry(self._resumed)
-                    self._waiting[kind] = self._waiting.pop(kind)  # the other users come first next time
-                if not keys:
-                    del self._waiting[kind]
-            self._resumed = None
+            list(self._loop.steps.one_step(self._retry_responses()))
+            list(self._loop.steps.one_step(self._retry_pops()))
             self._loop.flush_responses()
+            self._inflated = Shares()
+
+    def _retry_responses(self) -> Iterator[None]:
+        now = self._state.env.clock.monotonic()
+        for user, responses in list(self._compressed.items()):
+            has_room = True
+            for respond, (nbytes, until) in list(responses.items()):
+                if (has_room := has_room and self._has_room(user, True, self._inflated)) or until <= now:
+                    del responses[respond], self._compressed[user]
+                    if responses:
+                        self._compressed[user] = responses
+                    self.reserved.add(user, -nbytes)
+                    with self._loop.callback_boundary:
+                        self._inflated.add(user, respond(has_room))
+                    yield
+
+    def _retry_pops(self) -> Iterator[None]:
+        for kind, keys in list(self._waiting.items()):
+            while keys and self._has_room(*kind, self.reserved):
+                self._resumed = next(iter(keys))
+                del keys[self._resumed]
+                self._waits.retry(self._resumed)
+                self._resumed = None
+                del self._waiting[kind]
+                if keys:
+                    self._waiting[kind] = keys  # the other users come first next time
+                yield

@@ -593,10 +593,16 @@ class PopService:
         data = [self._read_cached(selection) for selection in selections]
         if all(map(all, data)) and all(map(self._is_intact, selections)):
             self._deliver(pop, selections, data, pop_ms)
-        elif self._jobs.start(read_cold, pop.done, pop.caller.peer_text):
+        elif self._jobs.start(read_cold, pop.done, pop.caller.peer_text, user=pop.user):
             self.memory.reserved.add(pop.user, pop.nbytes)
         else:
+            for selection in selections:
+                self._give_back(pop, selection, pop_ms)
             pop.done(_DISK_BUSY)
+
+    def _give_back(self, pop: _Pop, selection: Selection, pop_ms: int) -> None:
+        key, batch, _next = selection.opened(pop_ms, 0)
+        self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
 
     def _is_intact(self, selection: Selection) -> bool:
         return self._state.raft.is_intact([message[1] for message in selection.messages])
@@ -622,8 +628,7 @@ class PopService:
                 if is_damaged := records[-1] is None and self._state.reader.is_damaged(position):
                     break
             if is_damaged or not self._is_intact(selection):
-                key, batch, _next = selection.opened(pop_ms, 0)
-                self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
+                self._give_back(pop, selection, pop_ms)
                 records, failure = [None] * len(selection.messages), LOG_UNAVAILABLE
             data.append(records)
         self._deliver(pop, selections, data, pop_ms, failure)

@@ -16,7 +16,7 @@ from attrs import Factory, define, frozen
 
 from broker.jobs import Jobs
 from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
-from broker.peer_versions import RELAYED_REPLIES_SINCE
+from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from broker.state.topics import is_system_topic, topic_config_text
@@ -60,6 +60,8 @@ TAKEN: Final = b"taken"
 ABSENT: Final = b"absent"
 FAILED: Final = b"failed"
 """The outcomes of pushing a reply to its requester, as one node reports them to another."""
+_FOUND: Final = b"found "
+"""Reported before the outcome, with the name of the requester's user appended."""
 
 SENDERS_MAX: Final = 100_000
 READ_AGAIN_S: Final = 0.25
@@ -98,6 +100,7 @@ class ReplyResult:
 class _PeerQuery:
     """Tracks the attempts of the other nodes to deliver one reply to its requester."""
 
+    client_id: str
     waiting: set[str] = Factory(set)
     outcome: bytes = ABSENT
     done: trio.Event = Factory(trio.Event)
@@ -196,6 +199,8 @@ class ReplyRelay:
         self._decode = decode
         self.jobs = Jobs(loop, PUSHES_MAX)
         self._queries: dict[int, _PeerQuery] = {}
+        self._remote_users: dict[str, str] = {}
+        """The users of the requesters that other nodes have found, by client id."""
         self._next_id = first_request_id(state.env.ids)
         self._kept: dict[tuple[str, str], _Kept] = {}
         self._kept_count, self._kept_bytes = Shares(), Shares()
@@ -203,9 +208,11 @@ class ReplyRelay:
         loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_OUTCOME)
 
     def user_charged(self, replier: Caller, properties: bytes) -> str:
-        """Return whose share a reply takes: its requester's if that is connected here, as one replier serves many."""
+        """Return whose share a reply takes: its requester's if that is known, as one replier serves many."""
         client_id = (find_property(properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
-        return user_of((self._requesters.find(client_id) or replier).principal)
+        if (requester := self._requesters.find(client_id)) is not None:
+            return user_of(requester.principal)
+        return self._remote_users.get(client_id) or user_of(replier.principal)
 
     async def push(self, client_id: str, push: ReplyPush) -> bytes:
         """Deliver the reply to the client through this node or a peer. Cancel-safe.
@@ -234,7 +241,7 @@ class ReplyRelay:
                 push.encode(),
             )
         )
-        query = self._queries[request_id] = _PeerQuery()
+        query = self._queries[request_id] = _PeerQuery(client_id)
         unable = {raft.node_id, *raft.older_members(RELAYED_REPLIES_SINCE)}
         try:
             query.waiting = {peer for peer in raft.members.all if peer not in unable}
@@ -278,15 +285,23 @@ class ReplyRelay:
         async def job() -> None:
             report(await self._push_here(client_id, push))
 
-        if self._requesters.find(client_id) is None:
+        if (requester := self._requesters.find(client_id)) is None:
             report(ABSENT)
-        elif not self.jobs.start(job, lambda _failure: report(FAILED), peer_id):
+            return
+        if (user := user_of(requester.principal)) and peer_id not in self._raft.older_members(REQUESTER_USERS_SINCE):
+            report(_FOUND + user.encode())
+        if not self.jobs.start(job, lambda _failure: report(FAILED), peer_id, user=user):
             report(FAILED)
 
     def _take_outcome(self, peer_id: str, request_id: int, outcome: bytes) -> None:
         query = self._queries.get(request_id)
         if query is None:
             return  # another node was quicker, or the time was up
+        if outcome.startswith(_FOUND):
+            if len(self._remote_users) >= SENDERS_MAX:
+                self._remote_users.clear()
+            self._remote_users[query.client_id] = outcome.removeprefix(_FOUND).decode(errors="replace")
+            return
         query.waiting.discard(peer_id)
         if outcome != ABSENT:
             query.outcome = TAKEN if outcome == TAKEN else FAILED

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.consume.groups import Locks
+from broker.consume.groups import Joining, Locks
 from broker.consume.heartbeats import ClientInfo, ConsumerInfo
 from broker.consume.subscriptions import Subscription, is_tag_type
 from broker.remoting.client_calls import push
@@ -62,12 +62,14 @@ class ConsumerProcessor:
 
         def register() -> Steps[bool | Failure]:
             consumers = []
-            if sum(len(each.subscription_data_set) for each in data.consumer_data_set) > PART_ROWS:
-                yield None  # decoding them was a step
-            for part, pause in in_parts(data.consumer_data_set, PART_CALLS):
-                yield from pause
-                consumers += [_consumer_of(each, data) for each in part]
-            return (yield from self._groups.heartbeat_in_steps(conn, client, consumers, producers))
+            joining = Joining({each.group_name for each in data.consumer_data_set}, set(producers))
+            with self._groups.tracking(conn, client.client_id, joining):
+                if sum(len(each.subscription_data_set) for each in data.consumer_data_set) > PART_ROWS:
+                    yield None  # decoding them was a step
+                for part, pause in in_parts(data.consumer_data_set, PART_CALLS):
+                    yield from pause
+                    consumers += [_consumer_of(each, data) for each in part]
+                return (yield from self._groups.heartbeat_in_steps(conn, client, consumers, producers, joining))
 
         def encode(changed: bool) -> bytes:
             ext = {"IS_SUPPORT_HEART_BEAT_V2": True, "IS_SUB_CHANGE": changed}

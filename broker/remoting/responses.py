@@ -221,5 +221,5 @@ def start_job(
         conn.peer_text,
         request.code,
         len(request.body),
-        user_of(conn.principal),
+        user=user_of(conn.principal),
     )

@@ -2,7 +2,7 @@
 
 Sending is synchronous as long as the socket accepts the bytes; the rest waits in bounded queues for the connection's
 writer task. Votes go first, then Appends and heartbeats, then application messages. Fetch responses go last, in pieces
-of at most 256 KiB. On a link that replication fills, application messages below that size still get half of the bytes.
+of at most 256 KiB. On a link that replication fills, application messages still get half of the bytes.
 """
 
 from __future__ import annotations
@@ -236,13 +236,13 @@ class Link:
             return self._urgent.popleft()
         if self._queue and not (self._app and len(self._app[0][-1]) < self._app_credit):
             parts, nbytes = self._queue.popleft()
-            self._app_credit = min(self._app_credit + nbytes, BULK_PIECE_BYTES_MAX) if self._app else 0
+            self._app_credit = self._app_credit + nbytes if self._app else 0
             self._queued_bytes -= nbytes
             return parts
         if self._app:
             parts = self._app.popleft()
             self.app_bytes -= len(parts[-1])
-            self._app_credit = max(0, self._app_credit - len(parts[-1]))
+            self._app_credit = min(max(0, self._app_credit - len(parts[-1])), BULK_PIECE_BYTES_MAX)
             return parts
         parts, nbytes = self._bulk.popleft()
         self._bulk_bytes -= nbytes

@@ -135,7 +135,7 @@ async def test_one_user_cannot_take_all_background_jobs(env: Env) -> None:
         async with trio.open_nursery() as nursery:
             jobs.attach(nursery)
             assert sum(start(user="careless") for _ in range(JOBS_MAX)) == JOBS_MAX // 2
-            assert start(user="other") and start()
+            assert start(user="other") and start(user="")
             nursery.cancel_scope.cancel()
 
 

@@ -264,3 +264,43 @@ async def test_a_long_report_does_not_wait_for_all_those_of_another_user(tmp_pat
         while len(frames) < len(requests):
             frames += map(decode_frame, reader.parse(await stream.receive_some()))
         assert [each.opaque for each in frames].index(10) < 3
+
+
+async def test_a_paused_heartbeat_does_not_undo_a_later_unregistration(tmp_path: Path) -> None:
+    groups = {f"g{number}": [T] for number in range(PART_CALLS + 1)}
+    leave = Request(Code.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": f"g{PART_CALLS}", "producerGroup": "P"})
+    async with with_wide_topic(tmp_path) as rig:
+        stream, reader, frames = await rig.cluster.env.net.dial(*rig.broker().config.listen), FrameReader(), []
+        requests = [await rig.signed("root", each) for each in (heartbeat("c", groups, "P"), leave)]
+        await stream.send_parts([b"".join(map(encode_command, requests))])
+        while sum(each.code == ResponseCode.SUCCESS for each in frames) < len(requests):
+            frames += map(decode_frame, reader.parse(await stream.receive_some()))
+        assert rig.broker().clients.groups_of_topic(T) == list(groups)[:-1]
+        assert not rig.broker().clients.producers("P")
+
+
+@pytest.mark.parametrize("awaited", ["memory", "rate"])
+async def test_throttled_pops_are_retried_in_steps(tmp_path: Path, awaited: str) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        pops, waits = rig.broker().pops, rig.broker().pop_waits
+        pops._rates.of = lambda _group: 1_000
+        with patch.object(waits, "retry") as retry, at_most_per_pass(2, waits, "retry"):
+            with patch.object(pops.memory, "_has_room", return_value=False):
+                for number in range(20):
+                    if awaited == "memory":
+                        pops.memory.admits("", (G, WIDE, number), 1)
+                    else:
+                        pops._rates.allowance(G)
+                        pops._rates.wait(G, number, waits.retry)
+            await wait_until(lambda: retry.call_count == 20)
+
+
+async def test_messages_in_many_queues_search_the_waiting_pops_once(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        rig.in_background("root", pop(WIDE, pollTime=20_000))
+        await wait_until(lambda: len(rig.broker().pop_waits))
+        stream = await rig.cluster.env.net.dial(*rig.broker().config.listen)
+        sends = [encode_command(await rig.signed("root", send(WIDE, e=number))) for number in range(1, 20)]
+        with at_most_per_pass(3, rig.broker().pop_waits, "_keys_of"):
+            await stream.send_parts([b"".join(sends)])
+            await stream.receive_some()

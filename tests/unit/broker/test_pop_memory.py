@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+import zlib
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from broker.pop.memory import STALLED_S
 from quorate._limits import LARGE_POP_BYTES, UNSENT_BYTES, USER_POP_BYTES
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import encode_command
+from quorate.remoting.message import SYSFLAG_COMPRESSED
 from quorate.runtime.env import Stream
 from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import H, Request, T, U, create_topic, pop, secured, send
@@ -43,7 +45,8 @@ async def test_a_large_message_reaches_every_waiting_group(tmp_path: Path, at: s
 
 
 @pytest.mark.parametrize("at", ["leader", "follower", NAME_SERVER])
-async def test_a_large_message_reaches_every_waiting_grpc_group(tmp_path: Path, at: str) -> None:
+@pytest.mark.parametrize("form", ["plain", "compressed"])
+async def test_a_large_message_reaches_every_waiting_grpc_group(tmp_path: Path, at: str, form: str) -> None:
     async def receive(group: str) -> None:
         client = await rig.connect(getattr(rig, at, at))
         responses = await client.call("ReceiveMessage", receive_request(group=group, wait_s=20), timeout=30)
@@ -53,7 +56,22 @@ async def test_a_large_message_reaches_every_waiting_grpc_group(tmp_path: Path, 
         for number in range(GROUPS):
             nursery.start_soon(receive, f"G{number}")
         await wait_until(lambda: len(rig.broker().pop_waits) == GROUPS)
-        await rig.ok("SendMessage", send_request(body=BODY))
+        if form == "plain":
+            await rig.ok("SendMessage", send_request(body=BODY))
+        else:
+            await rig.admin(RequestCode.SEND_MESSAGE_V2, send(f=SYSFLAG_COMPRESSED).ext, zlib.compress(BODY))
+
+
+async def test_a_message_without_memory_for_decompression_loses_no_attempt(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.receive(wait_s=0)
+        rig.broker().raft.unsent_app_bytes = lambda _since: USER_POP_BYTES
+        for body, expected in ((b"small", 1), (BODY, 0)):
+            await rig.admin(RequestCode.SEND_MESSAGE_V2, send(f=SYSFLAG_COMPRESSED).ext, zlib.compress(body))
+            assert len(await rig.receive()) == expected
+        del rig.broker().raft.unsent_app_bytes
+        assert [each.system_properties.delivery_attempt for each in await rig.receive()] == [1]
+        assert not rig.broker().pops.memory.reserved.total
 
 
 async def test_clients_that_do_not_read_delay_only_large_pops_of_their_user_and_only_briefly(tmp_path: Path) -> None:

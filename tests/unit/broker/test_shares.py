@@ -11,7 +11,9 @@ import trio
 from broker.consume.sessions import Report
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.topics import HALF_TOPIC
+from quorate.access.config import AccessMode
 from quorate.access.control import Principal
+from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import encode_command
 from tests.support.broker.secured import (
@@ -34,6 +36,7 @@ from tests.support.broker.secured import (
     user,
 )
 from tests.support.env import wait_until
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, status_in
 
 LIMIT = 16
 
@@ -244,11 +247,11 @@ async def test_replies_to_an_absent_requester_leave_a_share(tmp_path: Path, monk
         await wait_until(lambda: rig.pushed_to(RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT) == ["own"])
 
 
-@pytest.mark.parametrize("kind", ["pull", "search"])
+@pytest.mark.parametrize("kind", ["pull", "search", "pop"])
 async def test_reads_from_a_slow_disk_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     def read(topic: str, group: str) -> Request:
         search = Request(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, {"topic": topic, "queueId": 0, "timestamp": 1})
-        return pull(topic, group) if kind == "pull" else search
+        return {"pull": pull(topic, group), "search": search, "pop": pop(topic, group)}[kind]
 
     def slowly(real: Callable) -> Callable:
         async def call(*arguments: object) -> object:
@@ -264,7 +267,7 @@ async def test_reads_from_a_slow_disk_leave_a_share(tmp_path: Path, monkeypatch:
             monkeypatch.setattr(raft, name, lambda *_, **__: None)
         for name in ("read_cold", "read_cold_parts"):
             monkeypatch.setattr(raft, name, slowly(getattr(raft, name)))
-        responses = [rig.in_background("consumer", read(T, G)) for _ in range(2 * LIMIT)]
+        responses = [rig.in_background("root", read(T, f"{G}{n}")) for n in range(2 * LIMIT)]
         await wait_until(lambda: any(responses))
         with trio.fail_after(4):
             await rig.ok("other", read(U, H))
@@ -281,3 +284,53 @@ async def test_unseen_resets_leave_a_share(tmp_path: Path, monkeypatch: pytest.M
         await rig.ok("other", heartbeat("running", {H: [U]}))
         await rig.ok("other", reset(U, H))
         assert (await rig.ask("other", pull(U, H, queueOffset=1))).ext["nextBeginOffset"] == "0"
+
+
+async def test_a_hung_requester_on_a_follower_leaves_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.produce.replies.PUSHES_MAX", LIMIT)
+    async with secured(tmp_path) as rig:
+        hung = await rig.cluster.env.net.dial(*rig.broker(rig.follower).config.listen)
+        await hung.send_parts([encode_command(await rig.signed("consumer", heartbeat("hung", {}, "P")))])
+        await hung.receive_some()
+        await rig.ok("other", heartbeat("well", {}, "P"), rig.follower, via="own")
+        await rig.ask("producer", reply("hung"))
+        responses = [rig.in_background("producer", reply("hung")) for _ in range(2 * LIMIT)]
+        await wait_until(lambda: any(responses))
+        await rig.ok("producer", reply("well"))
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "jobs",
+        "unsigned jobs",
+        "broker.grpc.routes.WAITING_MAX",
+        "broker.grpc.relayed.OPEN_MAX",
+        "broker.grpc.other_groups.GROUPS_MAX",
+        "namesrv.access_point.GRPC_RELAYED_WAITS",
+    ],
+)
+async def test_waiting_grpc_calls_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    async def is_rejected(who: str, numbers: range) -> bool:
+        client = await rig.connect(NAME_SERVER if "relayed" in limit.lower() else "", headers_of(who) if who else None)
+        for number in numbers:
+            if limit.endswith(("jobs", "WAITING_MAX")):
+                call = client.start("QueryRoute", pb.QueryRouteRequest(topic={"name": f"t{number}"}), timeout=30)
+            else:
+                request = receive_request(broker=f"b{number}" if "GROUPS" in limit else "broker-a")
+                call = client.start("ReceiveMessage", request, timeout=30)
+            with trio.move_on_after(0.05):
+                assert status_in(await call.responses()).code == pb.Code.TOO_MANY_REQUESTS
+                return True
+        return False
+
+    if "jobs" not in limit:
+        monkeypatch.setattr(limit, LIMIT)
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        await rig.receive(who="root")
+        broker = rig.broker()
+        broker.registration.route = broker.registration.members_of = lambda _name: trio.Event().wait()
+        if "jobs" in limit:
+            broker.jobs._limit = LIMIT
+        assert await is_rejected("" if "unsigned" in limit else "root", range(1, 2 * LIMIT))
+        assert not await is_rejected("consumer", range(1))

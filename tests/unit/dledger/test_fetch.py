@@ -219,6 +219,15 @@ async def test_a_backlog_of_raft_messages_does_not_starve_a_forwarded_response(n
     assert stream.sent[2].endswith(b"response")
 
 
+def test_a_backlog_of_raft_messages_does_not_starve_a_large_response(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dledger.transport.link.BULK_PIECE_BYTES_MAX", 64)
+    link = Link("n1", Narrow(), MessageReader(MESSAGE_BYTES_MAX), 0.0)  # type: ignore[arg-type]
+    for _ in range(30):
+        link.send(AppendReply(1, 2, True, 3, 3))
+    link.send_app(response := bytes(100))
+    assert response in [link._next()[-1] for _ in range(20)]
+
+
 def test_queries_and_answers_are_read_back_or_refused() -> None:
     (received,) = MessageReader(MESSAGE_BYTES_MAX).feed(b"".join(encode_fetch(Fetch(7, FetchKind.ENTRIES, 1, 9, 5))))  # type: ignore[arg-type]
     assert received.kind == KIND_FETCH and decode_fetch(received) == Fetch(7, FetchKind.ENTRIES, 1, 9, 5)
