@@ -53,6 +53,8 @@ class PullResult:
     reset_id: int | None = None
     epoch_end: int | None = None
     """Set if only the leader has changed since the pull's `reset_id`: the end of the queue when that happened."""
+    epoch_position: int = 0
+    """The end of the log at that time."""
 
 
 def subscription_of(topic: str, expression: Filter, version: int) -> SubscriptionData:
@@ -134,6 +136,7 @@ async def pull_from(
         optional(ext, "suggestWhichBrokerId", int, 0),
         optional(ext, "resetId", int, reset_id),
         optional(ext, "epochEnd", int, None),
+        optional(ext, "epochPosition", int, 0),
     )
 
 
@@ -313,14 +316,16 @@ async def update_offset(
     reset_id: int | None = None,
     is_first: bool = False,
     lock: dict[str, object] | None = None,
+    sent_back_at: int = 0,
 ) -> bool:
     """Commit a consumer group's offset in `queue`.
 
     Returns False if the broker ignored the commit because an operator has reset the group's offset. `unless` is an
     optional callback that stops the retries by returning True. Quorate also ignores the commit if `reset_id` is
     outdated, if it `is_first` and the group has an offset, or if the header fields in `lock` are not the holder's.
+    So it does if the log has lost the retries before the position `sent_back_at`.
     """
-    fence = {"resetId": reset_id, "isFirst": is_first or None, **(lock or {})}
+    fence = {"resetId": reset_id, "isFirst": is_first or None, "sentBackAt": sent_back_at or None, **(lock or {})}
     response = await client.call_group(
         queue.broker_name,
         queue.topic,

@@ -264,6 +264,11 @@ class OffsetService:
             range(high), end, low, key=lambda at: int.from_bytes(self._queues.units(*key[1:], at, 1)[:8])
         )
 
+    def checked_id(self, reset_id: int | None, sent_back_at: int) -> int | None:
+        """Return a commit's reset id, or an outdated one if the log has lost a retry on which the commit relies."""
+        end = self._state.committed_position if self._is_epoch_pending else sent_back_at
+        return -1 if sent_back_at > self._state.tables.reset_ids.end_position(reset_id or 0, end) else reset_id
+
     def is_outdated(self, key: QueueKey, reset_id: int | None, offset: int) -> bool:
         """Return whether a consumer's offset is from before a reset, or may count messages that the log has lost."""
         try:

@@ -120,6 +120,7 @@ class PullResult(Struct, gc=False):
     suggested_broker_id: int = 0
     reset_id: int | None = None
     epoch_end: int | None = None
+    epoch_position: int | None = None
 
 
 class Filtering(Enum):
@@ -275,8 +276,10 @@ class PullService:
             pull.done(Failure(ErrorCode.UNAVAILABLE, str(error)))
             return True
         if end is not None:
-            stored, latest = self._state.offsets.query(*key) or 0, self._state.tables.reset_ids.latest(key)
-            pull.done(PullResult(PullStatus.MOVED, "NEW_EPOCH", stored, 0, 0, reset_id=latest, epoch_end=end))
+            stored, ids = self._state.offsets.query(*key) or 0, self._state.tables.reset_ids
+            result = PullResult(PullStatus.MOVED, "NEW_EPOCH", stored, 0, 0, reset_id=ids.latest(key), epoch_end=end)
+            result.epoch_position = ids.end_position(reset_id or 0)
+            pull.done(result)
         return end is not None
 
     def _takes_tasks(self, caller: Caller, request: PullRequest) -> bool:

@@ -113,7 +113,7 @@ class ConsumerProcessor:
         """Handle UPDATE_CONSUMER_OFFSET. One-way updates are batched; others are written to the log at once."""
         ext = request.ext
         queue, offset = _queue_of(request), require(ext, "commitOffset", int)
-        reset_id, is_first = optional(ext, "resetId", int, None), optional(ext, "isFirst", bool, False)
+        reset_id, is_first = self._reset_id_of(request), optional(ext, "isFirst", bool, False)
 
         def encode(is_stored: bool) -> bytes:
             remark = None if is_stored else "Offset has been previously reset"
@@ -122,6 +122,10 @@ class ConsumerProcessor:
         done = None if request.is_oneway else respond_with(self._loop, request, conn, encode, {})
         lock = (require(ext, "clientID", str), _fence_of(request)) if "lockSession" in ext else None
         self._offsets.commit(conn, *queue, offset, done, reset_id=reset_id, is_first=is_first, lock=lock)
+
+    def _reset_id_of(self, commit: Command) -> int | None:
+        reset_id, sent_back_at = optional(commit.ext, "resetId", int, None), optional(commit.ext, "sentBackAt", int, 0)
+        return self._offsets.checked_id(reset_id, sent_back_at) if sent_back_at else reset_id
 
     def open_window(self, request: Command, conn: Client) -> None:
         """Handle OPEN_WINDOW. The response body is the window."""
@@ -146,7 +150,7 @@ class ConsumerProcessor:
         def encode(outcome: str) -> bytes:
             return encode_response(request, ResponseCode.SUCCESS, {"outcome": outcome})
 
-        reset_id, done = optional(ext, "resetId", int, None), respond_with(self._loop, request, conn, encode, {})
+        reset_id, done = self._reset_id_of(request), respond_with(self._loop, request, conn, encode, {})
         self._windows.commit(conn, _queue_of(request), *commit, done, reset_id)
 
     # -------------------------------------------------------------------------------------------------------- locks

@@ -112,6 +112,7 @@ class _Response(Struct):
             conn.write(encode_response(opaque, RESPONSE_CODES[result.code], ext, remark=result.message))
         elif result.reset_id is not None:
             moved = {"nextBeginOffset": result.next_offset, "resetId": result.reset_id, "epochEnd": result.epoch_end}
+            moved["epochPosition"] = result.epoch_position
             conn.write(encode_response(opaque, _CODES[result.status], moved, remark=result.reason))
         else:
             conn.write(

@@ -163,7 +163,7 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
     long = LongResponses(broker)
     admin = AdminProcessor(broker, long)
     return {
-        **_messages(send, pull, SendBackProcessor(broker.loop, broker.send_backs)),
+        **_messages(send, pull, SendBackProcessor(broker.state, broker.loop, broker.send_backs)),
         **_transactions(TransactionProcessor(broker)),
         **_replies(ReplyProcessor(broker, send.responses)),
         **_timers(RecallProcessor(broker)),

@@ -16,10 +16,12 @@ from quorate.remoting.headers import optional, require
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
+    from broker.state.machine import BrokerState
 
 
 class SendBackProcessor:
-    def __init__(self, loop: NodeLoop, service: SendBackService) -> None:
+    def __init__(self, state: BrokerState, loop: NodeLoop, service: SendBackService) -> None:
+        self._state = state
         self._loop = loop
         self._service = service
 
@@ -29,7 +31,15 @@ class SendBackProcessor:
         except HeaderError as error:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
 
+        def respond_with_position() -> None:
+            stored = {"epoch": self._state.tables.reset_ids.epoch, "position": self._state.committed_position}
+            respond_later(self._loop, request, conn, encode_response(request, ResponseCode.SUCCESS, stored))
+
         def done(failure: Failure | None) -> None:
+            if failure is None and "withPosition" in request.ext:
+                self._loop.defer(respond_with_position)  # the position advances at the end of the driver iteration
+                self._state.raft.schedule_iteration()
+                return
             if failure is None:
                 response = encode_response(request, ResponseCode.SUCCESS)
             else:

@@ -93,6 +93,11 @@ class ResetIds(_ByQueue):
                 return self.epochs[place + 1 :]
         return None if reset_id % _MARKS else self.epochs
 
+    def end_position(self, reset_id: int, default: int = 0) -> int:
+        """Return where the epoch of an id has ended: at 0 if it is lost, and at `default` if it goes on."""
+        later = self.epochs_after(reset_id)
+        return 0 if later is None else later[0][1] if later else default
+
     def latest(self, key: QueueKey) -> int:
         return max(self.last_reset(key), self.epoch)
 

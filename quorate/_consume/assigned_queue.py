@@ -65,6 +65,8 @@ class AssignedQueue(MessageSource):
         """The name under which the window is open. The broker ignores its commits once that has changed."""
         self.reset_id: int | None = 0
         """Sent with pulls and commits, so that none undoes a later reset. It comes with the stored progress."""
+        self._sent_back: dict[int, int] = {}
+        """By leader's epoch, the log position after the latest send-back. If that is lost, no offset may pass it."""
         self.busy_key: Hashable = None
         self._by_key = by_key
         self._start = start
@@ -117,6 +119,18 @@ class AssignedQueue(MessageSource):
     def retry(self, ticket: Ticket, due_at: float) -> None:
         self._is_changed = True
         super().retry(ticket, due_at)
+
+    def sent_back(self, epoch: int, position: int) -> None:
+        self._sent_back[epoch] = max(position, self._sent_back.get(epoch, 0))
+
+    @property
+    def sent_back_at(self) -> int:
+        return max((at for epoch, at in self._sent_back.items() if epoch <= (self.reset_id or 0)), default=0)
+
+    def set_reset_id(self, reset_id: int | None) -> None:
+        if reset_id != self.reset_id:
+            self._sent_back = {epoch: at for epoch, at in self._sent_back.items() if epoch > (self.reset_id or 0)}
+        self.reset_id = reset_id
 
     def _became_idle(self) -> None:
         if self.is_draining:

@@ -85,7 +85,7 @@ class KeyedMember(PullMember):
         if response.code != ResponseCode.SUCCESS:
             self._warn_offsets_only(state.queue, "they are Apache's, or older than Quorate 0.6.0")
             return await super()._open(state, timeout)
-        state.reset_id = optional(response.ext, "resetId", int, None)
+        state.set_reset_id(optional(response.ext, "resetId", int, None))
         try:
             return OpenWindow(msgspec.json.decode(response.body, type=Window), response.ext.get("writer") or writer)
         except DECODE_ERRORS as error:
@@ -96,6 +96,7 @@ class KeyedMember(PullMember):
             return await super()._commit(state, window, timeout)
         self._serial += 1
         fields = {"writer": state.writer, "serial": self._serial, "resetId": state.reset_id}
+        fields["sentBackAt"] = state.sent_back_at or None
         response = await self._call(
             RequestCode.COMMIT_WINDOW, state.queue, fields, msgspec.json.encode(window), timeout
         )

@@ -201,13 +201,14 @@ class QueuePuller:
         self.last_pulled_at = client.clock.wall_ms()
         if result.epoch_end is not None:
             if state.reset_id == reset_id:  # otherwise a window has been opened meanwhile
-                self._leave_epoch(result.epoch_end, result.next_offset)
-                state.reset_id = result.reset_id
+                has_lost_retries = state.sent_back_at > result.epoch_position
+                self._leave_epoch(0 if has_lost_retries else result.epoch_end, result.next_offset)
+                state.set_reset_id(result.reset_id)
         elif result.status == "OFFSET_ILLEGAL":
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
             state.jump(result.next_offset, is_reset=offset >= result.min_offset)
-            state.reset_id = result.reset_id
+            state.set_reset_id(result.reset_id)
         elif not is_probe:
             # Larger pulls are cheaper per message while there is a backlog. RocketMQ's brokers return at most 32.
             # A response may be short despite a backlog, because brokers also limit its size in bytes.

@@ -429,6 +429,7 @@ class PullMember(Member):
             timeout=timeout,
             unless=is_unsure,
             reset_id=state.reset_id,
+            sent_back_at=state.sent_back_at,
             lock={"clientID": client.client_id, "lockedSince": since, **fence} if was_locked else None,
         )
         if was_locked and not is_stored and fence != client.lock_fence(is_release=False):

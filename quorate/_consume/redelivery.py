@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from quorate._consume.assigned_queue import AssignedQueue
 from quorate._consume.message import DEAD_LETTER
 from quorate._consume.pop import PopBatch
 from quorate._session.arguments import DELAYS_S
@@ -14,6 +15,7 @@ from quorate.errors import InvalidArgument, QuorateError, RequestRefused, Unavai
 from quorate.remoting.bodies import SubscriptionGroupConfig, decode_body
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError
+from quorate.remoting.headers import optional
 from quorate.remoting.message import (
     PROPERTY_CHOSEN_ID,
     PROPERTY_DELAY,
@@ -122,7 +124,7 @@ class Redelivery:
         # Without a level, a broker that knows only levels rejects the request instead of redelivering too early.
         is_beyond_levels = delay_ms is not None and delay_ms > DELAYS_S[-1] * 1000 and not self.has_locks
         try:
-            await self._client.call_group(
+            response = await self._client.call_group(
                 queue.broker_name,
                 queue.topic,
                 RequestCode.CONSUMER_SEND_MSG_BACK,
@@ -135,11 +137,14 @@ class Redelivery:
                     "originMsgId": _origin_of(message),
                     "originTopic": message.topic,
                     "unitMode": False,
+                    "withPosition": True,
                     "maxReconsumeTimes": self._limit,
                     "reconsumeTimes": message.reconsume_times if self._orderly else None,
                     **({} if error is None else {"errorType": error[0], "errorText": error[1]}),
                 },
             )
+            if isinstance(held, AssignedQueue):
+                held.sent_back(optional(response.ext, "epoch", int, 0), optional(response.ext, "position", int, 0))
             return True
         except (RequestRefused, Unavailable) as refusal:
             self._client.log.warning(

@@ -256,7 +256,7 @@ def send_backs_of(node: Node) -> SendBackProcessor:
     jobs = Jobs(node.loop)
     access = AccessService(AccessControl(AccessMode.OFF, AuditLog(state.env.clock, state.log)), state)
     stats = BrokerStats("DefaultCluster", START_MS)
-    return SendBackProcessor(node.loop, SendBackService(state, node.due_times, clients, stats, jobs, access))
+    return SendBackProcessor(state, node.loop, SendBackService(state, node.due_times, clients, stats, jobs, access))
 
 
 def log_offset(state: BrokerState, group: str, offset: int, done: Done = ignore_result) -> None:

@@ -113,3 +113,32 @@ async def test_a_follower_serves_no_pull_of_an_epoch_that_it_lacks(tmp_path):
         queue, everything = MessageQueue("events", "broker-a", 0), subscription_of("events", "*", 0)
         with pytest.raises(quorate.RequestRefused, match="ask the leader"):
             await pull_from(mq._instance, follower, "g", queue, 1, everything, max_messages=1, suspend_s=0, reset_id=7)
+
+
+@pytest.mark.parametrize("mode", MODES[:3], ids=str)
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("pause_s", [0.2, 6], ids=["uncommitted", "committed"])
+async def test_a_message_is_delivered_again_only_if_its_send_back_is_lost(tmp_path, mode, is_lost, pause_s):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await send_events(mq, "a", 1)
+        async with mq.subscribe("events", group="g", start="first", max_reconsume_times=0, **mode) as inbox:
+            message = await inbox.receive()
+            await trio.sleep(6)
+            shutil.copytree(tmp_path / "n0", tmp_path / "synced")
+            await message.nak()
+            await trio.sleep(pause_s)
+            await (lose_tail(cluster, tmp_path) if is_lost else restart(cluster))
+            if is_lost:
+                (await inbox.receive(timeout=40)).ack()
+            assert await inbox.receive(timeout=40) is None
+        assert cluster.nodes["n0"].state.offsets.query("g", "events", 0) == 1
+
+
+async def test_a_commit_that_relies_on_a_lost_send_back_is_ignored(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await send_events(mq, "a", 1)
+        await mq.admin.create_group("g")
+        end, queue = cluster.nodes["n0"].state.committed_position, MessageQueue("events", "broker-a", 0)
+        await restart(cluster)
+        assert not await update_offset(mq._instance, "g", queue, 1, reset_id=0, sent_back_at=end + 200)
+        assert await update_offset(mq._instance, "g", queue, 1, reset_id=0, sent_back_at=end)
