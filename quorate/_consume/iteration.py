@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 import math
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
@@ -99,14 +99,43 @@ def _begins_unseen(code: CodeType, asked_at: int, begun: tuple[CodeType, int]) -
 
 
 @lru_cache(maxsize=256)
-def _loop_over_stored(code: CodeType, at: int) -> int | None:
-    """Return the head of the `for` statement that an instruction advances, unless its iterable has just been made."""
+def _loop_head(code: CodeType, at: int) -> int | None:
+    """Return the head of the `for` statement that an instruction advances, if any."""
     steps = [each for each in dis.get_instructions(code) if each.offset <= at and each.opname not in _WITHIN_STEP]
-    if steps[-1].opname not in _LOOP_STEPS or steps[-2].opname not in _LOOP_BEGINS or steps[-3].opname[:4] == "CALL":
-        return None
-    made, stored, loaded = steps[max(0, len(steps) - 5)], steps[-4], steps[-3]
-    is_assigned = stored.opname.startswith("STORE") and stored.argval == loaded.argval and not loaded.is_jump_target
-    return None if is_assigned and made.opname in _AWAIT_ENDS else steps[-1].offset  # as by `async with aclosing(...)`
+    return steps[-1].offset if steps[-1].opname in _LOOP_STEPS else None
+
+
+def _is_wrapper(code: CodeType) -> bool:
+    return bool(code.co_flags & _GENERATOR) or code.co_name in ("__next__", "__anext__")
+
+
+@lru_cache(maxsize=256)
+def _makes(code: CodeType, head: int, wrapper: CodeType) -> bool:
+    """Return whether a `for` statement has just made the generator `wrapper`, so that no later one can resume it."""
+    steps = [each for each in dis.get_instructions(code) if each.offset < head and each.opname not in _WITHIN_STEP]
+    if steps[-1].opname not in _LOOP_BEGINS or steps[-1].is_jump_target:
+        return False
+    made, stored, last = steps[max(0, len(steps) - 4)], steps[-3], steps[-2]
+    if stored.opname.startswith("STORE") and stored.argval == last.argval and not last.is_jump_target:
+        return made.opname in _AWAIT_ENDS  # as by `async with aclosing(...)`
+    name = wrapper.co_qualname.removesuffix(".__iter__").removesuffix(".__aiter__").rpartition(".")[2]
+    calls = {_span(each)[0] for each in steps if each.opname[:4] == "CALL" and _span(each)[0] >= _span(last)[0]}
+    return any(each.argval in (name, wrapper) and _span(each)[0] in calls for each in steps)
+
+
+def _has_passed_on(head: int, frame: FrameType, event: str, argument: Any) -> bool:
+    """Return whether a trace event shows that a loop's wrapper has run out, or that its body yields to an outer one."""
+    if event == "exception":
+        end = StopIteration if _instruction(frame.f_code, head) == "FOR_ITER" else StopAsyncIteration
+        return argument[0] is end and _loop_head(frame.f_code, frame.f_lasti) == head
+    return bool(frame.f_code.co_flags & CO_GENERATOR) or type(argument).__name__ == "async_generator_wrapped_value"
+
+
+@lru_cache(maxsize=256)
+def _may_be_closing(code: CodeType, line: int) -> bool:
+    """Return whether a line leaves an `except` clause of a generator, which may have caught GeneratorExit."""
+    steps = dis.get_instructions(code) if code.co_flags & _GENERATOR else ()
+    return any(each.opname == "POP_EXCEPT" and _span(each)[0][0] == line for each in steps)
 
 
 def how_left() -> Left:
@@ -247,15 +276,22 @@ class InboxIterator(Generic[M]):
                 self._plain = loop
         if loop.is_traced:
             self._watch(loop, caller, caller.f_lasti)
-        if asked[0].co_flags & _GENERATOR:
-            while caller.f_code.co_flags & _GENERATOR and caller.f_back:
-                caller = caller.f_back
-            if (head := _loop_over_stored(caller.f_code, caller.f_lasti)) is not None:
-                self._watch(loop, caller, head)
+        if _is_wrapper(asked[0]):
+            self._watch_outer_loops(loop, caller)
         return loop.step()
 
-    def _watch(self, loop: Loop[M], frame: FrameType, head: int) -> None:
-        if not (watch_body(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt) or self._has_warned):
+    def _watch_outer_loops(self, loop: Loop[M], wrapper: FrameType) -> None:
+        """Watch each `for` statement that asks through wrappers, unless its failure would drop them all."""
+        is_stored = loop.is_traced or _instruction(*loop.asked) not in (*_LOOP_STEPS, _YIELD_FROM)
+        while _is_wrapper(wrapper.f_code) and (frame := wrapper.f_back) is not None:
+            head = _loop_head(frame.f_code, frame.f_lasti)
+            is_stored = is_stored or head is None or not _makes(frame.f_code, head, wrapper.f_code)
+            if is_stored and head is not None:
+                self._watch(loop, frame, head, partial(_has_passed_on, head))
+            wrapper = frame
+
+    def _watch(self, loop: Loop[M], frame: FrameType, head: int, is_over: Callable[..., bool] | None = None) -> None:
+        if not (watch_body(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt, is_over) or self._has_warned):
             self._has_warned = True
             text = "a debugger or tracer hides the failures of this loop: write its wrapper in the `for` statement"
             self._adapter.client.log.warning(text, group=self._adapter.subscription.group)
@@ -272,10 +308,12 @@ class InboxIterator(Generic[M]):
                 loop.end("unknown")
                 loop.leave()
 
+    def _own_loop(self) -> Loop[M] | None:
+        return self._loops.get(self._adapter.current_task()) or self._loops.get(None)
+
     def _resumed(self, how: Left) -> Self:
         """Treat a second loop over this iterator as a sign that the first one may have failed."""
-        loop = self._loops.get(self._adapter.current_task()) or self._loops.get(None)
-        if loop is not None and _instruction(*loop.asked) in (*_LOOP_STEPS, _YIELD_FROM):
+        if (loop := self._own_loop()) is not None and _instruction(*loop.asked) in (*_LOOP_STEPS, _YIELD_FROM):
             loop.end(how)
         return self
 
@@ -288,13 +326,14 @@ class InboxIterator(Generic[M]):
                 how, caller = how_left(), _getframe().f_back
                 is_kept = caller is not None and _instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT
                 how = how if how == "cancelled" or caller is None else self._judge(loop, caller, how)
+                how = "unknown" if how == "done" and loop.may_have_failed else how
                 loop.end(how, is_kept=is_kept and how != "unknown")
             loop.leave()
 
     def _judge(self, loop: Loop[M], caller: FrameType, how: Left) -> Left:
         """Correct the verdict `how` for a loop that may not be a plain one."""
         (code, asked_at), at = loop.asked, caller.f_lasti
-        if caller.f_code is not code:
+        if caller.f_code is not code or (how == "done" and _may_be_closing(code, caller.f_lineno)):
             is_done = False
         elif _instruction(code, asked_at) not in _LOOP_STEPS:
             is_done = self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
@@ -327,6 +366,8 @@ class BlockingIterator(InboxIterator[M]):
             return run_blocking(self._plain.step() if self._plain else self._step(_getframe(1)))
         except StopAsyncIteration:
             raise StopIteration from None
-        except KeyboardInterrupt:  # this thread may have taken a ticket from the buffer
+        except BaseException:  # as from a signal handler, when this thread has already taken a ticket
+            if (loop := self._own_loop()) is not None:
+                loop.doubt()
             self._adapter.post(self._adapter.subscription.void)
             raise

@@ -20,6 +20,7 @@ _SUSPENDED = dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"]
 @define
 class _Body:
     contains: Callable[[int, int], bool]
+    is_over: Callable[[FrameType, str, Any], bool] | None
     has_raised: bool = False
     is_raising: bool = False
 
@@ -32,7 +33,11 @@ class _Tracer(dict[tuple[FrameType, Callable[[], None]], _Body]):
             return
         for (watched, on_failure), body in list(self.items()):
             if watched is frame:
-                if event == "return" and not body.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED:
+                pauses = event == "return" and not body.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED
+                if (pauses or event == "exception") and body.is_over and body.is_over(frame, event, argument):
+                    del self[frame, on_failure]
+                    continue
+                if pauses:
                     continue
                 is_awaited = event == "exception" and argument[0] is StopIteration and argument[2] is None
                 body.is_raising = event == "exception" and not is_awaited
@@ -45,15 +50,21 @@ class _Tracer(dict[tuple[FrameType, Callable[[], None]], _Body]):
             sys.settrace(None)
 
 
-def watch_body(frame: FrameType, contains: Callable[[int, int], bool], on_failure: Callable[[], None]) -> bool:
+def watch_body(
+    frame: FrameType,
+    contains: Callable[[int, int], bool],
+    on_failure: Callable[[], None],
+    is_over: Callable[[FrameType, str, Any], bool] | None,
+) -> bool:
     """Call `on_failure` if, after an exception, `frame` leaves the code for which `contains(offset, line)` holds.
 
+    `is_over(frame, event, argument)` tells which suspensions and exceptions end the watch without a failure.
     Returns False if a debugger or a coverage tool is tracing the thread.
     """
     tracer = _Tracer() if sys.gettrace() is None else sys.gettrace()
     if not isinstance(tracer, _Tracer):
         return False
-    tracer[frame, on_failure] = _Body(contains)
+    tracer[frame, on_failure] = _Body(contains, is_over)
     frame.f_trace = tracer
     sys.settrace(tracer)
     return True

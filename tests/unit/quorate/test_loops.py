@@ -206,6 +206,13 @@ PROGRAMS = {
             "async for m in it:\n  assert gettrace() is None\n  break": "failed",
         }.items()
     },
+    "it = islice(inbox, 1)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(m)": "failed",
+    "for m in enumerate(generator(inbox)):\n  assert gettrace() is None\n  break": "failed",
+    "it = generator(inbox)\nfor _ in 1,2:\n  for m in (m for m in it): break": "next failed",
+    "it = generator(inbox)\nfor _ in 1,2:\n  for m in islice(it, 1): pass": "next failed",
+    (
+        "async def one(it):\n  yield await anext(it)\nit = aiter(inbox)\nfor _ in 1,2:\n  async for m in one(it): pass"
+    ): "next failed",
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
