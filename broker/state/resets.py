@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import count
+from itertools import chain, count
 from typing import Any, Final
 
 from broker.state.offsets import FORMER_MAX
@@ -129,9 +129,10 @@ class ResetIds(_ByQueue):
             del self.deleted[next(iter(self.deleted))]
 
     def snapshot(self) -> LazyRows:
-        deleted = {("", topic, age): reset_id for age, (topic, reset_id) in enumerate(self.deleted.items())}
-        epochs = {("", "", position): epoch for epoch, position in self.epochs}
-        return LazyRows.of(self.rows | deleted | epochs, lambda key, reset_id: [*key, reset_id])
+        own = LazyRows.of(self.rows, lambda key, reset_id: [*key, reset_id])
+        others = [["", topic, age, reset_id] for age, (topic, reset_id) in enumerate(self.deleted.items())]
+        others += [["", "", position, epoch] for epoch, position in self.epochs]
+        return LazyRows(own.length + len(others), chain(own, others))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         rows = sorted(snapshot or (), key=lambda row: 0 if row[0] else row[2])

@@ -48,7 +48,11 @@ async def test_offsets_with_equal_hashes_are_not_compared_with_each_other(tmp_pa
 
     messages = [("T", 0, list(map(Offset, EQUAL_HASHES)))]
     confirmation = owners.Confirmation(owner="o", messages=messages, next_pop=1, pending_pops=[], unreadable_pops=[])
-    ((*_, lost),) = ProcessorRig(tmp_path).broker.owners.confirm("G", confirmation)
+    steps = ProcessorRig(tmp_path).broker.owners.confirm("G", confirmation)
+    with pytest.raises(StopIteration) as end:
+        while True:
+            next(steps)
+    ((*_, lost),) = end.value.value
     assert len(lost) == len(EQUAL_HASHES)
 
 
