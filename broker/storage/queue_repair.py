@@ -48,6 +48,9 @@ class Log(Protocol):
     """The interface through which a repair reads committed bytes from the Raft log."""
 
     @property
+    def is_serving(self) -> bool: ...
+
+    @property
     def first_position(self) -> int: ...
 
     @property
@@ -230,7 +233,7 @@ class LostFiles:
             start = max(position_of(wanted[0] - 1) or 0, log.first_position)
             stop = position_of(wanted[-1] + 1) or log.committed_position
             units = await self._units_of(facts, log, queue, range(wanted[0], wanted[-1] + 1), start, stop)
-            if units is None or queue.gone:
+            if units is None or queue.gone or not log.is_serving:  # a closed log reports all positions as 0
                 return queue.gone
             # The minimum offset may not reflect the latest trim yet. Zeroed units sort before any position.
             is_trimmed = log.first_position >= max(start, 1)
