@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.counters import SendCounters
@@ -75,6 +76,8 @@ class SendService:
         self._on_send = on_send
         self._on_dead_letter = on_dead_letter
         self.counters = counters
+        self.acknowledged_copies = 0
+        """The number of successful sends of retries and dead letters, with which a backup validates its cut."""
         self.quotas = Quotas(state.env.clock.monotonic)
         self.completer = PropertyCompleter(state)
         self._suffix = self.completer.suffix
@@ -104,7 +107,14 @@ class SendService:
             return
         if self._on_send is not None:
             self._on_send(caller, request.topic, request.properties)
+        if request.topic.startswith(_COPY_PREFIXES):
+            send.done = partial(self._complete_copy, done)
         self.process(send)
+
+    def _complete_copy(self, done: Callback[SendResult], result: SendResult | Failure) -> None:
+        if not isinstance(result, Failure):
+            self.acknowledged_copies += 1
+        done(result)
 
     def policy_of(self, config: TopicConfig) -> SendPolicy:
         return SendPolicy(config, self._config, self.max_properties)

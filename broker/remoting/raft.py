@@ -363,6 +363,7 @@ def description(broker: BrokerContext, *, is_brief: bool = False) -> dict[str, A
         "largest_topics": largest_topics(broker, statistics),
         "tables": broker.state.statistics(),
         "delivered_messages": broker.stats.transferred.total,
+        "acknowledged_copies": broker.sends.acknowledged_copies,
         "changed_properties": sorted(broker.settings.overrides),
         **({} if is_brief else {"settings": _settings(broker)}),
     }

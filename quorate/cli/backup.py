@@ -69,7 +69,7 @@ Examples:
 @click.option(
     "--keep", type=click.IntRange(1), metavar="N", help="In a bucket, then delete all but the newest N backups."
 )
-@click.option("--strict", "is_strict", is_flag=True, help="Fail if the backup would lack users or settings.")
+@click.option("--strict", "is_strict", is_flag=True, help="Fail if the backup may lack users, settings or retries.")
 @remote_command
 async def backup(
     folder: str,
@@ -90,10 +90,8 @@ async def backup(
     folder = _location(folder)
     if keep is not None and not folder.startswith(SCHEME):
         raise click.UsageError("--keep needs a URL such as s3://bucket/prefix, because a directory holds one backup")
-    from dledger.errors import LogDamaged
     from quorate._admin.control_plane import ControlCopy, ControlPlaneReader
-    from quorate.cli.backup_copy import choose_sources, copy_group, require_all_groups
-    from quorate.cli.backup_files import group_folder
+    from quorate.cli.backup_copy import ClusterCopy, choose_sources, require_all_groups
 
     env = real_env()
     started = env.clock.monotonic()
@@ -114,18 +112,13 @@ async def backup(
                     control = await ControlPlaneReader(cluster.client.admin, env).read(secrets)
                 else:
                     writer.require_parts(names)
-                if is_strict and control.warnings:
-                    raise Failure(f"{printable(control.warnings[0])}; nothing was written", CHECK_FAILED)
-                parts = []
-                for source in sources:
-                    part = group_folder(writer.folder, source.group)
-                    try:
-                        parts.append(await copy_group(env, cluster.client, source, writer, part, not as_json))
-                    except LogDamaged as error:
-                        advice = "try again, and choose another node with --node"
-                        raise Failure(f"the log of {source.address}: {error}; {advice}", CHECK_FAILED) from None
-        writer.finish(names, control.snapshot, control.warnings)
-        warnings += control.warnings
+                copy = ClusterCopy(env, cluster.client, is_shown=not as_json)
+                gaps = [*control.warnings, *await copy.prepare(sources, cluster.refresh)]
+                if is_strict and gaps:
+                    raise Failure(f"{printable(gaps[0])}; nothing was written", CHECK_FAILED)
+                parts = await copy.write(writer, writer.folder)
+        writer.finish(names, control.snapshot, gaps)
+        warnings += gaps
         counts = writer.clean_up(keep)
     _print_backup(writer.folder, parts, control.snapshot, warnings, counts, env.clock.monotonic() - started, as_json)
 

@@ -1,9 +1,10 @@
-"""Downloads one Raft group's committed log, retained files and checkpoint from a node, for `quorate backup`."""
+"""Downloads each Raft group's committed log, retained files and checkpoint from a node, for `quorate backup`."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Protocol
 from zlib import crc32
 
@@ -14,14 +15,24 @@ from dledger.store.format import CHECKPOINT_FILE
 from dledger.store.manifest import CHUNK_BYTES, Manifest, RetainedInfo, SegmentInfo
 from dledger.store.retained import is_copy_of
 from dledger.tools.backup import Backup, BackupSink, describe_segment, finish_backup
+from quorate.cli.backup_cut import try_cut
+from quorate.cli.backup_files import group_folder
 from quorate.cli.exits import CHECK_FAILED, CLUSTER_ANSWERED_ERROR, NOBODY_REACHED, USAGE, Failure
 from quorate.cli.output import show_progress
-from quorate.cluster.raft_groups import GroupView, NodeView
+from quorate.cluster.raft_groups import GroupView, NodeView, view_node
 from quorate.runtime.env import Env
 
 _PROGRESS_BYTES: Final = 16 << 20
 _CATCH_UP_S: Final = 0.5
 """Followers apply entries in batches, so they get this long to reach what their leader has reported."""
+_ATTEMPTS: Final = 20
+"""How often a cut is taken, and how often a node is asked whether it has reached the cut."""
+_RENEW_S: Final = 10.0
+"""How often the lease on the files of a waiting Raft group is renewed. A node grants it for a minute."""
+_NO_CUT: Final = (
+    "the backup may lack retries or dead letters that were moving between Raft groups, because clients sent them "
+    "without pause or a group had no stable leader; try again"
+)
 
 
 class Writer(BackupSink, Protocol):
@@ -38,20 +49,78 @@ class Writer(BackupSink, Protocol):
     def write_retained(self, folder: str, info: RetainedInfo, data: bytearray) -> None: ...
 
 
-async def copy_group(
-    env: Env, client: quorate.Client, source: NodeView, writer: Writer, folder: str, is_shown: bool
-) -> dict[str, Any]:
-    """Copy one Raft group from the node `source` into `folder`, and return its part of the JSON output.
+class ClusterCopy:
+    """Copies the Raft groups of one backup. Call `prepare`, and then `write`."""
 
-    Raises Failure, LedgerError, or what `writer` raises.
-    """
-    started = env.clock.monotonic()
-    report = await client.admin.raft.backup_manifest(source.address, with_retained=True)
-    if report["committed_position"] < source.raft.committed_position:
-        raise Failure(f"{source.name} has restarted, and lacks acknowledged messages; try again", NOBODY_REACHED)
-    copy = _Copy(env, client, source.address, report, is_shown=is_shown)
-    # The node keeps its checkpoint for one backup and a short time, so this comes before the log.
-    checkpoint = await copy.checkpoint()
+    def __init__(self, env: Env, client: quorate.Client, *, is_shown: bool) -> None:
+        self._env = env
+        self._client = client
+        self._is_shown = is_shown
+        self._waiting: list[tuple[NodeView, _Copy, bytes | None]] = []
+        """The source, the download and the checkpoint of each group whose log is not being copied yet."""
+        self._renewed_at = env.clock.monotonic()
+
+    async def prepare(
+        self, sources: Sequence[NodeView], refresh: Callable[[], Awaitable[list[GroupView]]]
+    ) -> list[str]:
+        """Decide what to copy from each of the nodes `sources`, and return the warnings. Raises Failure."""
+        for source in sources:
+            report = await self._client.admin.raft.backup_manifest(source.address, with_retained=True)
+            if report["committed_position"] < source.raft.committed_position:
+                raise Failure(
+                    f"{source.name} has restarted, and lacks acknowledged messages; try again", NOBODY_REACHED
+                )
+            copy = _Copy(self._env, self._client, source.address, report, self._renew_leases, is_shown=self._is_shown)
+            # The node keeps its checkpoint for one backup and a short time. It must also be older than the cut.
+            self._waiting.append((source, copy, await copy.checkpoint()))
+        if len(sources) == 1:
+            return []
+        for _ in range(_ATTEMPTS):
+            cut = await try_cut(self._env, self._client, refresh)
+            if all(cut.get(source.group, -1) >= copy.end for source, copy, _checkpoint in self._waiting):
+                for source, copy, _checkpoint in self._waiting:
+                    await self._wait_for(source, cut[source.group])
+                    await copy.extend(cut[source.group])
+                return []
+            await self._pause()
+        return [_NO_CUT]
+
+    async def write(self, writer: Writer, folder: str) -> list[dict[str, Any]]:
+        """Copy the groups into the backup `folder`, and return their parts of the JSON output.
+
+        Raises Failure, LedgerError, or what `writer` raises.
+        """
+        parts = []
+        while self._waiting:
+            source, copy, checkpoint = self._waiting.pop(0)
+            try:
+                parts.append(await _copy_group(self._env, copy, checkpoint, writer, group_folder(folder, source.group)))
+            except LogDamaged as error:
+                advice = "try again, and choose another node with --node"
+                raise Failure(f"the log of {source.address}: {error}; {advice}", CHECK_FAILED) from None
+        return parts
+
+    async def _wait_for(self, source: NodeView, position: int) -> None:
+        for _ in range(_ATTEMPTS):
+            node = await view_node(self._env, self._client, source.group, source.address, brief=True)
+            if node.raft.committed_position >= position:
+                return
+            await self._pause()
+        raise Failure(f"{source.name} has stopped following its leader; try again", NOBODY_REACHED)
+
+    async def _pause(self) -> None:
+        await self._renew_leases()
+        await self._env.clock.sleep(_CATCH_UP_S)
+
+    async def _renew_leases(self) -> None:
+        if self._env.clock.monotonic() - self._renewed_at >= _RENEW_S:
+            for _source, copy, _checkpoint in self._waiting:
+                await copy.renew_lease()
+            self._renewed_at = self._env.clock.monotonic()
+
+
+async def _copy_group(env: Env, copy: _Copy, checkpoint: bytes | None, writer: Writer, folder: str) -> dict[str, Any]:
+    started, report = env.clock.monotonic(), copy.report
     manifest = await copy.log(writer, folder)
     kept = Backup(
         cluster=report["cluster"],
@@ -142,36 +211,67 @@ class _Copy:
     """Downloads what a node's backup manifest, `report`, lists."""
 
     def __init__(
-        self, env: Env, client: quorate.Client, address: str, report: dict[str, Any], *, is_shown: bool
+        self,
+        env: Env,
+        client: quorate.Client,
+        address: str,
+        report: dict[str, Any],
+        before_chunk: Callable[[], Awaitable[None]],
+        *,
+        is_shown: bool,
     ) -> None:
         self._env = env
         self._raft = client.admin.raft
         self._address = address
-        self._report = report
+        self._before_chunk = before_chunk
+        self.report = report
+        self.end: int = report["committed_position"]
+        """The position up to which the log is copied."""
+        self._closed = [SegmentInfo(**plain) for plain in report["segments"]]
         self._shown = -1
         self._is_shown = is_shown and sys.stderr.isatty()
         self.copied = 0
         self._base = BaseRecord(**report["base"])
         self._first_base = self._base.first_base(report["segment_bytes"])
         self._retained = tuple(RetainedInfo(**plain) for plain in report.get("retained", ()))
-        self._total = report["committed_position"] - self._first_base + sum(info.nbytes for info in self._retained)
+
+    async def extend(self, end: int) -> None:
+        """Copy the log up to the later position `end`, which the node has reached."""
+        size = self.report["segment_bytes"]
+        # Segments that were not committed may have been replaced since.
+        self._closed = [info for info in self._closed if info.end_position <= self.end]
+        base = self._closed[-1].base + size if self._closed else self._first_base
+        if end > base + size:
+            later = await self._raft.backup_manifest(self._address, with_retained=True)
+            added = [SegmentInfo(**plain) for plain in later["segments"] if plain["base"] >= base]
+            if not added or added[0].base != base:
+                raise Failure(f"{self._address} no longer has the data to copy; try again", CLUSTER_ANSWERED_ERROR)
+            self._closed += added
+            await self.renew_lease()  # the new manifest's lease may begin later
+        self.end = end
+
+    async def renew_lease(self) -> None:
+        """Read the first byte, which makes the node keep all files."""
+        where = {"retained_id": self._retained[0].id} if self._retained else {"position": self._first_base}
+        with suppress(quorate.QuorateError):  # the download reports a problem that lasts
+            await self._raft.backup_chunk(self._address, nbytes=1, **where)
 
     async def log(self, writer: Writer, folder: str) -> Manifest:
         """Give the retained files and the committed segments to `writer`, and return their manifest."""
-        report = self._report
+        report = self.report
         for retained in self._retained:
             if not writer.keeps_retained(folder, retained):
                 await self._retained_file(writer, folder, retained)
         segments: list[SegmentInfo] = []
-        for info in (SegmentInfo(**plain) for plain in report["segments"]):
-            if info.end_position > report["committed_position"]:
+        for info in self._closed:
+            if info.end_position > self.end:
                 break
             is_stored = writer.keeps_segment(folder, info)
             if not is_stored and await self._segment(writer, folder, info.base, info.used_bytes, segments) != info:
                 raise LogDamaged(f"the segment at position {info.base} differs from the node's manifest")
             segments.append(info)
         base = segments[-1].base + report["segment_bytes"] if segments else self._first_base
-        if (used := report["committed_position"] - base) > 0:
+        if (used := self.end - base) > 0:
             segments.append(await self._segment(writer, folder, base, used, segments))
         if not segments:
             raise Failure("nothing is committed in this group yet: there is nothing to back up", USAGE)
@@ -193,7 +293,7 @@ class _Copy:
         return info
 
     async def checkpoint(self) -> bytes | None:
-        known = self._report["checkpoint"]
+        known = self.report["checkpoint"]
         if known is None:
             return None
         data = bytes(await self._download(known["nbytes"], "offset", 0, checkpoint_index=known["index"]))
@@ -206,6 +306,7 @@ class _Copy:
         data = bytearray(total)
         for offset in range(0, total, CHUNK_BYTES):
             nbytes = min(CHUNK_BYTES, total - offset)
+            await self._before_chunk()
             data[offset : offset + nbytes] = await self._chunk(nbytes, **file, **{key: start + offset})
         return data
 
@@ -226,5 +327,6 @@ class _Copy:
         self.copied += nbytes
         if self._is_shown and self.copied // _PROGRESS_BYTES != self._shown:
             self._shown = self.copied // _PROGRESS_BYTES
-            show_progress(f"{self.copied >> 20:,} of {self._total >> 20:,} MiB")
+            total = self.end - self._first_base + sum(info.nbytes for info in self._retained)
+            show_progress(f"{self.copied >> 20:,} of {total >> 20:,} MiB")
         return data

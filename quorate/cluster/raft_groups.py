@@ -115,6 +115,8 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     """The estimated bytes of the largest topics. Empty unless the node's disk has reached its first watermark."""
     tables: dict[str, int] = {}
     delivered_messages: int | None = None
+    acknowledged_copies: int | None = None
+    """The number of sends to retry and dead-letter topics that the node has acknowledged since it started."""
     settings: dict[str, Any] = {}
     changed_properties: tuple[str, ...] = ()
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 from click.testing import CliRunner
 
 import quorate
@@ -163,9 +164,9 @@ async def test_a_backup_that_a_trim_overtakes_reports_it() -> None:
         async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
             raise quorate.RequestRefused(ResponseCode.SYSTEM_ERROR, "not committed in one segment of the log", address)
 
-    report = {"committed_position": 4096, "base": {}, "segment_bytes": 65_536}
+    report = {"committed_position": 4096, "base": {}, "segments": [], "segment_bytes": 65_536}
     client: Any = SimpleNamespace(admin=SimpleNamespace(raft=Trimmed()))
-    copy = _Copy(real_env(), client, "127.0.0.1:1", report, is_shown=False)
+    copy = _Copy(real_env(), client, "127.0.0.1:1", report, trio.lowlevel.checkpoint, is_shown=False)
     with pytest.raises(Failure, match="no longer has the data to copy"):
         await copy._chunk(4096, position=0)
 
