@@ -200,7 +200,7 @@ class BrokerContext:
         count_dead = partial(count_dead_letter, state, self.stats)
         self.sends = SendService(state, loop, due_times, self.send_counters, self.requesters.note, count_dead)
         self.quotas = self.sends.quotas
-        self.send_backs = SendBackService(state, due_times, clients, self.stats, self.jobs, access)
+        self.send_backs = SendBackService(state, due_times, clients, self.subscribers, self.stats, self.jobs, access)
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends, relay)
         self.recalls = RecallService(state, due_times)

@@ -215,20 +215,31 @@ class PopBatcher:
                 return
 
     def _without_deleted(self, requests: list[_Request]) -> list[_Request]:
-        """Fail the requests whose topic or group is being deleted, and return the rest."""
+        """Fail the requests whose topic or group is being deleted, and return the rest.
+
+        Later requests for the same queues fail too: a pop continues behind them, and a renewal may repeat one.
+        """
         topics, groups = self._state.topics, self._state.groups
         kept: list[_Request] = []
+        failed: dict[QueueKey, Failure] = {}
         for request in requests:
-            if not request.opened and not request.operations:
+            if not (request.opened or request.operations or failed):
                 kept.append(request)
                 continue
-            queues = [key[:3] for key, _batch, _next in request.opened] + [op[1:4] for op in request.operations]
+            opened = [key[:3] for key, _batch, _next in request.opened]
+            queues = opened + [op[1:4] for op in request.operations]
+            failure = None
             if any(topics.is_being_deleted(topic) for _group, topic, _queue_id in queues):
-                self._complete([request], TOPIC_DELETED)
+                failure = TOPIC_DELETED
             elif any(groups.is_being_deleted(group) for group, _topic, _queue_id in queues):
-                self._complete([request], GROUP_DELETED)
-            else:
+                failure = GROUP_DELETED
+            elif failed:
+                failure = next(filter(None, map(failed.get, queues + [key[:3] for key, _bits in request.closed])), None)
+            if failure is None:
                 kept.append(request)
+            else:
+                failed |= dict.fromkeys(opened, failure)
+                self._complete([request], failure)
         return kept
 
     def _rewind_offsets(self, requests: list[_Request]) -> None:

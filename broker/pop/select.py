@@ -108,10 +108,11 @@ class Selection:
 class DiskNeeded(Exception):
     """Raised when an SQL92 filter needs messages that are not in memory. Pass it to `Selector.search_cold`."""
 
-    def __init__(self, scan: PropertyScan, selection: Selection, begun_at: int | None) -> None:
+    def __init__(self, scan: PropertyScan, selection: Selection, source: QueueState, begun_at: int | None) -> None:
         super().__init__(f"messages of {selection.topic} {selection.queue_id} must be read from the disk")
         self.scan = scan
         self.selection = selection
+        self.source = source
         self.begun_at = begun_at
         """The group's next offset when the scan began. If it changes meanwhile, the scan's result is discarded."""
 
@@ -220,7 +221,7 @@ class Selector:
         selection = Selection(group, topic, queue_id, offset, is_after_reset=is_after_reset, own=wanted.own)
         try:
             if wanted.sql92 is not None:
-                self._select_by_sql92(selection, wanted.sql92, messages_max, bytes_max)
+                self._select_by_sql92(selection, wanted.sql92, messages_max, bytes_max, queue)
             else:
                 self._select_by_tags(selection, wanted, messages_max, bytes_max, queue, end)
                 self.terms += selection.next_offset - offset
@@ -287,12 +288,14 @@ class Selector:
 
     # ------------------------------------------------------------------------------------------------ SQL92 filters
 
-    def _select_by_sql92(self, selection: Selection, wanted: Filter, messages_max: int, bytes_max: int) -> None:
+    def _select_by_sql92(
+        self, selection: Selection, wanted: Filter, messages_max: int, bytes_max: int, queue: QueueState
+    ) -> None:
         units = self._queues.units(selection.topic, selection.queue_id, selection.next_offset, units_scanned(wanted))
         raft, limits = self._state.raft, (messages_max, bytes_max, self._state.config.group.segment_bytes)
         scan = PropertyScan(wanted, units, selection.next_offset, *limits, raft.log_position, raft.is_intact)
         if not scan.run(raft.read_cached) and not scan.found:
-            raise DiskNeeded(scan, selection, self._batcher.next_offset(*selection.queue))
+            raise DiskNeeded(scan, selection, queue, self._batcher.next_offset(*selection.queue))
         offset = selection.next_offset
         self._add_matches(selection, scan)
         self.terms += scan.terms if selection.next_offset > offset else 0
@@ -314,6 +317,8 @@ class Selector:
                     return None
         finally:
             self._batcher.busy_queues.discard(queue)
+        if needed.source.gone:  # a new topic of that name has other messages at these offsets
+            return None
         is_reset = queue[:2] in self._resets.in_progress or self._resets.get(*queue) is not None
         if is_reset or has_new_filter() or self._batcher.next_offset(*queue) != needed.begun_at:
             return None  # the offset also changes if an earlier pop is rejected

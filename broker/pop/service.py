@@ -320,6 +320,9 @@ class PopService:
         """Select messages and record the pop in the log. Return False if no message is available."""
         group = pop.request.group
         takes_tasks = self._state.holds.is_work_queue(pop.request.topic)
+        if takes_tasks and self._state.groups.get_pending(group) is None:  # its tasks might never return to the queue
+            pop.done(GROUP_DELETED)
+            return True
         if self._tasks.is_beginning(pop.request.topic) or (takes_tasks and not self._share_tasks(pop)):
             pop.done(BUSY)
             return True

@@ -40,6 +40,7 @@ from quorate.remoting.pop_info import normal_topic
 if TYPE_CHECKING:
     from broker.access.service import AccessService
     from broker.consume.clients import ClientTable
+    from broker.consume.subscribers import Subscribers
     from broker.produce.due_times import DueTimes
     from broker.state.machine import BrokerState
     from broker.stats import BrokerStats
@@ -192,6 +193,7 @@ class SendBackService:
         state: BrokerState,
         due_times: DueTimes,
         clients: ClientTable,
+        subscribers: Subscribers,
         stats: BrokerStats,
         jobs: Jobs,
         access: AccessService,
@@ -200,6 +202,7 @@ class SendBackService:
         self._due_times = due_times
         self._access = access
         self._clients = clients
+        self._subscribers = subscribers
         self._stats = stats
         self._jobs = jobs
         self._config = state.config
@@ -278,6 +281,9 @@ class SendBackService:
         if denied is not None:
             done(denied)
             return
+        if (origin := record.topic.decode()) in state.holds and not state.offsets.has_offsets(name, origin):
+            self._subscribers.subscribe(name, origin)  # only a subscriber's copies are held
+            state.proposer.log_offsets()
         self._stats.count_send_back(request.origin_topic, name)
         record = record._replace(reconsume_times=max(0, record.reconsume_times, request.local_retries))
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times

@@ -103,7 +103,8 @@ def _work_queues_left(state: BrokerState, group: str) -> list[str]:
     """Return the work queues that keep a deleted group's unfinished messages."""
     if state.raft.older_members(DEPARTURES_SINCE) and not state.holds.keeps_progress(group):
         return []  # an older member keeps all offsets of a group, or none
-    topics = (topic for topic in state.offsets.topics_of(group) if not state.topics.is_being_deleted(topic))
+    read = state.offsets.topics_of(group) + [topic for each, topic in state.holds.starting() if each == group]
+    topics = (topic for topic in read if not state.topics.is_being_deleted(topic))
     # A deleted group may return for a moment, as a forgotten worker. What it had left still belongs to the queue.
     left = state.tables.departures.groups
     return [each for each in topics if state.holds.leaves_tasks(group, each) or group in left.get(each, ())]

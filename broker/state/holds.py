@@ -195,13 +195,10 @@ class Holds:
         """
         tables, offsets, needs = self._tables, self._tables.offsets, PendingNeeds(set(), {})
         needs.topics.update(topic for group, topic in self.resetting if self.is_held_for(group, topic))
-        readers = {(key.group, key.topic) for key in tables.pop.opening_keys}
-        readers.update((pop.group, pop.topic) for pop in chain(*self.popping.values()) if pop.group)
         for group, topic, queue_id, offset in offsets.pending_rewinds():
-            readers.add((group, topic))
             if topic in self.topics or (topic.startswith(RETRY_TOPIC_PREFIX) and self.is_holder(group)):
                 needs.offsets.setdefault(topic, []).append((queue_id, offset))
-        new = [each for each in readers if not offsets.has_offsets(*each)]
+        new = self.starting()
         for group in tables.groups.pending_keys():
             if tables.groups.get(group) is None:  # a deleted group may return to the offsets that it left
                 new += zip(repeat(group), offsets.topics_of(group))
@@ -214,6 +211,14 @@ class Holds:
         for group in filter(tables.claims.get_pending, tables.claims.pending_keys()):
             needs.topics.update(self._held_with(group, ()))
         return needs
+
+    def starting(self) -> list[tuple[str, str]]:
+        """Return each (group, topic) whose first offset or pop is accepted, but not applied yet."""
+        tables = self._tables
+        readers = {(key.group, key.topic) for key in tables.pop.opening_keys}
+        readers.update((pop.group, pop.topic) for pop in chain(*self.popping.values()) if pop.group)
+        readers.update(row[:2] for row in tables.offsets.pending_rewinds())
+        return sorted(each for each in readers if not tables.offsets.has_offsets(*each))
 
     def _pending_attributes(self, topic: str) -> Mapping[str, str]:
         config = self._tables.topics.get_pending(topic)

@@ -16,6 +16,7 @@ from msgspec import structs
 
 from broker.access.service import AccessService
 from broker.config import BrokerConfig
+from broker.consume.subscribers import Subscribers
 from broker.counters import SendCounters
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
@@ -256,7 +257,8 @@ def send_backs_of(node: Node) -> SendBackProcessor:
     jobs = Jobs(node.loop)
     access = AccessService(AccessControl(AccessMode.OFF, AuditLog(state.env.clock, state.log)), state)
     stats = BrokerStats("DefaultCluster", START_MS)
-    return SendBackProcessor(state, node.loop, SendBackService(state, node.due_times, clients, stats, jobs, access))
+    service = SendBackService(state, node.due_times, clients, Subscribers(state, clients), stats, jobs, access)
+    return SendBackProcessor(state, node.loop, service)
 
 
 def log_offset(state: BrokerState, group: str, offset: int, done: Done = ignore_result) -> None:
