@@ -275,7 +275,7 @@ class OffsetService:
             end = self.epoch_end(key, reset_id)
         except UnitsLost:
             return True
-        if end is None and self._is_epoch_pending:
+        if end is None and reset_id is not None and self._is_epoch_pending:
             end = self._queues.max_offset(*key[1:])
         return self.has_missed_reset(key, reset_id) or (end is not None and offset > end)
 
