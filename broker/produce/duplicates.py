@@ -19,6 +19,7 @@ for every send, or to an id that the application chose in order to have its repe
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.produce.due_times import recall_handle_of, timer_property
@@ -235,7 +236,14 @@ class Duplicates:
         request = send.request
         self._state.dedup_hits += 1
         first = records[0]
-        self._acknowledged.note_repeated(first, host_to_bytes(*send.caller.peer), request.born_timestamp)
+        client = host_to_bytes(*send.caller.peer)
+        note = partial(self._acknowledged.note_repeated, first, client, request.born_timestamp)
+        if request.born_timestamp < first.born_timestamp:
+            # This attempt was held up. One that arrives together with it was sent without its response.
+            self._loop.defer(note)
+            self._state.raft.schedule_iteration()
+        else:
+            note()
         queue_id = first.queue_id
         if first.topic in WAITING:
             queue_id = int_or_zero(find_property(first.properties, b"REAL_QID\x01"))

@@ -277,6 +277,16 @@ def test_tries_that_were_held_up_together(node: Node, is_direct: bool) -> None:
     assert send(1_100) == 2, "the client has an answer now"
 
 
+def test_a_try_that_arrives_with_a_held_up_one_is_not_stored(node: Node) -> None:
+    assert offset(Follower(node).send(1_000)) == 0
+    connect(node)
+    fields = [{**send_fields("T", KEY), "g": str(START_MS + born_ms)} for born_ms in (970, 1_900)]
+    opaques = [node.request(RequestCode.SEND_MESSAGE_V2, each, b"m") for each in fields]
+    node.settle()
+    answers = node.answers()
+    assert [offset(answers[opaque]) for opaque in opaques] == [0, 0]
+
+
 # ------------------------------------------------------------------------------------------------------------ property
 
 
