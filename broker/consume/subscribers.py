@@ -39,6 +39,7 @@ def log_starts(
     """Log a group's first offsets in a topic's first `count` queues. `starts_of` chooses those of some queues."""
     term, offsets, had_group = state.term, state.offsets, state.groups.get_pending(group) is not None
     starts: dict[int, int] = {}
+    deleted_at = state.tables.fences.get_pending(topic)
     for part, pause in (parts := in_parts(range(count))):
         yield from pause
         starts |= starts_of(part)
@@ -46,6 +47,7 @@ def log_starts(
     for part, pause in in_parts(sorted(starts, key=lambda queue_id: not starts[queue_id])):
         yield from pause
         is_gone = state.topics.get_pending(topic) is None or (had_group and state.groups.get_pending(group) is None)
+        is_gone |= state.tables.fences.get_pending(topic) != deleted_at
         if len(parts) > 1 and (is_gone or not state.is_ready_leader or state.term != term):
             return OUTCOME_UNKNOWN
         for key in ((group, topic, queue_id) for queue_id in part):

@@ -69,6 +69,8 @@ class TaskAudit:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
         for topic in filter(self._state.holds.__contains__, names if self._state.is_ready_leader else ()):
             list(self._correct_offsets(topic))
+            for key in self._state.offsets.uncommitted_in(topic):
+                self._correct(*key, self._state.offsets.uncommitted(*key) or 0)
 
     async def run(self) -> None:
         """Examine the held topics periodically, until cancelled."""
@@ -131,8 +133,12 @@ class TaskAudit:
     def _rewind(self, group: str, topic: str) -> None:
         state = self._state
         for queue_id, offset in state.offsets.of_topic(group, topic).items() if state.is_ready_leader else ():
-            if offset > state.holds.pending_end(topic, queue_id):
-                state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
+            self._correct(group, topic, queue_id, offset)
+
+    def _correct(self, group: str, topic: str, queue_id: int, offset: int) -> None:
+        state = self._state
+        if offset > state.holds.pending_end(topic, queue_id):
+            state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
 
     async def _count_skipped(self, topic: str, queue_id: int, offsets: range) -> tuple[int, int]:
         """Count the tasks that no group has received, and return that with the offset at which the count has stopped.

@@ -182,6 +182,10 @@ class OffsetTable:
             return self.moves.translate(topic, queue_id, proposed[-1])
         return offset
 
+    def uncommitted_in(self, topic: str) -> list[tuple[str, str, int]]:
+        """Return the (group, topic, queue id) of a topic's offsets that have `uncommitted` updates."""
+        return [key for key in chain(self._in_flight, self._delta) if key[1] == topic]
+
     def pending_rewinds(self) -> Iterator[tuple[str, str, int, int]]:
         """Yield the (group, topic, queue id, offset) of each uncommitted offset that is the first or a lower one."""
         for key, offsets in chain(self._in_flight.items(), ((key, [each]) for key, each in self._delta.items())):

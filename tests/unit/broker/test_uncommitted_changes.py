@@ -8,6 +8,7 @@ import trio
 
 import quorate
 from broker.service import BUSY
+from broker.steps import PART_ROWS
 from quorate.remoting.codes import FLAG_ONEWAY, RequestCode
 from quorate.remoting.command import encode_command
 from quorate.remoting.frames import FrameReader, decode_frame
@@ -183,3 +184,25 @@ async def test_a_dead_letter_is_resent_after_its_first_copy_was_purged(tmp_path)
         assert await mq.admin.resend_dead_letters("g") == await mq.admin.purge_topic("%RETRY%g") == 1
         assert await other.admin.resend_dead_letters("g") == 1
         assert state.queues.offsets_of("%RETRY%g", 0) == (1, 2)
+
+
+async def test_a_buffered_offset_beyond_the_end_skips_nothing_in_a_topic_that_becomes_held(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, {}, "g")
+        cluster.nodes["n0"].state.offsets.update("g", "jobs", 0, 1)  # as by a one-way commit
+        await mq.admin.call(cluster.address("n0"), *put_topic("jobs", 1, "+hold.unread=true"))
+        await mq.send("jobs", "0")
+        await trio.sleep(1)
+        assert await finish_all(mq, "g") == [b"0"]
+
+
+async def test_a_subscription_in_steps_stores_no_start_in_a_recreated_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, {}, queues=PART_ROWS + 1)
+        await mq.admin.create_group("g")
+        steps = cluster.nodes["n0"].broker.subscribers.declare("g", "jobs")
+        assert [next(steps), next(steps), next(steps)] == [None] * 3
+        await mq.admin.delete_topic("jobs")
+        await mq.admin.create_topic("jobs", queues=1)
+        assert list(steps) == []
+        assert not cluster.nodes["n0"].state.offsets.has_unlogged("g", "jobs", 0)
