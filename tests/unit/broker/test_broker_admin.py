@@ -692,7 +692,7 @@ class _StartAtOnce:
         self.jobs: list[Any] = []
         self.full = False
 
-    def start(self, job: Any, *_rest: Any) -> bool:
+    def start(self, job: Any, *_rest: Any, user: str) -> bool:
         if not self.full:
             self.jobs.append(job)
         return not self.full

@@ -86,7 +86,7 @@ async def test_a_test_message_appears_in_the_tail_as_text(tmp_path: Path) -> Non
 async def test_a_raft_group_that_does_not_respond_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with whole_cluster(tmp_path) as (mq, namesrv, cluster), console_of(mq.env, namesrv) as web:
         await mq.admin.create_topic("jobs")
-        monkeypatch.setattr(cluster.nodes["n0"].broker.jobs, "start", lambda *_: True)
+        monkeypatch.setattr(cluster.nodes["n0"].broker.jobs, "start", lambda *_, **__: True)
         began = mq.clock.monotonic()
         listed = await web.get("/topics?sort=rate")
         assert "No response from broker-a" in listed.text and "jobs – –" in listed.text

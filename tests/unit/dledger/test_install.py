@@ -319,7 +319,7 @@ async def test_damage_that_the_peers_have_trimmed_is_replaced_by_segments(tmp_pa
 
 
 @pytest.mark.chaos
-async def test_segments_that_end_before_the_own_mark_are_no_new_damage(tmp_path: Path) -> None:
+async def test_segments_that_end_before_the_own_mark_are_no_new_damage(tmp_path, monkeypatch):
     """The only peer that can be reached was away for the last entries, so nothing is missing from *its* log."""
     async with cluster(tmp_path) as toy:
         await fill(toy, 30)
@@ -340,6 +340,9 @@ async def test_segments_that_end_before_the_own_mark_are_no_new_damage(tmp_path:
         for other in (node, leader):
             await other.stop()
         assert node.running.statistics().first_index == 1
+        # The stored commit index may trail. A node that knew the last entries to be committed would keep its log.
+        init = Installer.__init__
+        monkeypatch.setattr(Installer, "__init__", lambda *own, **named: init(*own, **named | {"committed": end}))
         flip_body(node)
         toy.nursery.start_soon(node.run_here)
         await short.start()
