@@ -18,6 +18,7 @@ import cbor2
 import trio
 from attrs import evolve
 
+from broker.cluster.subscriptions import POLL_S
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
 from broker.storage.queue_repair import UnitsLost
@@ -99,6 +100,8 @@ class ClusterSystem(ServerSystem):
         self._applied_index = 0
         self._committed = (0, 0.0)
         """The leader's committed position, and when it was last seen to advance or to be the end of the log."""
+        self._ends: list[tuple[float, float]] = []
+        """The time and the committed position of each recent measurement of the log's size."""
         self._lives: dict[str, int] = {}
         self._limited_to = 0
         """The position after the newest message that a limit of the log has hidden where it could not trim."""
@@ -175,7 +178,12 @@ class ClusterSystem(ServerSystem):
     def _excess_bytes(self) -> int:
         sizes = [_stored_bytes(node) - _spared_bytes(node) for node in self._leaders()]
         limit = self._plan.retention_bytes
-        return max(self._visible.excess_bytes(), max(sizes, default=0) - limit if limit else 0)
+        # With several Raft groups, finished tasks stay until the next poll, for subscribers that it may reveal.
+        now, leader = trio.current_time(), self.nodes.get(self.leader() or "")
+        end = math.inf if leader is None else leader.group.committed_position
+        self._ends = [each for each in (*self._ends, (now, end)) if each[0] > now - POLL_S]
+        recent_from = math.inf if self._second is None else self._ends[0][1]
+        return max(self._visible.excess_bytes(recent_from), max(sizes, default=0) - limit if limit else 0)
 
     def broker_config(self, name: str, **settings: Any) -> BrokerConfig:
         return super().broker_config(

@@ -125,11 +125,12 @@ class VisibleChecker:
             if (problem := self.unreadable(name)) is not None:
                 raise Broken(problem)
 
-    def excess_bytes(self) -> int:
+    def excess_bytes(self, recent_from: float) -> int:
         """Return by how much a member's files exceed twice its visible bytes plus `SPARE_SEGMENTS`, or 0.
 
-        Call this when the work queues have no lag: of their messages, only the pinned ones count as visible. Members
-        compact at different times, so each must have met the bound in some call since the last result of 0.
+        Call this when the work queues have no lag: of their messages, only the pinned ones and those from the position
+        `recent_from` on count as visible. Members compact at different times, so each must have met the bound in some
+        call since the last result of 0.
         """
         excess = 0
         for name in self._system.members():
@@ -137,6 +138,7 @@ class VisibleChecker:
             visible = {}
             if node is not None and self._system.is_usable(name) and node.group.is_serving:
                 visible = visible_on(node, node.state.holds.is_work_queue)
+                visible |= {at: each for at, each in visible_on(node).items() if at >= recent_from}
             bound = 2 * sum(each[3] for each in visible.values()) + SPARE_SEGMENTS * self._world.plan.segment_bytes
             if (own := self._system.log_bytes(name).total() - bound) <= 0:
                 self._shortened.add(name)
