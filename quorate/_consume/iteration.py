@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import trio
 
 from quorate._consume.core import Left
-from quorate._consume.loop_tracer import watch_body
+from quorate._consume.loop_tracer import tracer
 
 if TYPE_CHECKING:
     from quorate._consume.adapter import Adapter
@@ -258,7 +258,6 @@ class InboxIterator(Generic[M]):
         """The loop, if a `for` statement of one task has the only reference to this. Its steps need no checks."""
         self._begun = self._created
         """The instruction that has called `__iter__` last."""
-        self._has_warned = False
 
     def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
         """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
@@ -267,6 +266,7 @@ class InboxIterator(Generic[M]):
         if len(self._loops) > 1:
             self._end_orphans()
         before, loop.asked, loop.task = loop.asked, asked, task
+        tracer.check()
         if loop.may_have_failed or (before != asked and _has_left_loop(caller, *before)):
             loop.may_have_failed = False
             loop.end("unknown")
@@ -276,25 +276,24 @@ class InboxIterator(Generic[M]):
                 self._plain = loop
         if loop.is_traced:
             self._watch(loop, caller, caller.f_lasti)
-        if _is_wrapper(asked[0]):
+        if _is_wrapper(asked[0]) or _instruction(*asked) not in _LOOP_STEPS:
             self._watch_outer_loops(loop, caller)
         return loop.step()
 
     def _watch_outer_loops(self, loop: Loop[M], wrapper: FrameType) -> None:
         """Watch each `for` statement that asks through wrappers, unless its failure would drop them all."""
         is_stored = loop.is_traced or _instruction(*loop.asked) not in (*_LOOP_STEPS, _YIELD_FROM)
-        while _is_wrapper(wrapper.f_code) and (frame := wrapper.f_back) is not None:
+        while (frame := wrapper.f_back) is not None:
             head = _loop_head(frame.f_code, frame.f_lasti)
             is_stored = is_stored or head is None or not _makes(frame.f_code, head, wrapper.f_code)
             if is_stored and head is not None:
                 self._watch(loop, frame, head, partial(_has_passed_on, head))
+            if head is not None and not _is_wrapper(frame.f_code):
+                return
             wrapper = frame
 
     def _watch(self, loop: Loop[M], frame: FrameType, head: int, is_over: Callable[..., bool] | None = None) -> None:
-        if not (watch_body(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt, is_over) or self._has_warned):
-            self._has_warned = True
-            text = "a debugger or tracer hides the failures of this loop: write its wrapper in the `for` statement"
-            self._adapter.client.log.warning(text, group=self._adapter.subscription.group)
+        tracer.watch(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt, is_over)
 
     def _join(self, task: object, code: CodeType, asked_at: int) -> Loop[M]:
         """Keep other tasks from finishing the message of a `for` statement, unless they can resume that statement."""
@@ -318,6 +317,7 @@ class InboxIterator(Generic[M]):
         return self
 
     def __del__(self) -> None:
+        tracer.check()
         for loop in self._loops.values():
             loop.is_dropped = True
             if len(self._loops) > 1:

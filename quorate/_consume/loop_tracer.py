@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dis
 import sys
+import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
@@ -24,47 +25,82 @@ class _Body:
     has_raised: bool = False
     is_raising: bool = False
 
-
-class _Tracer(dict[tuple[FrameType, Callable[[], None]], _Body]):
-    """A thread's trace function, for as long as it has a body to watch."""
-
-    def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
-        if event == "call":
-            return
-        for (watched, on_failure), body in list(self.items()):
-            if watched is frame:
-                pauses = event == "return" and not body.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED
-                if (pauses or event == "exception") and body.is_over and body.is_over(frame, event, argument):
-                    del self[frame, on_failure]
-                    continue
-                if pauses:
-                    continue
-                is_awaited = event == "exception" and argument[0] is StopIteration and argument[2] is None
-                body.is_raising = event == "exception" and not is_awaited
-                body.has_raised |= body.is_raising
-                if event == "return" or not body.contains(frame.f_lasti, frame.f_lineno or 0):
-                    del self[frame, on_failure]
-                    if body.has_raised:
-                        on_failure()
-        if not self:
-            sys.settrace(None)
+    def has_ended(self, frame: FrameType, event: str, argument: Any) -> bool:
+        """Take note of a trace event, and return whether it ends the watch. `has_raised` then means a failure."""
+        pauses = event == "return" and not self.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED
+        if (pauses or event == "exception") and self.is_over and self.is_over(frame, event, argument):
+            self.has_raised = False
+            return True
+        if pauses:
+            return False
+        is_awaited = event == "exception" and argument[0] is StopIteration and argument[2] is None
+        self.is_raising = event == "exception" and not is_awaited
+        self.has_raised |= self.is_raising
+        return event == "return" or not self.contains(frame.f_lasti, frame.f_lineno or 0)
 
 
-def watch_body(
-    frame: FrameType,
-    contains: Callable[[int, int], bool],
-    on_failure: Callable[[], None],
-    is_over: Callable[[FrameType, str, Any], bool] | None,
-) -> bool:
-    """Call `on_failure` if, after an exception, `frame` leaves the code for which `contains(offset, line)` holds.
+class _Tracer(threading.local):
+    """A thread's trace function while it has a body to watch. It passes events on to a debugger or coverage tool."""
 
-    `is_over(frame, event, argument)` tells which suspensions and exceptions end the watch without a failure.
-    Returns False if a debugger or a coverage tool is tracing the thread.
-    """
-    tracer = _Tracer() if sys.gettrace() is None else sys.gettrace()
-    if not isinstance(tracer, _Tracer):
-        return False
-    tracer[frame, on_failure] = _Body(contains, is_over)
-    frame.f_trace = tracer
-    sys.settrace(tracer)
-    return True
+    def __init__(self) -> None:
+        self._bodies: dict[FrameType, dict[Callable[[], None], _Body]] = {}
+        self._replaced: dict[FrameType | None, Any] = {}
+        """The other tool's trace function for each watched frame, and under None for the thread."""
+
+    def watch(
+        self,
+        frame: FrameType,
+        contains: Callable[[int, int], bool],
+        on_failure: Callable[[], None],
+        is_over: Callable[[FrameType, str, Any], bool] | None,
+    ) -> None:
+        """Call `on_failure` if, after an exception, `frame` leaves the code for which `contains(offset, line)` holds.
+
+        `is_over(frame, event, argument)` tells which suspensions and exceptions end the watch without a failure.
+        """
+        self._bodies.setdefault(frame, {})[on_failure] = _Body(contains, is_over)
+        self._install(frame)
+
+    def check(self) -> None:
+        """Fail the bodies whose events may have been missed, because another tool has replaced this function."""
+        for frame in list(self._bodies):
+            if sys.gettrace() is not self or frame.f_trace is not self:
+                for on_failure in self._bodies.get(frame, ()):
+                    on_failure()
+                self._uninstall(frame)
+
+    def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
+        result = None
+        if other := self._replaced.get(None if event == "call" else frame):
+            result = other(frame, event, argument)
+            if self._bodies:
+                self._install(frame)  # coverage.py installs itself again at each call
+        if (bodies := self._bodies.get(frame)) is None:
+            return result
+        self._replaced[frame] = result or self._replaced.get(frame)
+        for on_failure, body in () if event == "call" else list(bodies.items()):
+            if body.has_ended(frame, event, argument) and bodies.pop(on_failure).has_raised:
+                on_failure()
+        if not bodies:
+            self._uninstall(frame)
+        return None
+
+    def _install(self, frame: FrameType) -> None:
+        if frame in self._bodies and frame.f_trace is not self:
+            self._replaced[frame], frame.f_trace = frame.f_trace, self
+        if sys.gettrace() is not self:
+            self._replaced[None] = sys.gettrace()
+            sys.settrace(self)
+
+    def _uninstall(self, frame: FrameType) -> None:
+        self._bodies.pop(frame, None)
+        other = self._replaced.pop(frame, None)
+        if frame.f_trace is self:
+            frame.f_trace = other
+        if not self._bodies:
+            other = self._replaced.pop(None, None)
+            if sys.gettrace() is self:
+                sys.settrace(other)
+
+
+tracer = _Tracer()

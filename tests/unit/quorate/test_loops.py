@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import trio
+from coverage import Coverage
 
 import quorate
 from quorate._consume.iteration import AsyncIterator, BlockingIterator
@@ -191,6 +192,8 @@ PROGRAMS = {
         for each in (
             "generator(inbox)",
             "(m for m in inbox)",
+            "iter(lambda it=iter(inbox): next(it), None)",
+            "((lambda: next(it))() for it in [iter(inbox)] * 9)",
             "generator(enumerate(inbox))",
             "enumerate(generator(generator(inbox)))",
         )
@@ -213,6 +216,9 @@ PROGRAMS = {
     (
         "async def one(it):\n  yield await anext(it)\nit = aiter(inbox)\nfor _ in 1,2:\n  async for m in one(it): pass"
     ): "next failed",
+    "it = enumerate(inbox)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(settrace(None))\ndel it": (
+        "failed failed"
+    ),
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",
@@ -238,13 +244,25 @@ def _untraced():
 
 
 @pytest.mark.usefixtures("_untraced")
-def test_a_loop_over_a_stored_wrapper_warns_of_a_debugger_and_leaves_it_in_place():
-    inbox, warnings = Numbers(), []
-    inbox.client = SimpleNamespace(log=SimpleNamespace(warning=lambda text, group: warnings.append(text)))
-    sys.settrace(debugger := lambda *_: None)
-    messages = islice(inbox, 3)
-    for _ in messages:
-        assert sys.gettrace() is debugger and len(warnings) == 1
+@pytest.mark.parametrize("core", ["ctrace", "pytrace"])
+def test_a_failed_loop_over_a_stored_wrapper_is_noticed_under_a_tracer_which_misses_no_line(core, monkeypatch):
+    def fail_twice(inbox):
+        for _ in 1, 2:
+            with suppress(TypeError):
+                for message in inbox:
+                    float.fromhex(next(generator([message])))
+
+    def lines_of(messages):
+        tool = Coverage(data_file=None, config_file=False, include=[__file__])
+        with tool.collect():
+            before = sys.gettrace()
+            fail_twice(messages)
+            assert sys.gettrace() == before
+        return tool.get_data().lines(__file__)
+
+    monkeypatch.setenv("COVERAGE_CORE", core)
+    assert set(lines_of(enumerate(inbox := Numbers()))) >= set(lines_of([1]))
+    assert inbox.said == ["unknown", "unknown"]
 
 
 @pytest.mark.usefixtures("_untraced")
@@ -258,6 +276,7 @@ async def test_only_a_certain_success_acknowledges_the_last_message_of_a_wrapped
         "relay": relay,
         "sleep": trio.sleep,
         "gettrace": sys.gettrace,
+        "settrace": sys.settrace,
         "islice": islice,
         "takewhile": takewhile,
         "generator": generator,
