@@ -252,7 +252,7 @@ class BrokerContext:
 
     def _add_listeners(self) -> None:
         state = self.state
-        self.raft.call_before_append(partial(self.pop_batcher.flush, self.pop_waits.offer_proposed))
+        self.raft.call_before_append(self._before_append)
         state.on_dispatch.append(self._dispatched)
         state.on_role.append(self._role_changed)
         state.on_topics_changed.append(self._topics_changed)
@@ -262,6 +262,10 @@ class BrokerContext:
         self.offsets.on_reset.append(self.offset_history.note_reset)
         if self.access.is_enforcing:
             self.access_control.on_changed.append(self._rights_changed)
+
+    def _before_append(self) -> None:
+        self.offsets.log_epoch()
+        self.pop_batcher.flush(self.pop_waits.offer_proposed)
 
     def _dispatched(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
         """Count the newly committed messages of one queue, and notify the pulls that wait for them."""

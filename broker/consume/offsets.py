@@ -43,7 +43,6 @@ from broker.steps import PART_ROWS, Steps, in_parts
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
-from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import RESERVE_PERCENT
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.names import validate_group
@@ -182,7 +181,9 @@ class OffsetService:
         self._subscribers = subscribers
         self.tasks = TaskReads(state, clients, subscribers, flush_pops)
         self.resets = PendingResets()
-        self._is_epoch_pending = False
+        self._is_epoch_due = False
+        self._epoch_start: int | None = None
+        """The position at which this leader's epoch begins, until that is committed."""
         state.holds.resetting = self.resets.in_progress
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
@@ -192,6 +193,7 @@ class OffsetService:
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
         state.on_leading.append(self._begin_epoch)
+        state.on_role.append(self._role_changed)
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
@@ -206,21 +208,27 @@ class OffsetService:
                     del self.pulled[key]
 
     def _begin_epoch(self) -> None:
-        """Log where this leader's messages begin (see `ResetIds`)."""
+        """Note where this leader's messages begin (see `ResetIds`). No log precedes the first term."""
         state = self._state
-        if state.term <= 1 or state.raft.older_members(UNSEEN_RESETS_SINCE):  # no log precedes the first term
-            return
+        self._is_epoch_due = state.term > 1 and not state.raft.older_members(UNSEEN_RESETS_SINCE)
+        self._epoch_start = state.committed_position if self._is_epoch_due else None
+        self.log_epoch()
 
-        def logged(_failure: Failure | None) -> None:
-            self._is_epoch_pending = False
-            self.resets.count += 1
+    def _role_changed(self, *_role: object) -> None:
+        if not self._state.ready:
+            self._is_epoch_due, self._epoch_start = False, None
 
-        try:
-            position = state.raft.position_for(0)
-        except (NotLeader, Overloaded, TooLarge):
-            return
-        self._is_epoch_pending = True
-        state.proposer.propose_op(("epoch", position), logged)
+    def log_epoch(self) -> None:
+        """Propose this leader's epoch if the log lacks it. Call this before each append, as a full disk rejects it."""
+        if self._is_epoch_due:
+            self._is_epoch_due = False
+            self._state.proposer.propose_op(("epoch", self._epoch_start), self._epoch_logged)
+
+    def _epoch_logged(self, failure: Failure | None) -> None:
+        if failure is None or failure is OUTCOME_UNKNOWN:  # the entry then precedes all that this leader commits later
+            self._epoch_start = None
+        self._is_epoch_due = self._epoch_start is not None
+        self.resets.count += 1
 
     def resume_resets(self) -> None:
         """Take over the resets that no consumer has seen. Call this when the node becomes the leader."""
@@ -258,25 +266,27 @@ class OffsetService:
             if (stored := self._state.offsets.query(*key)) is not None:
                 return stored
             later = [each for each in ids.epochs if each[0] > reset_id] or ids.epochs[-1:]
-        end = later[0][1] if later else 0
+        return self._offset_at(key, later[0][1] if later else 0)
+
+    def _offset_at(self, key: QueueKey, position: int) -> int:
         low, high = self._queues.offsets_of(*key[1:])
         return bisect_left(
-            range(high), end, low, key=lambda at: int.from_bytes(self._queues.units(*key[1:], at, 1)[:8])
+            range(high), position, low, key=lambda at: int.from_bytes(self._queues.units(*key[1:], at, 1)[:8])
         )
 
     def checked_id(self, reset_id: int | None, sent_back_at: int) -> int | None:
         """Return a commit's reset id, or an outdated one if the log has lost a retry on which the commit relies."""
-        end = self._state.committed_position if self._is_epoch_pending else sent_back_at
+        end = sent_back_at if self._epoch_start is None else self._epoch_start
         return -1 if sent_back_at > self._state.tables.reset_ids.end_position(reset_id or 0, end) else reset_id
 
     def is_outdated(self, key: QueueKey, reset_id: int | None, offset: int) -> bool:
         """Return whether a consumer's offset is from before a reset, or may count messages that the log has lost."""
         try:
             end = self.epoch_end(key, reset_id)
+            if end is None and reset_id is not None and self._epoch_start is not None:
+                end = self._offset_at(key, self._epoch_start)
         except UnitsLost:
             return True
-        if end is None and reset_id is not None and self._is_epoch_pending:
-            end = self._queues.max_offset(*key[1:])
         return self.has_missed_reset(key, reset_id) or (end is not None and offset > end)
 
     def evict(self) -> None:

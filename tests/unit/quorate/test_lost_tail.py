@@ -6,6 +6,8 @@ import pytest
 import trio
 
 import quorate
+from dledger.driver.leader import Leadership
+from dledger.errors import DiskFull
 from quorate.pull import pull_from, subscription_of, update_offset
 from quorate.remoting.message import MessageQueue
 from tests.support.client.events import Link, send_events
@@ -142,3 +144,20 @@ async def test_a_commit_that_relies_on_a_lost_send_back_is_ignored(tmp_path):
         await restart(cluster)
         assert not await update_offset(mq._instance, "g", queue, 1, reset_id=0, sent_back_at=end + 200)
         assert await update_offset(mq._instance, "g", queue, 1, reset_id=0, sent_back_at=end)
+
+
+async def test_a_leader_that_begins_with_a_full_disk_still_ignores_a_commit_of_lost_messages(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await send_events(mq, "a", 1)
+        await finish_all(mq, "g", "events", start="first")
+        shutil.copytree(tmp_path / "n0", tmp_path / "synced")
+        await send_events(mq, "a", 1, first=1)
+        rejection = DiskFull("the disk is full")
+        monkeypatch.setattr(Leadership, "check_capacity", lambda _: rejection)
+        node = await lose_tail(cluster, tmp_path)
+        rejection = None
+        await send_events(mq, "b", 2)
+        queue = MessageQueue(topic="events", broker_name=node.config.broker_name, queue_id=0)
+        assert not await update_offset(mq._instance, "g", queue, 2, reset_id=0)
+        assert await update_offset(mq._instance, "g", queue, 1, reset_id=0)
+        assert len(node.state.tables.reset_ids.epochs) == 1
