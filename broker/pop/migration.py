@@ -162,6 +162,7 @@ class RetryMigration:
             offset == start
             or not state.is_ready_leader
             or self._next_offset(queue) != start
+            or self._batcher.has_unproposed(queue)  # that pop would move the offset back, or be rejected and skipped
             or state.topics.get_pending(topic) is not config
             or state.groups.get_pending(group) is not settings
             or (lacks_retry_topic and settings is not None and settings.retry_queue_nums > 0)

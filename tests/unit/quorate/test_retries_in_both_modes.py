@@ -18,7 +18,7 @@ from broker.storage.records import UNIT
 from quorate._consume.member import Member
 from quorate._consume.redelivery import Redelivery
 from quorate.remoting.codes import TIMER_TOPIC, RequestCode, ResponseCode
-from tests.support.client.jobs import expire, fill, out, receive
+from tests.support.client.jobs import abandon, expire, fill, out, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -293,3 +293,28 @@ async def test_a_retry_level_means_what_the_broker_is_set_to(tmp_path: Path, is_
                 message = await receive(inbox, within_s=1)
                 await inbox.send_back(message, level)
                 assert await inbox.receive(timeout=2.9) is None
+
+
+async def test_retries_do_not_move_past_a_pop_that_is_not_proposed_yet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 0)
+        await mq.admin.create_group("g", topics=["jobs"])
+        await fill(mq, 3)
+        await expire(mq, cluster, "g", 3)
+        broker, queue = cluster.nodes["n0"].broker, ("g", "%RETRY%g+jobs", 0)
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as patch:
+                patch.setattr(broker.pop_batcher, "_flush", lambda: None)
+                nursery.start_soon(abandon, mq, "g", 1)
+                await wait_until(lambda: broker.pop_batcher.has_unproposed(queue))
+                await broker.retry_migration._move(queue)
+            broker.pop_batcher.flush()
+        await wait_until(lambda: out(cluster) == 0)
+        async with mq.subscribe("jobs", group="g") as inbox:
+            bodies = []
+            while message := await inbox.receive(timeout=30):
+                bodies.append(message.body)
+                message.ack()
+        assert sorted(bodies) == [b"0", b"1", b"2"]
