@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE, upgrade_problem
-from broker.service import Done, ErrorCode, Failure
+from broker.service import Done, ErrorCode, Failure, ignore_result
 from broker.state.claims import ANY_TOPIC
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
@@ -39,6 +39,9 @@ JUST_DELETED_S: Final = 60.0
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
 """The number of claimed topics that one poll asks about."""
+POLLERS_MAX: Final = 1_000
+"""With this many known Raft groups, further ones are learned only from the name servers. So are longer names."""
+POLLER_CHARS_MAX: Final = 255
 
 
 class Subscribed(Body):
@@ -113,6 +116,16 @@ class SubscriptionExchange:
     @property
     def version(self) -> str:
         return f"{self._state.raft.group_uuid} {self._state.term} {self._serial}"
+
+    def note_poller(self, name: str) -> None:
+        """Count a Raft group from its first poll on. Until this one's next poll, it could gain subscribers and fail."""
+        state, known = self._state, self._state.tables.raft_groups.names
+        if name in ("", state.config.broker_name) or name in known:
+            return
+        state.holds.are_others_listed = True
+        has_room = len(known) < POLLERS_MAX and len(name) <= POLLER_CHARS_MAX
+        if has_room and not state.raft.older_members(RAFT_GROUPS_SINCE):
+            state.proposer.propose_op(("raft_group_put", name), ignore_result)
 
     def unheld(self, topics: Iterable[str]) -> list[str]:
         holds = self._state.holds
@@ -226,6 +239,7 @@ class SubscriptionExchange:
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
+            ext["poller"] = "" if state.topics.is_draining else state.config.broker_name
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
             if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

@@ -261,6 +261,7 @@ class ProgressProcessor:
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
         exchange = self._broker.subscriptions
+        exchange.note_poller(request.ext.get("poller") or "")
         unheld = exchange.unheld((request.ext.get("claimed") or "").split(maxsplit=CLAIMS_PER_POLL)[:CLAIMS_PER_POLL])
         body = SubscribedList(version=exchange.version, unheld=unheld, is_draining=self._state.topics.is_draining)
         listing = Listing(request, body, "groups")

@@ -102,7 +102,7 @@ class Holds:
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
         self.are_others_listed: bool | None = None
-        """Whether the name servers listed other Raft groups at the last poll, which may never have responded."""
+        """Whether the name servers listed other Raft groups at the last poll, or one has polled this one since."""
         self.popping: dict[int, list[Hold]] = {}
         """The first message in each queue of each pop that is not committed yet, which no search finds."""
         self.rising: dict[tuple[str, int], int] = {}

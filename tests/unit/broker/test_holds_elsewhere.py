@@ -220,3 +220,32 @@ async def test_too_many_claims_become_one_that_lasts_while_any_topic_is_held(tmp
         assert claims.committed == {"g": [ANY_TOPIC]}
         await mq.admin.delete_topic("jobs")
         await after_scans(lambda: not claims.committed)
+
+
+@pytest.mark.parametrize("phase", [0.3, 0.6, 0.9, 1.2])
+async def test_a_subscriber_in_a_raft_group_that_was_just_added_gets_the_tasks_of_the_first(tmp_path, phase):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "workers")
+        await trio.sleep(phase * POLL_S)
+        async with second_raft_group(tmp_path, namesrv) as second:
+            await mq.admin.create_topic("jobs", queues=1, attributes=WORK, raft_groups=["broker-b"])
+            await mq.admin.create_group("audit")
+            await subscribe_only_in(mq, second, "audit")
+            await mq.send("jobs", "task", queue=(queue := quorate.MessageQueue("jobs", "broker-a", 0)))
+            await mq.pull_consumer("workers").commit(queue, 1)
+            await trio.sleep(3 * POLL_S)
+            assert await finish_all(mq, "audit") == [b"task"]
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_a_claim_lasts_while_a_raft_group_that_was_just_added_holds_the_topic(tmp_path, is_down):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await mq.admin.create_group("g")
+        await trio.sleep(POLL_S / 4)
+        async with second_raft_group(tmp_path, namesrv) as second:
+            await mq.admin.create_topic("jobs", attributes=WORK, raft_groups=["broker-b"])
+            if is_down:
+                await second.kill("n0")
+            await give_up(mq, first)
+            await trio.sleep(3 * POLL_S)
+            assert first.nodes["n0"].state.holds.is_holder("g")
