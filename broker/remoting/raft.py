@@ -31,6 +31,7 @@ from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, respond_when_logged, start_job
 from broker.service import Failure
 from broker.state.proposer import is_committed
+from broker.state.resets import EPOCHS_MAX
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.errors import LedgerError, NotLeader
 from dledger.recovery.fetch import TRIMMED_ALONE
@@ -40,6 +41,7 @@ from quorate.remoting.bodies import DrainStatus, decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import require
+from quorate.remoting.topic_versions import version_text
 from quorate.runtime.group_settings import ChangeableSettings, LogSettings, StartupSettings
 from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.hosts import split_address
@@ -270,6 +272,7 @@ class RaftProcessor:
                 "group": config.broker_name,
                 "group_uuid": self._raft.group_uuid,
                 "node_id": self._raft.node_id,
+                "history": self._history(),
                 "segment_bytes": manifest.segment_bytes,
                 "base": attrs.asdict(
                     manifest.base, filter=lambda field, value: bool(value) or field.name != "retained_span"
@@ -282,6 +285,15 @@ class RaftProcessor:
                 else {"index": backup[0], "nbytes": len(backup[1]), "crc32": crc32(backup[1])},
             },
         )
+
+    def _history(self) -> dict[str, Any]:
+        """Return what tells this log from others, with the fields of `quorate.cli.backup_history.History`."""
+        state, raft = self._broker.state, self._raft
+        epochs, versions = state.tables.reset_ids.epochs, (state.topics.data_version, state.groups.data_version)
+        stamps = [version_text(each) for each in versions if each.counter]
+        stamps.append(f"{raft.group_uuid} {raft.node_id} {self._broker.stats.boot_ms} {state.runs}")
+        # Without the first epoch, nothing shows where logs of the same origin have parted.
+        return {"epochs": epochs, "stamps": stamps if len(epochs) < EPOCHS_MAX else []}
 
     def backup_chunk(self, request: Command, conn: Client) -> bytes | None:
         """Handle RAFT_BACKUP_CHUNK: return a part of a committed segment, a retained file or the checkpoint."""

@@ -15,10 +15,12 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Final
+
+import msgspec
 
 from dledger.store.manifest import RetainedInfo, SegmentInfo
 from dledger.tools.backup import BACKUP_FILE, BackupUnusable, retained_path, segment_path
@@ -32,6 +34,7 @@ from quorate.cli.backup_files import (
     has_retained,
     index_of,
 )
+from quorate.cli.backup_history import History
 from quorate.runtime.system.bucket import Bucket, BucketError, BucketRefused, BucketUnusable
 
 STALE_AFTER_S: Final = 1800.0
@@ -39,6 +42,7 @@ STALE_AFTER_S: Final = 1800.0
 _INDEXES: Final = "backups"
 _DATA: Final = "data"
 _MARKS: Final = "running"
+_HISTORY_FILE: Final = "history.json"
 _NAME: Final = r"\d{4}-\d\d-\d\dT\d{6}\.\d{3}Z-[0-9a-f]{4}"
 _DATA_KEY: Final = re.compile(rf"{_DATA}/(.+)\.([0-9a-f]{{64}})")
 
@@ -147,6 +151,39 @@ class _Mark:
                 raise BucketError(f"another run is deleting old backups; try again, or delete {url} if it was killed")
 
 
+class _Lineage:
+    """The newest backup, and those that its logs are known to continue. `read` returns a file by its SHA-256."""
+
+    def __init__(self, read: Callable[[str], bytes]) -> None:
+        self._read = read
+        self._histories: dict[str, list[History]] = {}
+        self._files: dict[str, tuple[int, str]] = {}
+
+    def add(self, index: Index) -> bool:
+        """Add the next older backup if it belongs here, and return whether it does."""
+        histories = {group: self._history(index, group) for group in index.groups}
+        if self._files and histories:
+            shared = [group for group in histories if group in self._histories]  # the others were removed since
+            if not shared or not all(self._continues(index, group, histories[group]) for group in shared):
+                return False
+        for group, history in histories.items():
+            self._histories.setdefault(group, []).append(history)
+        self._files |= index.files
+        return True
+
+    def _history(self, index: Index, group: str) -> History:
+        digest = index.files.get(f"groups/{group}/{_HISTORY_FILE}")
+        if digest is not None and _begins_with(data := self._read(digest[1]), digest):
+            return msgspec.json.decode(data, type=History)
+        return History()
+
+    def _continues(self, index: Index, group: str, history: History) -> bool:
+        end, tail = _tail_of(group, index.files)
+        if any(newer.continues(history, end) for newer in self._histories[group]):
+            return True
+        return tail in self._files and _begins_with(self._read(self._files[tail][1]), index.files[tail])
+
+
 class BucketWriter:
     """Adds one backup to a prefix. Create it with `writing`."""
 
@@ -199,11 +236,12 @@ class BucketWriter:
 
     def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None:
         path = self._relative(segment_path(folder, info.base))
-        if path in self._last.files:
-            nbytes, sha256 = self._last.files[path]
-            if hashlib.sha256(memoryview(data)[:nbytes]).hexdigest() != sha256:
-                raise self._other_log(folder)
+        if path in self._last.files and not _begins_with(data, self._last.files[path]):
+            raise self._other_log(folder)
         self.uploaded_segments += self._store(path, _label(folder, info), data)
+
+    def write_history(self, folder: str, data: bytes) -> None:
+        self.write_atomic(f"{folder}/{_HISTORY_FILE}", data)
 
     def write_atomic(self, path: str, data: bytes | bytearray) -> None:
         self._store(self._relative(path), self._label_of(path), data)
@@ -233,10 +271,9 @@ class BucketWriter:
     def finish(self, groups: Sequence[str], control: bytes | None, warnings: Sequence[str]) -> None:
         if control is not None:
             self.write_atomic(f"{self.folder}/{CONTROL_FILE}", control)
-        for folder in (group_folder(self.folder, name) for name in groups):
-            log = self._relative(segment_path(folder, 0)).rstrip("0")
-            if _end_of(log, self._files) < _end_of(log, self._last.files):
-                raise self._other_log(folder)
+        for name in groups:
+            if _tail_of(name, self._files)[0] < _tail_of(name, self._last.files)[0]:
+                raise self._other_log(group_folder(self.folder, name))
         self._mark.renew()
         if self._mark.may_have_lapsed:  # a pruning that began meanwhile could delete files after the check below
             self._mark.require_no_pruning()
@@ -261,8 +298,22 @@ class BucketWriter:
             raise BucketError(f"the backup is stored as {self.folder}, but pruning failed: {error}") from None
         return {"uploaded_segments": self.uploaded_segments, "deleted_backups": deleted}
 
+    def _displaced(self, names: list[str], keep: int, keys: Mapping[str, str], renew: Callable[[], None]) -> set[str]:
+        """Return the backups that `keep` newer ones continue. `keys` has the key of each file, by its SHA-256."""
+        bucket, own, others = self._bucket, list[str](), list[str]()
+        lineage = _Lineage(lambda sha256: bytes(bucket.get(keys[sha256])) if sha256 in keys else b"")
+        for key in reversed(names) if len(names) > keep else ():
+            renew()
+            (own if lineage.add(_index(bucket, key)) else others).append(key)
+        if others:
+            self._warnings.append(
+                f"pruning keeps {len(others)} of the old backups, which may be of another cluster or from before a "
+                f"restore; the newest is {bucket.url}/{others[0]}; delete such an object once you no longer need it"
+            )
+        return set(own[keep:])
+
     def _prune(self, keep: int, mark: _Mark) -> int:
-        """Delete all but the newest `keep` backups, and then the files that none lists. Return how many backups."""
+        """Delete this log's backups but the newest `keep`, then the files that none lists. Return how many backups."""
         bucket, refusals = self._bucket, list[BucketRefused]()
 
         def renew() -> None:
@@ -284,10 +335,11 @@ class BucketWriter:
 
         files = list(_files(bucket))  # before the indexes, so that it has no file of a backup that begins later
         names, needed, deleted = _names(bucket), set[str](), 0
-        for number, key in enumerate(names):
+        displaced = self._displaced(names, keep, {sha256: key for key, _label, _nbytes, sha256 in files}, renew)
+        for key in names:
             index = _index(bucket, key)
             # A backup that lacks something must not displace the complete ones.
-            if number < len(names) - keep and (index.warnings or self._is_complete) and is_deleted(key):
+            if key in displaced and (index.warnings or self._is_complete) and is_deleted(key):
                 deleted += 1
             else:
                 renew()
@@ -314,10 +366,15 @@ def _label(folder: str, info: SegmentInfo) -> str:
     return f"{folder.rpartition('/')[2]}/{info.base:020d}-{info.last_crc:08x}"
 
 
-def _end_of(log: str, files: Mapping[str, tuple[int, str]]) -> int:
-    """Return the position at which the segments whose paths begin with `log` end."""
-    ends = (int(path.removeprefix(log)) + nbytes for path, (nbytes, _sha256) in files.items() if path.startswith(log))
-    return max(ends, default=0)
+def _tail_of(group: str, files: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
+    """Return the position at which a Raft group's log ends, and the path of its last segment."""
+    log = segment_path(f"groups/{group}", 0).rstrip("0")
+    ends = ((int(path.removeprefix(log)) + files[path][0], path) for path in files if path.startswith(log))
+    return max(ends, default=(0, ""))
+
+
+def _begins_with(data: bytes | bytearray, digest: tuple[int, str]) -> bool:
+    return hashlib.sha256(memoryview(data)[: digest[0]]).hexdigest() == digest[1]
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -47,6 +48,9 @@ class Writer(BackupSink, Protocol):
         """Like `keeps_segment`, for a retained file."""
 
     def write_retained(self, folder: str, info: RetainedInfo, data: bytearray) -> None: ...
+
+    def write_history(self, folder: str, data: bytes) -> None:
+        """Store an encoded `quorate.cli.backup_history.History`."""
 
 
 class ClusterCopy:
@@ -135,6 +139,7 @@ async def _copy_group(env: Env, copy: _Copy, checkpoint: bytes | None, writer: W
     )
     if checkpoint is not None:
         await env.run_in_thread(writer.write_atomic, f"{folder}/{CHECKPOINT_FILE}", checkpoint)
+    await env.run_in_thread(writer.write_history, folder, json.dumps(report.get("history", {})).encode())
     await env.run_in_thread(finish_backup, writer, folder, kept, manifest)
     return {
         "group": kept.group,

@@ -126,6 +126,9 @@ class DirectoryWriter:
     def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None:
         self._write(segment_path(folder, info.base), data)
 
+    def write_history(self, folder: str, data: bytes) -> None:
+        """Store nothing, because a directory is never pruned."""
+
     def _write(self, path: str, data: bytearray) -> None:
         self._files.make_dirs(path.rpartition("/")[0])
         with closing(self._files.open(path, create=True)) as file:

@@ -330,3 +330,64 @@ async def test_a_raft_group_that_is_down_keeps_its_backups_until_it_is_forgotten
         await invoke_async("backup", str(tmp_path / "part"), "-n", namesrv, "--group", "broker-a")
         await invoke_async("raft", "forget", "broker-b", "-n", namesrv)
         await back_up()
+
+
+@pytest.fixture
+def bucket(monkeypatch):
+    bucket = MemoryBucket()
+    monkeypatch.setattr("quorate.cli.backup_bucket.Bucket", lambda *_: bucket)
+    return bucket
+
+
+async def replace_segments(mq, cluster):
+    await trio.sleep(60)  # the last backup's lease ends
+    await compact(mq, cluster.nodes["n0"])
+
+
+async def test_a_cluster_that_was_formatted_again_prunes_only_its_own_backups(tmp_path, bucket, capsys):
+    async with compacted(tmp_path / "old") as (mq, back_up, cluster, _bodies):
+        await back_up(URL)
+    old = set(bucket.stored)
+    async with compacted(tmp_path / "new") as (mq, back_up, cluster, _bodies):
+        for deleted in (0, 1):
+            await mq.admin.create_topic(f"topic{deleted}")
+            await mq.admin.create_group(f"group{deleted}")
+            await replace_segments(mq, cluster)
+            capsys.readouterr()
+            await back_up(URL, "--keep", "1")
+            result = json.loads(capsys.readouterr().out)
+            assert old <= set(bucket.stored)
+            assert result["deleted_backups"] == deleted
+            assert "may be of another cluster" in result["warnings"][0]
+
+
+@pytest.mark.parametrize("has_epoch", [False, True])
+async def test_a_restored_cluster_prunes_no_backup_that_is_newer_than_its_source(tmp_path, bucket, has_epoch):
+    async with compacted(tmp_path / "old") as (mq, back_up, cluster, _bodies):
+        if has_epoch:
+            await cluster.kill("n0")
+            await (await cluster.start("n0")).registration.routed.wait()
+        await back_up(URL)
+        source = StoredBackup(URL, {})
+        await mq.send("audit", "only in the second backup")
+        await back_up(URL)
+        restore(source.folder, tmp_path / "new", cluster.nodes["n0"].config.group, source)
+    second = max(bucket.objects("backups"))
+    async with whole_cluster(tmp_path / "new", group=SMALL, **NO_WINDOW) as (mq, namesrv, cluster):
+        await replace_segments(mq, cluster)
+        await invoke_async("backup", URL, "-n", namesrv, "--keep", "1")
+    assert sorted(bucket.objects("backups"))[:-1] == [second]
+
+
+async def test_the_backups_of_a_node_that_reports_no_history_are_pruned_while_they_overlap(
+    tmp_path, bucket, monkeypatch
+):
+    monkeypatch.setattr("quorate.cli.backup_bucket.BucketWriter.write_history", lambda *_: None)
+    async with compacted(tmp_path) as (mq, back_up, cluster, _bodies):
+        for _ in range(2):
+            await mq.send("audit", "more")
+            await back_up(URL, "--keep", "1")
+        assert len(bucket.objects("backups")) == 1
+        await replace_segments(mq, cluster)
+        await back_up(URL, "--keep", "1")
+        assert len(bucket.objects("backups")) == 2
