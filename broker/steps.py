@@ -6,19 +6,18 @@ the value of the `yield`. Any state may change meanwhile. Work that fits into on
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import count, islice
 from operator import length_hint
 from typing import Any, Final, TypeVar
 
-import trio
 from attrs import define
 
 from broker.service import Callback, Caller, ErrorCode, Failure, ignore_result
 from broker.shares import Shares, user_of
-from broker.turns import BUSY
+from broker.turns import BUSY, FairQueue
 from quorate.access.control import Principal
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Clock
@@ -62,9 +61,8 @@ class Stepper:
     def __init__(self, clock: Clock, failures: Boundaries) -> None:
         self._monotonic = clock.monotonic
         self._failures = failures
-        self._paused: dict[str, deque[_Work]] = {}
+        self._paused = FairQueue(clock, SLICE_S)
         self._rows = Shares()
-        self._wakeup: trio.Event | None = None
 
     def start(self, caller: Caller, steps: Steps[T | Failure], done: Callback[T], rows: int) -> None:
         """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
@@ -110,7 +108,7 @@ class Stepper:
             caller.principal = work.principal  # the connection may have carried another user's request since
         with self._failures.request("step", peer, lambda text: self._end(work, Failure(ErrorCode.INTERNAL, text))):
             try:
-                while (wait := work.steps.send(value)) is None and self._wakeup is None:
+                while (wait := work.steps.send(value)) is None and not self._paused.is_running:
                     value = None
             except StopIteration as end:
                 self._end(work, end.value)
@@ -123,7 +121,6 @@ class Stepper:
             caller.principal = latest
 
     def _pause(self, work: _Work) -> None:
-        assert self._wakeup is not None
         user = user_of(work.principal)
         if work.rows and not work.has_paused:
             if not self._rows.room(user, PAUSED_ROWS_MAX):
@@ -131,8 +128,7 @@ class Stepper:
                 return
             self._rows.add(user, work.rows)
             work.has_paused = True
-        self._paused.setdefault(user, deque()).append(work)
-        self._wakeup.set()
+        self._paused.add(user, partial(self._advance, work))
 
     def _end(self, work: _Work, result: object) -> None:
         self._rows.add(user_of(work.principal), -work.rows * work.has_paused)
@@ -142,17 +138,4 @@ class Stepper:
 
     async def run(self, flush: Callable[[], None]) -> None:
         """Continue paused work until cancelled, and call `flush` after each time slice. Without this, none pauses."""
-        while True:
-            self._wakeup = trio.Event()
-            if self._paused:
-                self._wakeup.set()
-            await self._wakeup.wait()
-            until = self._monotonic() + SLICE_S
-            while self._paused and self._monotonic() < until:
-                user = next(iter(self._paused))
-                own = self._paused.pop(user)
-                work = own.popleft()
-                if own:
-                    self._paused[user] = own
-                self._advance(work)
-            flush()
+        await self._paused.run(flush)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -26,6 +27,39 @@ _OVERHEAD_BYTES: Final = 1_024
 BUSY: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many requests of this user are waiting: send fewer at once")
 
 
+class FairQueue:
+    """Makes one waiting call of each user in turn."""
+
+    def __init__(self, clock: Clock, slice_s: float) -> None:
+        self._monotonic = clock.monotonic
+        self._slice_s = slice_s
+        self._calls: dict[str, deque[Callable[[], None]]] = {}
+        self._added = trio.Event()
+        self.is_running = False
+
+    def __contains__(self, user: str) -> bool:
+        return user in self._calls
+
+    def add(self, user: str, call: Callable[[], None]) -> None:
+        self._calls.setdefault(user, deque()).append(call)
+        self._added.set()
+
+    async def run(self, flush: Callable[[], None]) -> None:
+        """Make the calls until cancelled. After each time slice, call `flush` and let other tasks run."""
+        self.is_running = True
+        while True:
+            if not self._calls:
+                self._added = trio.Event()
+            await self._added.wait()
+            until = self._monotonic() + self._slice_s
+            while self._calls and self._monotonic() < until:
+                calls = self._calls.pop(user := next(iter(self._calls)))
+                if len(calls) > 1:
+                    self._calls[user] = calls
+                calls.popleft()()
+            flush()
+
+
 class Turns:
     """Serves requests at once until a time slice is used up, and then one of each user in turn."""
 
@@ -33,39 +67,27 @@ class Turns:
         self._monotonic = clock.monotonic
         self._boundary = boundary
         self._slices = TimeSlices()
-        self._waiting: dict[str, deque[tuple[Done, int, float]]] = {}
+        self._waiting = FairQueue(clock, SOFT_LIMIT_S)
         self._bytes = Shares()
-        self._work: trio.Event | None = None
 
     def take(self, principal: Principal | None, serve: Done, nbytes: int = 0) -> None:
         """Call `serve` after the user's earlier requests, or with BUSY. It must check again whether this node leads."""
         user, now, slices = user_of(principal), self._monotonic(), self._slices
         slices.begin(now)
-        if self._work is None or (slices.spent < SOFT_LIMIT_S and user not in self._waiting):
+        if not self._waiting.is_running or (slices.spent < SOFT_LIMIT_S and user not in self._waiting):
             serve(None)
             slices.spent += self._monotonic() - now
         elif nbytes + _OVERHEAD_BYTES > self._bytes.room(user, WAITING_BYTES_MAX):
             serve(BUSY)
         else:
             self._bytes.add(user, nbytes + _OVERHEAD_BYTES)
-            self._waiting.setdefault(user, deque()).append((serve, nbytes + _OVERHEAD_BYTES, now + WAIT_MAX_S))
-            self._work.set()
+            self._waiting.add(user, partial(self._serve, user, serve, nbytes + _OVERHEAD_BYTES, now + WAIT_MAX_S))
+
+    def _serve(self, user: str, serve: Done, nbytes: int, expires: float) -> None:
+        self._bytes.add(user, -nbytes)
+        with self._boundary:
+            serve(None if self._monotonic() < expires else BUSY)
 
     async def run(self, flush: Callable[[], None]) -> None:
         """Serve the waiting requests until cancelled, and call `flush` after each time slice."""
-        while True:
-            self._work = trio.Event()
-            if self._waiting:
-                self._work.set()
-            await self._work.wait()
-            until = self._monotonic() + SOFT_LIMIT_S
-            while self._waiting and self._monotonic() < until:
-                user = next(iter(self._waiting))
-                requests = self._waiting[user] = self._waiting.pop(user)
-                serve, nbytes, expires = requests.popleft()
-                self._bytes.add(user, -nbytes)
-                if not requests:
-                    del self._waiting[user]
-                with self._boundary:
-                    serve(None if self._monotonic() < expires else BUSY)
-            flush()
+        await self._waiting.run(flush)

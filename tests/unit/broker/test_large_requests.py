@@ -45,12 +45,16 @@ def slow_clock() -> Any:
     return SimpleNamespace(monotonic=count(0, 0.6 * SLICE_S).__next__)
 
 
+def set_step_clock(broker, monotonic):
+    broker.loop.steps._monotonic = broker.loop.steps._paused._monotonic = monotonic
+
+
 @asynccontextmanager
 async def with_wide_topic(folder: Path) -> AsyncIterator[Secured]:
     async with secured(folder) as rig:
         ext = {"topic": WIDE, "readQueueNums": QUEUES, "writeQueueNums": QUEUES, "perm": 6}
         await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
-        rig.broker().loop.steps._monotonic = slow_clock().monotonic
+        set_step_clock(rig.broker(), slow_clock().monotonic)
         yield rig
 
 
@@ -220,7 +224,7 @@ async def test_a_message_is_decompressed_for_many_groups_in_steps(tmp_path: Path
 
     async with grpc_rig(tmp_path, 3) as rig:
         broker, topic = rig.broker(), receive_request().message_queue.topic.name
-        broker.loop.steps._monotonic = lambda: inflate.call_count * SLICE_S
+        set_step_clock(broker, lambda: inflate.call_count * SLICE_S)
         with (
             patch.object(outgoing, "inflate_body", wraps=outgoing.inflate_body) as inflate,
             at_most_per_pass(4, outgoing, "_body_of"),
