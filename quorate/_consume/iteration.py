@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import trio
 
 from quorate._consume.core import Left
-from quorate._consume.loop_tracer import tracer
+from quorate.runtime.loop_tracer import tracer
 
 if TYPE_CHECKING:
     from quorate._consume.adapter import Adapter

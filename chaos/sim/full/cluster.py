@@ -179,7 +179,7 @@ class ClusterSystem(ServerSystem):
         sizes = [_stored_bytes(node) - _spared_bytes(node) for node in self._leaders()]
         limit = self._plan.retention_bytes
         # With several Raft groups, finished tasks stay until the next poll, for subscribers that it may reveal.
-        now, leader = trio.current_time(), self.nodes.get(self.leader() or "")
+        now, leader = self._world.time.now, self.nodes.get(self.leader() or "")
         end = math.inf if leader is None else leader.group.committed_position
         self._ends = [each for each in (*self._ends, (now, end)) if each[0] > now - POLL_S]
         recent_from = math.inf if self._second is None else self._ends[0][1]
