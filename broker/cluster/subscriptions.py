@@ -146,12 +146,18 @@ class SubscriptionExchange:
     def _topics_changed(self, names: list[str]) -> None:
         if deleted := {name for name in names if self._state.topics.get(name) is None}:
             self._new -= deleted
+            self._state.holds.gained -= deleted
             self._versions = {}  # others may still hold them
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
+            self._state.holds.gained.update(filter(self._is_empty, self._new.intersection(names)))
             self._serial += 1  # their hold may have changed
             self._serials |= {group: self._serial for name in names for group in self._state.holds.subscribers(name)}
             self._poll_all()
+
+    def _is_empty(self, topic: str) -> bool:
+        queues = self._state.queues
+        return not any(queues.max_offset(topic, each) for each in queues.queues_of(topic))
 
     def _poll_all(self) -> None:
         self._versions = {}
@@ -168,6 +174,7 @@ class SubscriptionExchange:
             state.tables.claims.renewed.clear()
             if not state.is_ready_leader:
                 self._new.clear()
+                state.holds.gained.clear()
             elif not state.raft.older_members(WORK_QUEUES_SINCE):
                 if not await self._poll(registration):
                     self._wake_up.notify()
@@ -205,6 +212,7 @@ class SubscriptionExchange:
         if is_complete:
             state.holds.polled = ends
             self._new -= new
+            state.holds.gained -= new
         await self._end_claims(unheld if is_complete else set(), term)
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):

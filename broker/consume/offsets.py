@@ -366,6 +366,8 @@ class OffsetService:
         `is_first` replaces no other. `lock` has the client id and the fence of a consumer that locks the queue.
         """
         state, key = self._state, (group, topic, queue_id)
+        if is_first and state.holds.has_other_raft_groups and topic in state.holds.gained:
+            self._subscribers.subscribe(group, topic)  # the group may only seem new, and must then skip nothing
         outcome: bool | Failure
         if state.groups.get_pending(group) is None:
             outcome = Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")

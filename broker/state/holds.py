@@ -101,6 +101,8 @@ class Holds:
         """The (group, topic) of each reset that is not committed yet."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
+        self.gained: set[str] = set()
+        """The topics that have been empty since the last complete poll, and may have subscribers elsewhere."""
         self.are_others_listed: bool | None = None
         """Whether the name servers listed other Raft groups at the last poll, or one has polled this one since."""
         self.popping: dict[int, list[Hold]] = {}
@@ -383,10 +385,13 @@ class Holds:
             found[queue_id] = min(high, max(low, offset))
         return found
 
+    @property
+    def has_other_raft_groups(self) -> bool:
+        return bool(self._tables.raft_groups.names or self.are_others_listed)
+
     def polled_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which a subscriber that only other Raft groups know yet may be owed the tasks."""
-        has_others = self._tables.raft_groups.names or self.are_others_listed
-        is_shared = self.is_work_queue(topic) and bool(has_others and self._tables.config.namesrv)
+        is_shared = self.is_work_queue(topic) and bool(self.has_other_raft_groups and self._tables.config.namesrv)
         return self.polled.get(topic, {}).get(queue_id, 0) if is_shared else NOTHING_NEEDED
 
     def checked_to(self, topic: str, queue_id: int) -> int:

@@ -534,8 +534,10 @@ class PullMember(Member):
         with self._renewers[name]:
             while self._client.routes.members_of(name) or name in by_raft_group(self._assignments):
                 await self._clock.sleep_until(renew_at)
-                renew_at = self._clock.monotonic() + interval_s
-                await self._lock_with_held(via, [])
+                asked_at = self._clock.monotonic()
+                is_renewed = await self._lock_with_held(via, []) or name not in by_raft_group(self._assignments)
+                # After a change of leader, a lock does not last for two intervals.
+                renew_at = asked_at + (interval_s if is_renewed else min(interval_s, OWNED_RENEW_S))
         del self._renewers[name]
 
     # ---------------------------------------------------------------------------------------------------------- leaving

@@ -1,8 +1,12 @@
 """Queues move between members quickly, and no message overtakes another meanwhile."""
 
+from functools import partial
+
 import pytest
 import trio
 
+from quorate._consume.rebalancing import LOCK_RENEW_S
+from quorate.remoting.errors import ConnectFailed
 from tests.support import virtual
 from tests.support.client.events import BY_KEY, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
@@ -65,3 +69,29 @@ async def test_a_member_opens_many_queues_at_once(tmp_path, monkeypatch, mode):
         await mq.admin.create_topic("events", queues=256)
         async with mq.subscribe("events", **mode) as inbox:
             await wait_until(lambda: len(queues_of(inbox)) == 256, limit=1)
+
+
+async def test_one_failed_renewal_after_an_election_gives_away_no_queue_whose_call_is_running(tmp_path, monkeypatch):
+    seen, former = Seen(), []
+    mode = PULL | {"orderly": True, "strategy": lambda own, queues, _members: [] if own in former else list(queues)}
+
+    def refuse(*_):
+        raise ConnectFailed("partitioned")
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 1)
+        async with worker(namesrv, partial(seen.handle, seconds=45), mode) as (client, _):
+            await wait_until(lambda: seen.calls)
+            renewal_at = trio.current_time() + LOCK_RENEW_S
+            former.append(client.client_id)
+            async with worker(namesrv, seen.handle, mode):
+                await trio.sleep(1)
+                await cluster.kill("n0")
+                await cluster.start("n0")
+                await trio.sleep_until(renewal_at - 1)
+                with monkeypatch.context() as patch:
+                    patch.setattr(client.remoting, "invoke", refuse)
+                    patch.setattr(client.remoting, "ask", refuse)
+                    await trio.sleep(5)
+                await wait_until(lambda: seen.count, limit=30, every=0.1)
+    seen.check(1)
