@@ -213,7 +213,29 @@ class PullMember(Member):
         self.detect_pause()
         if self._pauses != pauses:
             return False  # the assignment was computed before a pause, and may be stale
-        return await self._apply(topic, mine)
+        is_applied = await self._apply(topic, mine)
+        if is_applied and self._start == "last" and topic != self.retry_topic and not self.assigned.is_set():
+            return await self._store_starts(sorted(set(route.readable).difference(mine)))
+        return is_applied
+
+    async def _store_starts(self, queues: list[MessageQueue]) -> bool:
+        """Keep slower members from starting their `queues` after what is sent from now on. Return False on failure."""
+        unknown, limiter = set(queues), trio.CapacityLimiter(OPENING_MAX)
+
+        async def store(queue: MessageQueue) -> None:
+            try:
+                async with limiter:
+                    if await query_offset(self._client, self.group, queue, is_held=True) is None:
+                        await self._first_offset(queue)  # before the next query, because older brokers overwrite
+                        await self._start_offset(queue)
+                unknown.remove(queue)
+            except (RequestRefused, Unavailable) as error:
+                self._client.log.debug("offset unknown", group=self.group, queue=str(queue), reason=str(error))
+
+        async with trio.open_nursery() as nursery:
+            for queue in queues:
+                nursery.start_soon(store, queue)
+        return not unknown
 
     async def _members(self, route: TopicRoute) -> list[str] | None:
         """Return the client ids of the group's members, or None if no broker responded."""

@@ -1,0 +1,50 @@
+"""A group that has started at the end of a topic misses nothing that is sent later."""
+
+from functools import partial
+
+import pytest
+import trio
+
+import quorate
+from tests.support.client.events import Seen, send_events, worker
+from tests.support.client.jobs import fill, finish_all
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
+
+MODES = {"pull": {}, "orderly": {"orderly": True}, "by key": {"order_by": "key"}, "pop": {"pop": True}}
+
+
+@pytest.mark.parametrize("mode", MODES.values(), ids=list(MODES))
+async def test_a_restarted_worker_reads_an_added_raft_group_from_its_start(tmp_path, mode):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await fill(mq, 1)
+        assert await finish_all(mq, "g", **mode) == []
+        async with second_raft_group(tmp_path, namesrv):
+            await mq.admin.create_topic("jobs", queues=1)
+            await mq.send("jobs", "added", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+            assert await finish_all(mq, "g", **mode) == [b"added"]
+            await mq.admin.create_topic("jobs", queues=2)
+            assert await finish_all(mq, "new", **mode) == []
+
+
+@pytest.mark.parametrize("mode", MODES.values(), ids=list(MODES))
+async def test_a_slow_member_skips_nothing_that_is_sent_once_another_is_assigned(tmp_path, mode):
+    seen, options = Seen(), {"group": "g", **mode}
+
+    async def delayed(send, *arguments):
+        response = await send(*arguments)
+        await trio.sleep(0.1)
+        return response
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "abcd", 1, queues=2)
+        async with worker(namesrv, seen.handle, options) as (slow, _):
+            pool = slow.remoting
+            pool.invoke, pool.ask = partial(delayed, pool.invoke), partial(delayed, pool.ask)
+            while not await mq.admin.consumer_connections("g"):  # noqa: ASYNC110
+                await trio.sleep(0.01)
+            async with worker(namesrv, seen.handle, options) as (_, inbox):
+                await inbox.assigned.wait()
+                await send_events(mq, "abcd", 1, first=1)
+                await wait_until(lambda: seen.count >= 4)
+    assert set(seen.calls) == {"a1", "b1", "c1", "d1"}
