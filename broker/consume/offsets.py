@@ -688,7 +688,8 @@ class OffsetService:
         skips = [op for row in rows for op in self.tasks.skipping(tuple(row[:3]), row[3], is_clone=is_clone)]
         is_told = not is_clone and not self._state.raft.older_members(UNSEEN_RESETS_SINCE)
         unseen = [("resets_unseen", [row[:3] for row in rows])] if is_told else []
-        self._state.proposer.propose_ops([*skips, ("offsets", rows), *unseen], done)
+        former = self._state.proposer.after_offsets(rows) if is_clone else []  # a reset redirects by itself
+        self._state.proposer.propose_ops([*skips, ("offsets", rows), *unseen, *former], done)
 
     def _changes(self, group: str, topic: str, wanted: dict[int, int]) -> tuple[dict[int, int], list[OffsetRow]]:
         """Return the offsets that a reset or clone sets instead of `wanted`, and the rows to log for them.
@@ -705,7 +706,7 @@ class OffsetService:
             # The rows subscribe the group, which would then read a queue without an offset from its first message.
             for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
                 key = (group, topic, queue_id)
-                if self.resets.get(*key) is None and not state.offsets.has_unlogged(*key):
+                if self.resets.get(*key) is None and state.offsets.is_unset(*key):
                     asked.setdefault(queue_id, 0)
         offsets = state.holds.reserve(group, topic, asked)
         rows: list[OffsetRow] = [

@@ -21,13 +21,15 @@ gets the old messages, and may later skip the same number of new messages.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from broker.peer_versions import FORMER_OFFSETS_SINCE
 from broker.service import Caller
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
+    from broker.state.offsets import OffsetRow
 
 PULLED_MAX: Final = 10_000
 """Maximum number of (group, topic, queue id) keys remembered for groups that were pulling from a deleted topic."""
@@ -56,6 +58,7 @@ class RecreatedTopics:
         Each key is ((group, topic, queue id), owner), where the owner is the result of `_owner`.
         """
         state.on_topics_changed.append(self._topics_changed)
+        state.proposer.after_offsets = self._still_former
 
     def __bool__(self) -> bool:
         return self._offsets.has_former or bool(self._pulled)
@@ -95,13 +98,26 @@ class RecreatedTopics:
             del self._pulled[key]
         return not owner and self._has_never_asked(key)
 
+    def _still_former(self, rows: list[OffsetRow]) -> list[tuple[Any, ...]]:
+        """Return the operations that keep a redirect due, although a subscription or a clone stores these offsets."""
+        if not self or self._state.raft.older_members(FORMER_OFFSETS_SINCE):
+            return []
+        keys = [row[:3] for row in rows if self._is_former(tuple(row[:3]), "") and not self._broadcasts(row[0])]
+        return [("offsets_former", keys)] if keys else []
+
+    def _broadcasts(self, group: str) -> bool:
+        connected = self._clients.consumer_group(group)
+        return connected is not None and connected.message_model == "BROADCASTING"
+
     def _has_never_asked(self, key: Key) -> bool:
         """Return whether the topic was recreated and the consumer group has not queried its offset since.
 
         `key` is (group, topic, queue id). The result is True only for groups of push consumers.
         """
         group, topic, _ = key
-        return self._offsets.was_recreated(topic) and self._asks_first(group) and not self._offsets.has_begun(*key)
+        if not (self._offsets.was_recreated(topic) and self._asks_first(group)):
+            return False
+        return self._offsets.is_former(*key) or not self._offsets.has_begun(*key)
 
     def _asks_first(self, group: str) -> bool:
         connected = self._clients.consumer_group(group)

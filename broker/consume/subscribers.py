@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.peer_versions import TASK_READERS_SINCE
+from broker.peer_versions import FORMER_OFFSETS_SINCE, TASK_READERS_SINCE
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
@@ -51,9 +51,7 @@ def log_starts(
         if len(parts) > 1 and (is_gone or not state.is_ready_leader or state.term != term):
             return OUTCOME_UNKNOWN
         for key in ((group, topic, queue_id) for queue_id in part):
-            if (offsets.query(*key), state.tables.pop.next_offset(key)) == (None, None) and not offsets.has_unlogged(
-                *key
-            ):
+            if offsets.is_unset(*key) and state.tables.pop.next_offset(key) is None:
                 offsets.update(*key, starts[key[2]])
         failure: Failure | None = yield state.proposer.log_offsets
         if failure is not None:
@@ -74,6 +72,19 @@ class Subscribers:
         """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
         self._rollbacks: dict[tuple[str, str], tuple[int, float]] = {}
         """By (group, topic), the term and time from which only the former filters have been in use."""
+        state.offsets.on_moving.append(self._offset_moving)
+
+    def _offset_moving(self, group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
+        """Give a new subscriber the closed queues that still hold messages. A work queue keeps those by itself."""
+        state, holds, offsets = self._state, self._state.holds, self._state.offsets
+        if distance or topic not in holds or holds.is_work_queue(topic) or offsets.has_offsets(group, topic):
+            return
+        for queue_id in state.queues.queues_of(topic) if state.is_ready_leader else ():
+            if holds.offset_of(group, topic, queue_id) is None and offsets.is_unset(group, topic, queue_id):
+                low, high = state.queues.offsets_of(topic, queue_id)
+                others = (offsets.query(each, topic, queue_id) for each in holds.subscribers(topic))
+                if max(low, min((high if each is None else each for each in others), default=low)) < high:
+                    offsets.update(group, topic, queue_id, low)
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
@@ -201,7 +212,7 @@ class Subscribers:
         lows = {each: state.queues.min_offset(topic, each) for each in changed}
         lows = {each: low for each, low in lows.items() if each < opened or low < state.holds.pending_end(topic, each)}
         keys = ((group, topic, each) for group in (offsets.groups_of(topic) if lows else ()) for each in lows)
-        missing = (key for key in keys if offsets.query(*key) is None and not offsets.has_unlogged(*key))
+        missing = (key for key in keys if offsets.is_unset(*key))
         if len(rows := list(islice(missing, DELTA_LIMIT))) == DELTA_LIMIT:
             step = (
                 "close fewer at a time, or purge it"
@@ -227,13 +238,14 @@ class Subscribers:
         config, connected = state.topics.get_pending(topic), self._clients.consumer_group(group)
         if config is None or state.groups.get_pending(group) is None or offsets.has_offsets(group, topic):
             return 0
-        if offsets.was_recreated(topic) and connected is not None and connected.pulls(topic):
+        may_be_stale = offsets.was_recreated(topic) and connected is not None and connected.pulls(topic)
+        if may_be_stale and state.raft.older_members(FORMER_OFFSETS_SINCE):
             return 0  # a stored offset would hide that the members must be redirected, which subscribes the group too
         return max(config.read_queue_nums, config.write_queue_nums)
 
     def _starts(self, group: str, topic: str, queue_ids: Iterable[int], *, is_declared: bool = False) -> dict[int, int]:
         state = self._state
-        new = [queue_id for queue_id in queue_ids if not state.offsets.has_unlogged(group, topic, queue_id)]
+        new = [queue_id for queue_id in queue_ids if state.offsets.is_unset(group, topic, queue_id)]
         at_end = is_declared and topic not in state.holds
         wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
         return state.holds.reserve(group, topic, wanted, is_declared=is_declared)

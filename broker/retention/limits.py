@@ -103,12 +103,12 @@ class TopicRetention:
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
         self._is_new_group = False
-        state.on_role.append(self._role_changed)
+        state.on_leading.insert(0, self._began_leading)  # after any other entry, the Raft group would look old
 
-    def _role_changed(self, _role: object, _term: int, _leader_id: str | None, is_ready: bool) -> None:
+    def _began_leading(self) -> None:
         """Record in a new Raft group's first entry that it has the current default of `delete_when_full`."""
         state = self._state
-        if is_ready and not state.applied_index and not state.raft.older_members(KEEP_NEEDED_SINCE):
+        if not state.applied_index and not state.raft.older_members(KEEP_NEEDED_SINCE):
             self._is_new_group = True
             state.proposer.propose_op(("keep_needed",), ignore_result)
 

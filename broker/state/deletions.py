@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Any
 from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
-from broker.state.holds import has_hold
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import is_shared
-from broker.state.topics import dlq_topic, owner_of, retry_topic
+from broker.state.topics import dlq_topic, has_hold, owner_of, retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic

@@ -18,10 +18,10 @@ from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
 from broker.state.retry_topics import retry_topics_of
-from broker.state.topics import HALF_TOPIC, dlq_topic, owner_of, retry_topic
+from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, owner_of, retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
-from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
+from quorate.remoting.attributes import RESERVE_TIME, WORK_QUEUE
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.names import validate_topic
 from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
@@ -42,10 +42,6 @@ QUEUES_PER_STEP: Final = 8
 READERS_SAMPLED: Final = 64
 NOTHING_NEEDED: Final = (1 << 63) - 1
 """The floor of a log in which no message is needed, so that retention may delete any part of it."""
-
-
-def has_hold(attributes: Mapping[str, str]) -> bool:
-    return "true" in (WORK_QUEUE.of(attributes), HOLD_UNREAD.of(attributes))
 
 
 class Hold(NamedTuple):
@@ -304,7 +300,9 @@ class Holds:
         groups = self._tables.groups
         exists = groups.get(group) or groups.get_pending(group)  # an uncommitted deletion has recorded no departure
         is_work_queue = self.is_work_queue(topic) or WORK_QUEUE.of(self._pending_attributes(topic)) == "true"
-        return is_work_queue if exists else self.is_last_of_work_queue(group, topic)
+        # A former work queue has hidden the originals of its retries.
+        was_work_queue = topic in self.topics and self._tables.task_readers.has_begun(topic)
+        return (is_work_queue or was_work_queue) if exists else self.is_last_of_work_queue(group, topic)
 
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
@@ -481,7 +479,7 @@ class Holds:
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 if queue_id in first and offset < first[queue_id][0]:
                     first[queue_id] = offset, None
-        # A queue that was closed before the groups came is not theirs. What a work queue has left there is unfinished.
+        # A queue that was closed and finished before the groups came is not theirs. Tasks there are unfinished.
         unread = NOTHING_NEEDED if is_read and not self.is_work_queue(topic) else 0
         return {queue_id: first.get(queue_id, (unread, None)) for queue_id in queue_ids}
 

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 from broker.state.table import Operation
+from broker.state.topics import TopicTable, has_hold
 
 
 class KnownSubscribers:
     """Holds the names of the existing held topics whose subscribers elsewhere have been learned."""
 
-    def __init__(self) -> None:
+    def __init__(self, configs: TopicTable) -> None:
         self.topics: set[str] = set()
+        self._configs = configs
+        configs.on_changed.append(self._forget_unheld)
+
+    def _forget_unheld(self, names: list[str]) -> None:
+        """Forget deleted and ordinary topics, whose subscribers are not always learned."""
+        self.topics -= {name for name in names if not has_hold(self._configs.attributes_of(name))}
 
     def operations(self) -> dict[str, Operation]:
         """["subscribers_known", topics] adds topics."""
-        return {
-            "subscribers_known": Operation(apply=lambda _term, topics: self.topics.update(topics)),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.topics.discard(name)),
-        }
+        return {"subscribers_known": Operation(apply=lambda _term, topics: self.topics.update(topics))}
 
     def snapshot(self) -> list[str]:
         return sorted(self.topics)

@@ -79,8 +79,12 @@ class FormerOffsets:
                 del self.queues[group, topic]
 
     def operations(self) -> dict[str, Operation]:
-        """Return an empty dict. This table has no log operations of its own, because `OffsetTable` updates it."""
-        return {}
+        """["offsets_former", [[group, topic, queue id]]] follows first "offsets" that no consumer has learned yet."""
+        return {"offsets_former": Operation(apply=self._keep)}
+
+    def _keep(self, _term: int, keys: list[list[Any]]) -> None:
+        for group, topic, queue_id in keys:
+            self.queues.setdefault((group, topic), set()).add(queue_id)
 
     def snapshot(self) -> list[list[Any]]:
         return [[group, topic, sorted(queues)] for (group, topic), queues in sorted(self.queues.items())]
@@ -152,7 +156,7 @@ class OffsetTable:
         return bool(self.former.queues)
 
     def is_former(self, group: str, topic: str, queue_id: int) -> bool:
-        """Return whether the group has no offset in this queue, but had one in a deleted topic of the same name."""
+        """Return whether the group's consumers may still be at an offset of a deleted topic of the same name."""
         queues = self.former.queues.get((group, topic))
         return queues is not None and queue_id in queues
 
@@ -181,6 +185,10 @@ class OffsetTable:
         if offset is None and proposed and proposed[-1] >= 0:
             return self.moves.translate(topic, queue_id, proposed[-1])
         return offset
+
+    def is_unset(self, group: str, topic: str, queue_id: int) -> bool:
+        """Return whether the group has no offset in a queue, not even an uncommitted one."""
+        return self.query(group, topic, queue_id) is None and self.uncommitted(group, topic, queue_id) is None
 
     def uncommitted_in(self, topic: str) -> list[tuple[str, str, int]]:
         """Return the (group, topic, queue id) of a topic's offsets that have `uncommitted` updates."""
@@ -227,7 +235,7 @@ class OffsetTable:
         key = group, topic, queue_id
         if self.moves.committed:
             offset = self.moves.translate(topic, queue_id, offset)
-        if key not in self._in_flight and self.query(*key) == offset:
+        if key not in self._in_flight and self.query(*key) == offset and not self.is_former(*key):
             self._delta.pop(key, None)
         else:
             self._delta[key] = offset

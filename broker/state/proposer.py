@@ -54,6 +54,8 @@ class Proposer:
         self._in_flight = in_flight
         self._discard = discard
         self._when_registered = when_registered
+        self.after_offsets: Callable[[list[OffsetRow]], list[tuple[Any, ...]]] = lambda _rows: []
+        """Returns the operations that follow offsets which the broker may have chosen, in the same entry."""
         self._topic_waiters: dict[str, list[Done]] = {}
 
     def open_staged(self, physical_offset: int, store_ms: int = 0) -> Staged:
@@ -246,7 +248,7 @@ class Proposer:
                 if not waiting and done is not None:
                     done(failures[0] if failures else None)
 
-            self.propose_op(("offsets", part), logged)
+            self.propose_ops([("offsets", part), *self.after_offsets(part)], logged)
 
         for part in parts:
             propose(part)

@@ -117,7 +117,7 @@ class ReplicatedTables:
         self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge", origin))
-        self.known = self.add("known_subscribers", KnownSubscribers())
+        self.known = self.add("known_subscribers", KnownSubscribers(self.topics))
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
         self.task_readers = self.add(

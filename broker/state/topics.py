@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from broker.state.table import ConfigTable, Operation
+from quorate.remoting.attributes import HOLD_UNREAD, WORK_QUEUE
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import (
     CHECK_MAX_TIME_TOPIC,
@@ -83,6 +85,10 @@ def is_forbidden_to_send(name: str) -> bool:
 
 def retry_topic(group: str) -> str:
     return RETRY_TOPIC_PREFIX + group
+
+
+def has_hold(attributes: Mapping[str, str]) -> bool:
+    return "true" in (WORK_QUEUE.of(attributes), HOLD_UNREAD.of(attributes))
 
 
 def owner_of(topic: str) -> str | None:

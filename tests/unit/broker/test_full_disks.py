@@ -8,6 +8,7 @@ import trio
 from attrs import evolve
 
 import quorate
+from broker.state.proposer import Proposer
 from broker.storage.records import UNIT_BYTES
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
@@ -25,6 +26,7 @@ from tests.support.broker.small_disks import (
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
 from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 
 @pytest.fixture
@@ -212,6 +214,22 @@ async def test_a_new_group_keeps_needed_messages_although_its_first_proposal_was
         await declare(mq, 1, WORK, "g")
         await after_scans(lambda: cluster.nodes["n0"].state.tables.keep_needed.is_set)
         assert not rejections
+
+
+async def test_a_new_group_keeps_needed_messages_although_crashes_leave_only_its_first_entry(tmp_path, monkeypatch):
+    def propose_while_alive(self, ops, done):
+        if surviving:
+            surviving.pop()
+            propose(self, ops, done)
+
+    propose, surviving = Proposer.propose_ops, []
+    monkeypatch.setattr(Proposer, "propose_ops", propose_while_alive)
+    async with whole_cluster(tmp_path, group=SMALL) as (_, _, cluster):
+        await cluster.kill("n0")
+        surviving.append(True)
+        await cluster.start("n0")
+        await wait_until(lambda: not surviving and not cluster.nodes["n0"].state.in_flight)
+        assert cluster.nodes["n0"].state.tables.keep_needed.is_set
 
 
 @pytest.mark.parametrize("deletes", ["auto", False])

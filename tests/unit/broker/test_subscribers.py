@@ -16,8 +16,8 @@ from quorate.cluster.doctor import check_group
 from quorate.cluster.raft_groups import view_groups
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode
 from tests.support.broker.trims import SHORT, log, pass_traffic, store
-from tests.support.client.jobs import HELD, WORK, declare, fill, finish_all, receive, reject
-from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
+from tests.support.client.jobs import HELD, WORK, declare, expire, fill, finish_all, receive, reject
+from tests.support.client.whole_cluster import second_raft_group, secured_cluster, unreachable, whole_cluster
 from tests.support.env import wait_until
 
 
@@ -54,10 +54,6 @@ async def test_a_gained_topic_keeps_everything_until_the_other_raft_groups_have_
         await mq.admin.create_group("audit", topics=["jobs"])
         async with second_raft_group(tmp_path, namesrv) as second:
             node = second.nodes["n0"]
-
-            async def unreachable(*_):
-                raise quorate.remoting.errors.ConnectFailed("partitioned")
-
             with monkeypatch.context() as patch:
                 patch.setattr(node.registration, "invoke", unreachable)
                 await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
@@ -359,3 +355,104 @@ async def test_a_raft_group_without_the_held_topic_holds_its_dead_letters_too(tm
             await mq.admin.delete_group("g")
             await mq.admin.delete_topic("jobs")
             await wait_until(lambda: not node.state.holds.is_holder("g"), limit=30, every=1)
+
+
+async def heartbeat_of(mq, cluster, group):
+    consumer = {"groupName": group, "consumeType": "CONSUME_PASSIVELY", "messageModel": "CLUSTERING"}
+    consumer["subscriptionDataSet"] = [{"topic": "jobs", "subString": "*"}]
+    body = quorate.remoting.bodies.encode_body({"clientID": "c", "consumerDataSet": [consumer]})
+    await mq.admin.call(cluster.address("n0"), RequestCode.HEART_BEAT, None, body)
+
+
+async def restart(cluster):
+    await cluster.kill("n0")
+    await cluster.start("n0")
+    await cluster.nodes[await cluster.leader()].registration.routed.wait()
+
+
+@pytest.mark.parametrize("how", ["heartbeat", "declared", "declared after a query"])
+async def test_a_group_with_a_member_subscribes_to_a_recreated_topic(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await fill(mq, 0)
+        await mq.admin.delete_topic("jobs")
+        async with quorate.connect(namesrv, env=cluster.env) as member:
+            await heartbeat_of(member, cluster, "audit")
+            await declare(mq, 3, WORK, "workers")
+            if how == "declared after a query":
+                await member.pull_consumer("audit").query(quorate.MessageQueue("jobs", "broker-a", 0))
+            if how == "heartbeat":
+                await heartbeat_of(member, cluster, "audit")
+            else:
+                await mq.admin.create_group("audit", topics=["jobs"])
+        assert len(await finish_all(mq, "workers")) == 3
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert len(await finish_all(mq, "audit")) == 3
+
+
+@pytest.mark.parametrize("how", ["declared", "cloned", "added queue", "heartbeat", "heartbeat without a commit"])
+async def test_a_subscription_lets_no_offset_of_a_deleted_topic_finish_new_tasks(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        consumer, queue = mq.pull_consumer("g"), quorate.MessageQueue("jobs", "broker-a", 1)
+        await declare(mq, 6, WORK, "g", queues=2)
+        if how != "heartbeat without a commit":
+            await consumer.commit(queue, 3)
+        await mq.admin.delete_topic("jobs")
+        await declare(mq, 0, WORK, queues=1 if how == "added queue" else 2)
+        if how.startswith("heartbeat"):
+            await heartbeat_of(mq, cluster, "g")
+        elif how == "cloned":
+            await mq.admin.create_group("source", topics=["jobs"])
+            fields = {"srcGroup": "source", "destGroup": "g", "topic": "jobs"}
+            await mq.admin.call(cluster.address("n0"), RequestCode.CLONE_GROUP_OFFSET, fields)
+        else:
+            await mq.admin.create_group("g", topics=["jobs"])
+        await fill(mq, 10, queues=2)
+        await wait_until(lambda: cluster.nodes["n0"].state.offsets.are_logged)
+        await restart(cluster)
+        await consumer.commit(queue, 3)  # stock clients repeat their offsets every few seconds
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert cluster.nodes["n0"].state.queues.offsets_of("jobs", 1) == (0, 5)
+        assert (await consumer.pull(queue, 3)).next_offset == 0
+        await wait_until(lambda: cluster.nodes["n0"].state.offsets.are_logged)
+        await restart(cluster)
+        assert len((await consumer.pull(queue, 3)).messages) == 2, "it is redirected only once"
+
+
+@pytest.mark.parametrize("was_held", [False, True])
+async def test_a_topic_that_is_held_again_waits_for_the_other_raft_groups_again(tmp_path, monkeypatch, was_held):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv):
+        await declare(mq, 0, {"hold.unread": was_held}, "workers")
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": False})
+        with monkeypatch.context() as patch:
+            patch.setattr(first.nodes["n0"].registration, "invoke", unreachable)
+            await mq.admin.create_group("audit")
+            await mq.pull_consumer("audit").commit(quorate.MessageQueue("jobs", "broker-b", 0), 0)
+            await declare(mq, 3, HELD)
+            assert len(await finish_all(mq, "workers")) == 3
+            await pass_traffic(first.nodes["n0"])
+        assert len(await finish_all(mq, "audit")) == 3
+
+
+@pytest.mark.parametrize("earlier", [[], ["old"]], ids=["first", "renamed"])
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_a_new_group_holds_the_unread_messages_of_a_closed_queue(tmp_path, earlier, pop):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 4, HELD, *earlier, queues=2)
+        fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+        await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+        assert len(await finish_all(mq, "g", pop=pop)) == 2
+        for group in earlier:
+            await mq.admin.delete_group(group)
+        await pass_traffic(cluster.nodes["n0"])
+        await mq.admin.create_topic("jobs", read_queues=2)
+        assert len(await finish_all(mq, "g", pop=pop)) == 2
+
+
+async def test_a_group_that_is_deleted_from_a_former_work_queue_returns_its_retries(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 3, WORK, "g")
+        await expire(mq, cluster, "g", 3)
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        await mq.admin.create_topic("jobs", attributes={"work.queue": False, **HELD})
+        await mq.admin.delete_group("g")
+        assert len(await finish_all(mq, "h")) == 3

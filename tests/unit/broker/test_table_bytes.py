@@ -113,6 +113,7 @@ async def play(folder: Path) -> Node:
     log("topic_reset", "Gone")
     log("epoch", 4096)
     log("resets_seen", [["G1", "Kept", 1]])
+    log("offsets_former", [["G1", "Kept", 0]])
     node.settle()
     await state.checkpoint()
     return node

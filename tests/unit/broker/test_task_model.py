@@ -6,7 +6,6 @@ Each seed draws a sequence of steps. A failure prints the shortest part of it th
 import json
 import random
 import tempfile
-from collections import defaultdict
 from contextlib import AsyncExitStack, contextmanager, suppress
 from itertools import product
 from pathlib import Path
@@ -147,7 +146,6 @@ class Model:
     def __init__(self, mq, namesrv, clusters, nursery):
         self.mq, self.admin, self.namesrv, self.clusters, self.nursery = mq, mq.admin, namesrv, clusters, nursery
         self.sent, self.acknowledged, self.given_up = set(), set(), set()
-        self.received = defaultdict(set)
         self.running = []
         self.skipped = set()
         """What filters and resets may have skipped in the held topic. It is finished once all groups have passed it."""
@@ -217,7 +215,6 @@ class Model:
             for outcome in outcomes:
                 if (message := await inbox.receive(timeout=patience_s)) is None:
                     break
-                self.received[group] |= self.sent if kind == "pop" else {message.body.decode()}  # pops prefetch
                 if outcome == "ack":
                     self.acknowledged.add(message.body.decode())
                     message.ack()
@@ -231,7 +228,6 @@ class Model:
         await trio.sleep(0.5)
 
     async def abandon(self, group, count, invisible_ms):
-        self.received[group] |= self.sent
         with suppress(quorate.QuorateError):  # the group may be deleted meanwhile
             await abandon(self.mq, group, count, invisible_ms)
 
@@ -243,8 +239,6 @@ class Model:
             await self.admin.delete_group(group, clean_offsets=how == "clean")
             for prefix in ("%RETRY%", "%DLQ%") if how == "mqadmin" else ():
                 await self._call(RequestCode.DELETE_TOPIC_IN_BROKER, topic=prefix + group)
-            if not self.is_work_queue:  # a held topic's retries belong to their group
-                self.given_up |= self.received[group]
 
         async with trio.open_nursery() as nursery:
             for group in groups:
