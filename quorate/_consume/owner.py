@@ -46,7 +46,9 @@ class Owner:
         self._group = group
         self._invisible_s = invisible_s
         self.max_pause_s = max_pause_s
-        self._interval_s = min(CONFIRM_INTERVAL_S, invisible_s / 4)
+        self.held_s = min(invisible_s / 2, max_pause_s)
+        """How long after a confirmation a broker surely keeps the messages of a silent owner."""
+        self._interval_s = min(CONFIRM_INTERVAL_S, self.held_s / 2)
         self._token = client.env.ids.salt(12).hex()
         self._next_pop = 0
         self._sources: dict[str, _Source] = {}

@@ -138,7 +138,7 @@ class PopPoller:
         address = members[self._misses % len(members)]
         if self._orderly:
             self._attempt_id = self._attempt_id or client.next_unique_key()
-            suspend_s = min(suspend_s, self._invisible_ms / 4000)  # the wait counts against the messages' time
+            suspend_s = min(suspend_s, self._owner.held_s / 2)  # the wait counts against the messages' time
         asked_at = clock.monotonic()
         try:
             with self._owner.popping(self.broker_name, self.topic) as owner:
@@ -510,21 +510,18 @@ class PopMember(Member):
         return self._clock.monotonic() + seconds, self._clock.wall_ms() / 1000 + seconds
 
     def held_until(self, lease: Lease) -> float:
-        """A broker releases an owned message when the connections close, or have been silent for half of its time."""
+        """A broker releases an owned message when the connections close, or have been silent for too long."""
         if not lease.popped.is_owned:
             return lease.ends_at[0]
         confirmed_at = lease.ends_at[0] - self._invisible_s
-        return confirmed_at + self._invisible_s / 2 if confirmed_at > self._doubtful_until else 0.0
-
-    @property
-    def _doubtful_until(self) -> float:
-        return self._client.attachments.detached_at + DETACHED_S
+        detached_at = self._client.attachments.detached_at.get(lease.popped.queue.broker_name, -math.inf)
+        return confirmed_at + self.owner.held_s if confirmed_at > detached_at + DETACHED_S else 0.0
 
     async def _renew_leases(self, nursery: trio.Nursery) -> None:
         """Confirm the owned messages, and renew any other once half of its time has passed. Runs until cancelled."""
-        doubtful_until = -math.inf
+        checked_at = -math.inf
         while True:
-            await self._clock.sleep(min(RENEW_CHECK_S, self._invisible_s / 4))
+            await self._clock.sleep(min(RENEW_CHECK_S, self.owner.held_s / 2))
             self.detect_pause()
             soon = self._deadline(self._invisible_s / 2)
             self._batches = {key: each for key, each in self._batches.items() if each.leases or each.in_flight}
@@ -532,8 +529,8 @@ class PopMember(Member):
                 for lease in batch.leases:
                     if not lease.popped.is_owned and lease.changed is None and _is_expired(lease, soon):
                         self._client.start_soon(self._renew, batch, lease)
-            if doubtful_until < self._doubtful_until < self._clock.monotonic():
-                doubtful_until = self._doubtful_until
+            before, checked_at = checked_at, self._clock.monotonic()
+            if any(before <= at + DETACHED_S < checked_at for at in self._client.attachments.detached_at.values()):
                 self.owner.confirm_soon()
             for broker_name in self.owner.take_due():
                 nursery.start_soon(self._confirm, broker_name)

@@ -45,8 +45,10 @@ class Attachments:
         """The invisible time and the longest pause of each owner, by token."""
         self._wakeups: dict[str, trio.Event] = {}
         """For each broker that has a task, the event that makes it send a request now."""
-        self.detached_at = -math.inf
-        """The monotonic time at which the last open connection ended. The owners may have lost their messages then."""
+        self._raft_groups: dict[str, str] = {}
+        """The Raft group of each broker that has a task, which the routes may no longer tell."""
+        self.detached_at: dict[str, float] = {}
+        """When the last connection to each Raft group ended, in monotonic time. Its owners may have lost messages."""
         routes.on_change.append(lambda _topic: self._start_tasks())
 
     def attach(self, token: str, invisible_s: float, max_pause_s: float) -> None:
@@ -67,12 +69,15 @@ class Attachments:
     def _lost(self, address: str, _connection: Connection) -> None:
         if address in self._wakeups:
             self._wakeups[address].set()
-            if not any(self._pool.connection(other) for other in self._wakeups if other != address):
-                self.detached_at = self._clock.monotonic()
+            name = self._raft_groups[address]
+            others = (other for other, group in self._raft_groups.items() if group == name and other != address)
+            if not any(map(self._pool.connection, others)):
+                self.detached_at[name] = self._clock.monotonic()
 
     def _start_tasks(self) -> None:
         for address in self._routes.broker_addresses() if self._owners else ():
             if address not in self._wakeups:
+                self._raft_groups[address] = self._routes.broker_at(address)
                 self._wakeups[address] = trio.Event()
                 self._start_soon(self._attach_to, address)
 
@@ -114,7 +119,7 @@ class Attachments:
                 continue
             with clock.move_on_after(interval_s):
                 await wakeup.wait()
-        del self._wakeups[address]
+        del self._wakeups[address], self._raft_groups[address]
         self._pool.close(address)
         if stalled is not None:
             stalled.close("no longer needed")

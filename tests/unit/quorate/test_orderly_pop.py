@@ -9,11 +9,12 @@ from random import Random
 import pytest
 import trio
 
+import quorate
 from quorate._consume import pop_member
 from quorate.errors import RequestRefused, Unavailable
 from quorate.remoting.errors import ConnectionLost
 from tests.support.client.events import Link, Seen, send_events, worker
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
 MODE = {"group": "g", "start": "first", "orderly": True, "pop": True}
@@ -273,3 +274,54 @@ async def test_a_reset_queue_waits_for_its_running_call_but_not_for_the_next_pop
             async with worker(namesrv, seen.handle, MODE):
                 await wait_until(lambda: seen.done["a"] == [0, 0], limit=60, every=0.1)
     assert seen.overlaps == 0
+
+
+async def finish_one_and_keep_the_rest(inbox):
+    demand = inbox._membership.demand
+    demand.per_receiver = 32  # as after a run of fast calls
+    (await inbox.receive(timeout=30)).ack()
+    await trio.sleep(17.5)  # no pop waits any more, and a confirmation has just passed
+    assert demand.ready, "setup"
+
+
+@pytest.mark.parametrize("uses_both", [False, True], ids=["one Raft group", "two Raft groups"])
+async def test_an_orderly_pop_worker_notices_that_it_is_detached_from_one_raft_group(tmp_path, uses_both):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 10)
+        async with second_raft_group(tmp_path, namesrv), quorate.connect(namesrv) as client:
+            if uses_both:
+                await mq.admin.create_topic("other", queues=1)
+                await trio.sleep(2)
+                await client.send("other", "x")
+            async with client.subscribe("events", **MODE, consume_retries=False) as inbox:
+                await finish_one_and_keep_the_rest(inbox)
+                pool, address = client._instance.attachments._pool, cluster.address("n0")
+                assert len(pool.connected_addresses()) == 1 + uses_both, "setup"
+                connect = pool.connect
+
+                async def refuse(target, **options):
+                    if target == address:
+                        raise ConnectionLost("no new connections")
+                    return await connect(target, **options)
+
+                pool.connect = refuse
+                pool.close(address)
+                async with worker(namesrv, partial(seen.handle, seconds=5), MODE):
+                    await wait_until(lambda: seen.calls, limit=40, every=0.05)
+                    beside = await inbox.receive(timeout=0.1)
+    assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
+
+
+async def test_an_orderly_pop_worker_starts_nothing_after_more_than_its_max_pause(tmp_path):
+    seen, mode = Seen(), MODE | {"invisible_time": 300, "max_pause": 5}
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        async with client.subscribe("events", **mode) as inbox:
+            await finish_one_and_keep_the_rest(inbox)
+            (link := Link(client)).pause()
+            async with worker(namesrv, partial(seen.handle, seconds=2), mode):
+                await wait_until(lambda: len(seen.calls) >= 3, limit=60, every=0.1)
+                beside = await inbox.receive(timeout=0.1)  # before any response, as after SIGCONT
+                link.resume()
+    assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
