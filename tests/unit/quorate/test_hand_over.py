@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from quorate._consume.rebalancing import LOCK_RENEW_S
+from quorate.errors import Unavailable
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import ConnectFailed
 from tests.support import virtual
 from tests.support.client.events import BY_KEY, Seen, send_events, worker
@@ -13,6 +15,7 @@ from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
 PULL = {"group": "g", "start": "first"}
+ORDERLY = PULL | {"orderly": True}
 
 
 def queues_of(inbox):
@@ -95,3 +98,32 @@ async def test_one_failed_renewal_after_an_election_gives_away_no_queue_whose_ca
                     await trio.sleep(5)
                 await wait_until(lambda: seen.count, limit=30, every=0.1)
     seen.check(1)
+
+
+async def test_a_draining_orderly_queue_keeps_its_lock_through_an_election_and_a_failed_renewal(tmp_path):
+    seen, failed = Seen(), []
+    yielding = ORDERLY | {"strategy": lambda _id, queues, members: list(queues) if is_alone else []}
+    taking, is_alone = ORDERLY | {"strategy": lambda _id, queues, _members: list(queues)}, True
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster):
+        await send_events(mq, "a", 2)
+        async with worker(namesrv, partial(seen.handle, seconds=50), yielding) as (_, inbox):
+            await wait_until(lambda: seen.calls, limit=30)
+            is_alone = False
+            async with worker(namesrv, seen.handle, taking):
+                await trio.sleep(0.5)
+                await cluster.nodes[await cluster.leader()].group.transfer_and_wait()
+                await trio.sleep(10)
+                instance = inbox._subscription.client
+                call_group = instance.call_group
+
+                async def flaky(name, topic, code, *arguments, **options):
+                    if code == RequestCode.LOCK_BATCH_MQ and not failed:
+                        failed.append(code)
+                        await trio.sleep(3)
+                        raise Unavailable("an outage of 3 s", maybe_done=False)
+                    return await call_group(name, topic, code, *arguments, **options)
+
+                instance.call_group = flaky
+                await trio.sleep(50)
+    assert failed, "setup"
+    assert (seen.overlaps, seen.calls) == (0, ["a0", "a1"])
