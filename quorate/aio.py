@@ -27,6 +27,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial, wraps
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from quorate._bridge.asyncio_side import (
@@ -254,6 +255,13 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
 
     def has_ended(self, task: Any) -> bool:
         return task is None or bool(task.done())
+
+    def has_succeeded(self, task: Any) -> bool:
+        # `exception()` would keep asyncio from logging an error that nobody has retrieved.
+        return task.done() and not task.cancelled() and getattr(task, "_exception", True) is None
+
+    def function_of(self, task: Any) -> FrameType | None:
+        return getattr(task and task.get_coro(), "cr_frame", None)
 
     def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> Awaitable[R]:
         return self.portal.call(function, *arguments)

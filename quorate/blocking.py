@@ -55,7 +55,14 @@ from quorate._bridge.proxies import (
     TransactionProducerProxy,
 )
 from quorate._bridge.sends import SendQueue
-from quorate._bridge.thread_side import ThreadContextProxy, ThreadPortal, ThreadPrefetchBuffer, is_running, this_thread
+from quorate._bridge.thread_side import (
+    ThreadContextProxy,
+    ThreadPortal,
+    ThreadPrefetchBuffer,
+    function_of,
+    is_running,
+    this_thread,
+)
 from quorate._consume.core import Ticket
 from quorate._consume.handlers import Handlers, OrderBy, timed_out
 from quorate._consume.iteration import BlockingIterator as _Iterator
@@ -229,6 +236,7 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     portal: ThreadPortal[Any]
     prefetch: ThreadPrefetchBuffer[Ticket]
     current_task = staticmethod(this_thread)
+    function_of = staticmethod(function_of)
 
     def __init__(self, subscription: Subscription, portal: ThreadPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, ThreadPrefetchBuffer)

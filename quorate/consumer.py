@@ -280,6 +280,7 @@ class Inbox:
         If the loop raised an exception, or the user called `retry` or `reject` on the message, the message is sent back
         to the broker instead. Any other unacknowledged messages are left to be redelivered.
         """
+        self._adapter.confirm_left(self._adapter.current_task())
         await self._subscription.finish_loops()
 
     async def leave(self, failure: BaseException | None) -> None:

@@ -278,5 +278,19 @@ def is_running(thread: threading.Thread) -> bool:
     return thread in threading.enumerate()  # `is_alive` can raise for a greenlet or a foreign thread
 
 
+_THREAD_RUNNERS = frozenset({"threading", "concurrent", "multiprocessing", "queue", "trio", "outcome", "anyio"})
+
+
+def function_of(task: threading.Thread) -> FrameType | None:
+    """Return the frame of a thread's target, or of its current job if it belongs to a pool."""
+    frame = sys._getframe(1) if task is this_thread() else sys._current_frames().get(task.ident or 0)
+    found = None
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in _THREAD_RUNNERS:
+            found = frame
+        frame = frame.f_back
+    return found
+
+
 def this_thread() -> threading.Thread:
     return threading.current_thread()

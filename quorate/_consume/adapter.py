@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -71,6 +72,14 @@ class Adapter(Generic[M]):
     def has_ended(self, task: Any) -> bool:
         """Return whether a result of `current_task` has ended. Any thread may call this."""
         return task.coro.cr_frame is None
+
+    def has_succeeded(self, task: Any) -> bool:
+        """Return whether a task is known to have returned. Only asyncio records that."""
+        return False
+
+    def function_of(self, task: Any) -> FrameType | None:
+        """Return the frame of the function that a task was started with, while it runs. Any thread may call this."""
+        return getattr(task.coro, "cr_frame", None)
 
     def cancellations(self, task: Any) -> int:
         """Return a count that grows when the task is cancelled in a way that `how_left` does not see."""
@@ -183,15 +192,36 @@ class Adapter(Generic[M]):
         for loop in self.subscription.loops.copy().values():
             if loop.task is task:
                 (loop.end_body if only_bodies else loop.leave)()
+        if task is not None and not only_bodies:
+            self.confirm_left(task)
+
+    def confirm_left(self, task: object) -> None:
+        """Record that a task is done with the messages that its running function has taken out of loops."""
+        for ticket in self._left.get(task, ()):
+            if ticket.left_in is self.function_of(task):
+                ticket.left_in = None
+
+    def keep(self, task: object, ticket: Ticket, how: Left) -> None:
+        """Abandon a message once its task asks for another, or that task's function ends."""
+        if (function := self.function_of(task)) is None:
+            self.abandon(ticket, how)
+        elif not ticket.is_decided:
+            ticket.how_left = how
+            self.subscription.kept[ticket] = task, lambda task: self.function_of(task) is not function
 
     def begin_loop(self, task: object) -> Sequence[Ticket]:
         """Return the messages that the earlier loops of a task or thread have left to be finished."""
         self.subscription.is_unattended = False
-        return self._left.pop(task, ())
+        self.confirm_left(task)
+        tickets = self._left.pop(task, ())
+        for ticket in tickets:
+            if not ticket.is_handled:  # by an earlier job of a thread pool
+                self.abandon(ticket, "unknown")
+        return [each for each in tickets if each.is_handled]
 
     def end_loop(self, task: object, ticket: Ticket, how: Left) -> None:
         if how != "done":
             self.abandon(ticket, how)
         elif not ticket.is_decided:
-            ticket.how_left = "done"
+            ticket.how_left, ticket.left_in = "done", self.function_of(task)
             self._left.setdefault(task, []).append(ticket)

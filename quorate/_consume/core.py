@@ -17,9 +17,12 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
+from dis import opname
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     from quorate.hooks import Handling, Interceptor
     from quorate.remoting.message import MessageExt, MessageQueue
 
@@ -75,6 +78,7 @@ class Ticket:
         "key",
         "key_error",
         "lane",
+        "left_in",
         "level",
         "raw",
         "returned",
@@ -109,10 +113,20 @@ class Ticket:
         """Whether that exception may have been caused by another message."""
         self.how_left: Left | None = None
         """How the loop or the handler ended that has left the message unfinished."""
+        self.left_in: FrameType | None = None
+        """The function of the task that has taken the message out of its loop, and may yet fail at it."""
         self.handling: Interceptor[Handling] | None = None
         self.key: object = None
         """The result of the `order_by` function of `run_handler`."""
         self.key_error: Exception | None = None
+
+    @property
+    def is_handled(self) -> bool:
+        """Whether neither its loop nor its task can have failed. A frame that has ended keeps its last instruction."""
+        frame = self.left_in
+        return self.how_left == "done" and (
+            frame is None or opname[frame.f_code.co_code[frame.f_lasti]] in ("RETURN_VALUE", "RETURN_CONST")
+        )
 
     def claim(self, now: float, grace_s: float = 0.0) -> bool:
         """Return whether the message starts now, at most `grace_s` after a stop. Any thread may call this, once.
@@ -129,7 +143,7 @@ class Ticket:
 
     def close(self) -> bool:
         """Take the message from user code, and return False if that has already happened."""
-        self.is_decided = True
+        self.is_decided, self.left_in = True, None
         if self.handling is not None:
             self.handling.end()
         is_open = self.returned is None and not self.keeps_lane and self in self.source.dispatcher.tickets

@@ -35,7 +35,6 @@ _LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
 _GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
 _YIELD_FROM = "SEND"
 _WITHIN_STEP = frozenset({"EXTENDED_ARG", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "PUSH_NULL", "SEND"})
-_AWAIT_ENDS = frozenset({"JUMP_BACKWARD_NO_INTERRUPT", "END_SEND"})
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
 _PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
 """Functions that return every message that they take, and run no user code."""
@@ -109,18 +108,16 @@ def _is_wrapper(code: CodeType) -> bool:
     return bool(code.co_flags & _GENERATOR) or code.co_name in ("__next__", "__anext__")
 
 
-@lru_cache(maxsize=256)
-def _makes(code: CodeType, head: int, wrapper: CodeType) -> bool:
-    """Return whether a `for` statement has just made the generator `wrapper`, so that no later one can resume it."""
-    steps = [each for each in dis.get_instructions(code) if each.offset < head and each.opname not in _WITHIN_STEP]
-    if steps[-1].opname not in _LOOP_BEGINS or steps[-1].is_jump_target:
-        return False
-    made, stored, last = steps[max(0, len(steps) - 4)], steps[-3], steps[-2]
-    if stored.opname.startswith("STORE") and stored.argval == last.argval and not last.is_jump_target:
-        return made.opname in _AWAIT_ENDS  # as by `async with aclosing(...)`
-    name = wrapper.co_qualname.removesuffix(".__iter__").removesuffix(".__aiter__").rpartition(".")[2]
-    calls = {_span(each)[0] for each in steps if each.opname[:4] == "CALL" and _span(each)[0] >= _span(last)[0]}
-    return any(each.argval in (name, wrapper) and _span(each)[0] in calls for each in steps)
+def _asking_loops(frame: FrameType | None) -> list[tuple[FrameType, int]]:
+    """Return the frame and head of each `for` statement that is asking, up to the first one outside a wrapper."""
+    found = []
+    while frame is not None:
+        if (head := _loop_head(frame.f_code, frame.f_lasti)) is not None:
+            found.append((frame, head))
+            if not _is_wrapper(frame.f_code):
+                break
+        frame = frame.f_back
+    return found
 
 
 def _has_passed_on(head: int, frame: FrameType, event: str, argument: Any) -> bool:
@@ -179,12 +176,11 @@ class Loop(Generic[M]):
         self.adapter = adapter
         self.asked = asked
         """The instruction that has asked last."""
-        self._owner = adapter.current_task()
         self._ticket: Ticket | None = None
         self.message: M | None = None
         self.is_dropped = self.is_traced = self.may_have_failed = False
-        self.task = self._owner
-        """The task or thread that has asked last."""
+        self.task = adapter.current_task()
+        """The task or thread that has asked last. The message belongs to it."""
         self._token: object = None
         self._cancellations = 0
         """The task's count when it got the message."""
@@ -201,7 +197,7 @@ class Loop(Generic[M]):
             elif done is not None:
                 adapter.end_call(done)
         try:
-            for each in adapter.begin_loop(self._owner) if done is None else (done,):
+            for each in adapter.begin_loop(self.task) if done is None else (done,):
                 if not adapter.succeed(each, continues=True):
                     await adapter.send_back(each, each.level or 0)
             if (ticket := adapter.claim_buffered() or await adapter.next(None, adapter.claim)) is None:
@@ -232,28 +228,31 @@ class Loop(Generic[M]):
             self.adapter.post(self.adapter.subscription.loop_ended, token)
 
     def end(self, how: Left, *, is_kept: bool = False) -> None:
-        """`is_kept` means that the task has left by `break` or `return`, and may go on using its message."""
+        """`is_kept` means that the task may go on using its message, unless it has since asked for another."""
+        is_kept = is_kept and self._ticket is not None and self._ticket.is_in_call
         self.end_body()
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
             if self.adapter.cancellations(self.adapter.current_task()) > self._cancellations:
                 # In a task that has outlived a cancellation, the cause may well be a failed `TaskGroup`.
                 how = "unknown" if self._cancellations else "cancelled"
-            if is_kept and how != "done" and self.adapter.subscription.is_ordered and not ticket.is_decided:
-                ticket.how_left = how
-                self.adapter.subscription.kept[ticket] = self.task, self.adapter.has_ended
+            if is_kept and how != "done":
+                self.adapter.keep(self.task, ticket, how)
             else:
-                self.adapter.end_loop(self._owner, ticket, how)
+                self.adapter.end_loop(self.task, ticket, how)
 
 
 class InboxIterator(Generic[M]):
     """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
+
+    _STEP = "FOR_ITER"
 
     def __init__(self, adapter: Adapter[M]) -> None:
         caller = _getframe(2)
         self._adapter, self._created = adapter, (caller.f_code, caller.f_lasti)
         self._loops: dict[object, Loop[M]] = {None: Loop(adapter, self._created)}
         """By the task or thread whose `for` statement asks. Any of them may continue the one under None."""
+        self._task = adapter.current_task()
         self._plain: Loop[M] | None = None
         """The loop, if a `for` statement of one task has the only reference to this. Its steps need no checks."""
         self._begun = self._created
@@ -261,8 +260,13 @@ class InboxIterator(Generic[M]):
 
     def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
         """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
-        task, asked = self._adapter.current_task(), (caller.f_code, caller.f_lasti)
-        loop = self._loops.get(task) or self._join(task, *asked)
+        asked, statements = (caller.f_code, caller.f_lasti), _asking_loops(caller)
+        if (task := self._adapter.current_task()) is not self._task:
+            function = self._adapter.function_of(task)
+            # A task that runs nothing but one step, as for `wait_for` or `to_thread`, acts for the one before it.
+            is_user = any(each and not _is_wrapper(each.f_code) for each in (function, *dict(statements)))
+            task = self._task = task if is_user else self._task
+        loop = self._loops.get(task) or self._join(task, statements)
         if len(self._loops) > 1:
             self._end_orphans()
         before, loop.asked, loop.task = loop.asked, asked, task
@@ -276,29 +280,22 @@ class InboxIterator(Generic[M]):
                 self._plain = loop
         if loop.is_traced:
             self._watch(loop, caller, caller.f_lasti)
-        if _is_wrapper(asked[0]) or _instruction(*asked) not in _LOOP_STEPS:
-            self._watch_outer_loops(loop, caller)
-        return loop.step()
-
-    def _watch_outer_loops(self, loop: Loop[M], wrapper: FrameType) -> None:
-        """Watch each `for` statement that asks through wrappers, unless its failure would drop them all."""
-        is_stored = loop.is_traced or _instruction(*loop.asked) not in (*_LOOP_STEPS, _YIELD_FROM)
-        while (frame := wrapper.f_back) is not None:
-            head = _loop_head(frame.f_code, frame.f_lasti)
-            is_stored = is_stored or head is None or not _makes(frame.f_code, head, wrapper.f_code)
-            if is_stored and head is not None:
+        for frame, head in statements:
+            if frame is not caller:
                 self._watch(loop, frame, head, partial(_has_passed_on, head))
-            if head is not None and not _is_wrapper(frame.f_code):
-                return
-            wrapper = frame
+        return loop.step()
 
     def _watch(self, loop: Loop[M], frame: FrameType, head: int, is_over: Callable[..., bool] | None = None) -> None:
         tracer.watch(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt, is_over)
 
-    def _join(self, task: object, code: CodeType, asked_at: int) -> Loop[M]:
+    def _join(self, task: object, statements: list[tuple[FrameType, int]]) -> Loop[M]:
         """Keep other tasks from finishing the message of a `for` statement, unless they can resume that statement."""
-        is_own = not code.co_flags & _GENERATOR and _instruction(code, asked_at) in _LOOP_STEPS
-        loop = (self._loops.pop if is_own else self._loops.get)(None, None) or Loop(self._adapter, self._created)
+        is_own = any(not _is_wrapper(f.f_code) and _instruction(f.f_code, at) == self._STEP for f, at in statements)
+        # A task that has returned from a watched loop passes it on, as one of `wait_for` must.
+        watched = (key for key, each in self._loops.copy().items() if key and _is_wrapper(each.asked[0]))
+        free = next(filter(self._adapter.has_succeeded, watched), None) if None not in self._loops else None
+        loop = self._loops.pop(free, None) if is_own or free else self._loops.get(None)
+        loop = loop or Loop(self._adapter, self._created)
         return self._loops.setdefault(task if is_own else None, loop)
 
     def _end_orphans(self) -> None:
@@ -321,13 +318,14 @@ class InboxIterator(Generic[M]):
         for loop in self._loops.values():
             loop.is_dropped = True
             if len(self._loops) > 1:
-                loop.end("unknown")
+                loop.end("unknown", is_kept=not loop.may_have_failed)
             elif loop.message is not None:
                 how, caller = how_left(), _getframe().f_back
                 is_kept = caller is not None and _instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT
                 how = how if how == "cancelled" or caller is None else self._judge(loop, caller, how)
                 how = "unknown" if how == "done" and loop.may_have_failed else how
-                loop.end(how, is_kept=is_kept and how != "unknown")
+                is_unseen = how == "unknown" or bool(loop.asked[0].co_flags & _GENERATOR)  # trio cancels a dropped one
+                loop.end(how, is_kept=not loop.may_have_failed if is_unseen else is_kept)
             loop.leave()
 
     def _judge(self, loop: Loop[M], caller: FrameType, how: Left) -> Left:
@@ -348,6 +346,8 @@ class InboxIterator(Generic[M]):
 
 
 class AsyncIterator(InboxIterator[M]):
+    _STEP = "GET_ANEXT"
+
     def __aiter__(self) -> Self:
         return self._resumed("failed" if is_loop() else "unknown")
 

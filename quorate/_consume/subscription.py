@@ -78,7 +78,7 @@ class Subscription:
         self._errors: list[Exception] = []
         self._has_failed = trio.Event()
         self.kept: dict[Ticket, tuple[object, Callable[[Any], bool]]] = {}
-        """The messages that a cancelled task has taken out of an ordered loop, with that task and a test of its end."""
+        """The messages to redeliver that a task may be using after an ordered loop, with it and a test of its end."""
         self.failed = 0
 
     # --------------------------------------------------------------------------------------------------------- delivery
@@ -175,7 +175,8 @@ class Subscription:
         while True:
             await self._clock.sleep(STUCK_S / 6)
             self._sweep_loops()
-            if not self.is_stopped and all(each.how_left != "unknown" for each in self.abandoned):  # it may be in use
+            may_be_in_use = any(each.how_left == "unknown" for each in self.abandoned)
+            if not self.is_stopped and (not may_be_in_use or (self.is_ordered and self._receivers)):
                 self.settle_abandoned()
             now, oldest = self._now(), {ticket.lane: ticket for ticket in reversed(self._running())}
             named.intersection_update(oldest.values())
@@ -354,6 +355,8 @@ class Subscription:
         self.abandon_kept()
         for loop in self.loops.copy().values():
             if loop.adapter.has_ended(loop.task):
+                if loop.may_have_failed:
+                    loop.end("unknown")
                 loop.leave()
         return bool(self.loops)
 
@@ -419,7 +422,7 @@ class Subscription:
             if ticket.level is not None or ticket.how_left == "failed":
                 self.return_soon(ticket)
                 await self.wait_returned(ticket)
-            elif ticket.how_left == "done":
+            elif ticket.is_handled:
                 self.acknowledge(ticket)
 
     async def leave(self, failure: BaseException | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import islice
 
@@ -12,7 +13,7 @@ import pytest
 import quorate
 from quorate import aio, blocking
 from tests.support.client.fake_cluster import fake_cluster
-from tests.support.client.messages import fill
+from tests.support.client.messages import fill, offsets
 from tests.support.client.programs import run_in_asyncio, run_in_thread
 from tests.support.env import test_env as make_env
 
@@ -179,3 +180,56 @@ async def test_a_step_that_ctrl_c_interrupts_does_not_skip_its_message():
     async with fake_cluster(make_env()) as cluster:
         fill(cluster, 3, queues=1)
         await run_in_thread(program)
+
+
+@pytest.mark.parametrize("wrap", [aiter, relay_async, lambda inbox: Wrapper(aiter(inbox))])
+async def test_steps_in_tasks_of_their_own_continue_a_loop(wrap):
+    async def take(messages):
+        async for message in messages:
+            return message
+
+    async def program():
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", **OPTIONS) as inbox:
+            messages = wrap(inbox)
+            seen = [await asyncio.create_task(take(messages)) for _ in range(0 if wrap is aiter else 2)]
+            seen.append(await take(inbox if wrap is aiter else messages))
+            seen += [await asyncio.wait_for(anext(messages), 10) for _ in range(2)]
+            assert [each.queue_offset for each in seen] == list(range(len(seen)))
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 5, queues=1)
+        await run_in_asyncio(program)
+
+
+async def test_steps_in_threads_of_their_own_continue_a_loop():
+    def program():
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", **OPTIONS) as inbox:
+            next(iter(inbox))
+            messages = iter(inbox)
+            for offset in 1, 2:
+                assert asyncio.run(asyncio.to_thread(next, messages)).queue_offset == offset
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_thread(program)
+
+
+@pytest.mark.parametrize(("handle", "offset"), [(id, 2), (float.fromhex, 0)], ids=["returns", "raises"])
+async def test_a_job_of_a_thread_pool_acknowledges_its_message_only_if_it_returns(handle, offset):
+    def job(inbox):
+        message = next(iter(inbox))
+        handle(message)
+
+    def program():
+        with (
+            ThreadPoolExecutor(1) as pool,
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", **OPTIONS) as inbox,
+        ):
+            for _ in range(2):
+                pool.submit(job, inbox).exception()
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_thread(program)
+        assert offsets(cluster) == {0: offset}

@@ -52,6 +52,9 @@ class Numbers:
     def end_loop(self, _task, _ticket, how):
         self.said.append(how)
 
+    def has_succeeded(self, _task):
+        return False
+
 
 @asynccontextmanager
 async def block() -> Any:
@@ -198,7 +201,7 @@ PROGRAMS = {
             "enumerate(generator(generator(inbox)))",
         )
     },
-    "for m in generator(inbox):\n  assert gettrace() is None\n  break": "failed",
+    "for m in generator(inbox): break": "failed",
     **{
         "async with aclosing(relay(inbox)) as it:\n" + indent(program, "  "): expected
         for program, expected in {
@@ -206,11 +209,11 @@ PROGRAMS = {
             "async def f():\n  async for m in it: await fail()\n"
             "for _ in 1,2:\n  with suppress(ValueError): await f()": "failed failed",
             "for _ in 1,2:\n  async for m in it:\n    await sleep(0)\n    break": "next failed",
-            "async for m in it:\n  assert gettrace() is None\n  break": "failed",
+            "async for m in it: break": "failed",
         }.items()
     },
     "it = islice(inbox, 1)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(m)": "failed",
-    "for m in enumerate(generator(inbox)):\n  assert gettrace() is None\n  break": "failed",
+    "for m in enumerate(generator(inbox)): break": "failed",
     "it = generator(inbox)\nfor _ in 1,2:\n  for m in (m for m in it): break": "next failed",
     "it = generator(inbox)\nfor _ in 1,2:\n  for m in islice(it, 1): pass": "next failed",
     (
