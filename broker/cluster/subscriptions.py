@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE, upgrade_problem
+from broker.peer_versions import GAINED_TOPICS_SINCE, RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE, upgrade_problem
 from broker.service import Done, ErrorCode, Failure, ignore_result
 from broker.state.claims import ANY_TOPIC
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
 from dledger.wake_up import WakeUp
-from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, decode_body
+from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, TopicConfig, decode_body
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import RemotingError, ResponseError
@@ -89,6 +89,7 @@ class SubscriptionExchange:
         self.missing: set[str] = set()
         """The known Raft groups that the name servers lacked at the last poll."""
         self._wake_up = WakeUp()
+        state.proposer.after_topic = self._gaining
         state.offsets.on_moving.append(self._offset_moving)
         state.on_groups_changed.append(self._groups_changed)
         state.on_topics_changed.append(self._topics_changed)
@@ -146,18 +147,22 @@ class SubscriptionExchange:
     def _topics_changed(self, names: list[str]) -> None:
         if deleted := {name for name in names if self._state.topics.get(name) is None}:
             self._new -= deleted
-            self._state.holds.gained -= deleted
             self._versions = {}  # others may still hold them
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
-            self._state.holds.gained.update(filter(self._is_empty, self._new.intersection(names)))
             self._serial += 1  # their hold may have changed
             self._serials |= {group: self._serial for name in names for group in self._state.holds.subscribers(name)}
             self._poll_all()
 
-    def _is_empty(self, topic: str) -> bool:
-        queues = self._state.queues
-        return not any(queues.max_offset(topic, each) for each in queues.queues_of(topic))
+    def _gaining(self, config: TopicConfig) -> list[tuple[Any, ...]]:
+        """Return the operations that tell later leaders of an empty topic, if it may have subscribers elsewhere."""
+        state, queues = self._state, self._state.queues
+        may_have_others = state.holds.has_other_raft_groups or state.holds.are_others_listed is None
+        if not (state.config.namesrv and may_have_others) or state.raft.older_members(GAINED_TOPICS_SINCE):
+            return []
+        topic = config.topic_name
+        is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
+        return [("topic_gained", topic)] if self._is_subscribable(topic) and not is_used else []
 
     def _poll_all(self) -> None:
         self._versions = {}
@@ -174,18 +179,16 @@ class SubscriptionExchange:
             state.tables.claims.renewed.clear()
             if not state.is_ready_leader:
                 self._new.clear()
-                state.holds.gained.clear()
             elif not state.raft.older_members(WORK_QUEUES_SINCE):
                 if not await self._poll(registration):
                     self._wake_up.notify()
                 await clock.sleep(min(POLL_S, max(PAUSE_S, PAUSE_PER_POLL * (clock.monotonic() - begun_s))))
 
     async def _poll(self, registration: Registration) -> bool:
-        """Learn the subscriptions of all other Raft groups. Return False if a held topic is still waiting for some."""
+        """Learn the subscriptions of all other Raft groups. Return False if a topic is still waiting for some."""
         state, versions, term = self._state, self._versions, self._state.term
-        unknown = {
-            name: state.topics.get(name) for name in sorted(state.holds.topics.keys() - state.tables.known.topics)
-        }
+        waiting = (state.holds.topics.keys() - state.tables.known.topics) | state.tables.gained.topics
+        unknown = {name: state.topics.get(name) for name in sorted(waiting)}
         new = self._new.copy()
         claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
         unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
@@ -212,7 +215,6 @@ class SubscriptionExchange:
         if is_complete:
             state.holds.polled = ends
             self._new -= new
-            state.holds.gained -= new
         await self._end_claims(unheld if is_complete else set(), term)
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
@@ -291,7 +293,7 @@ class SubscriptionExchange:
             await trio.lowlevel.checkpoint()
             if state.topics.get(topic) is None or (state.groups.get(group) and state.offsets.has_offsets(group, topic)):
                 continue
-            if topic in self._new or self._has_start(topic):
+            if topic in self._new or topic in state.tables.gained.topics or self._has_start(topic):
                 if state.groups.get_pending(group) is None:
                     create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
                     if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):

@@ -320,7 +320,7 @@ class OffsetService:
             return True
         holds, end = self._state.holds, self._queues.max_offset(topic, queue_id)
         # Such an offset, as from before a restore, would finish held messages that are yet to be sent.
-        if offset > end and holds.is_held_for(group, topic):
+        if offset > end and (holds.may_hold(topic) or holds.is_held_for(group, topic)):
             message = f"queue {queue_id} of the held topic {topic} ends at {end}: commit at most that, not {offset}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
         if self.tasks.is_beginning(topic):
@@ -366,7 +366,7 @@ class OffsetService:
         `is_first` replaces no other. `lock` has the client id and the fence of a consumer that locks the queue.
         """
         state, key = self._state, (group, topic, queue_id)
-        if is_first and state.holds.has_other_raft_groups and topic in state.holds.gained:
+        if is_first and state.holds.has_other_raft_groups and topic in state.tables.gained.topics:
             self._subscribers.subscribe(group, topic)  # the group may only seem new, and must then skip nothing
         outcome: bool | Failure
         if state.groups.get_pending(group) is None:
@@ -685,6 +685,9 @@ class OffsetService:
         self._log_moves(rows, logged)
 
     def _log_moves(self, rows: list[OffsetRow], done: Done, *, is_clone: bool = False) -> None:
+        if any(map(self.tasks.is_beginning, {row[1] for row in rows})):
+            done(BUSY)
+            return
         skips = [op for row in rows for op in self.tasks.skipping(tuple(row[:3]), row[3], is_clone=is_clone)]
         is_told = not is_clone and not self._state.raft.older_members(UNSEEN_RESETS_SINCE)
         unseen = [("resets_unseen", [row[:3] for row in rows])] if is_told else []

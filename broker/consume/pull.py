@@ -35,7 +35,6 @@ from broker.consume.subscriptions import (
     waiting_slots,
 )
 from broker.loop import NodeLoop
-from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import BUSY, LOG_UNAVAILABLE, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.shares import Shares, user_of
@@ -585,14 +584,12 @@ class PullService:
                 self._attempt(pull, waited=parked_at is not None)
 
     def _has_unlogged_filter(self, pull: _Pull) -> bool:
-        """Return whether a pull would skip tasks uncounted, because it began before its topic became a work queue."""
+        """Return whether a pull would skip tasks uncounted, because it has outlasted a conversion or its filter."""
         request = pull.request
-        return (
-            self._takes_tasks(pull.caller, request)
-            and bool(pull.sql92 or as_filters(None, request.expression))
-            and not self._state.tables.task_readers.has_had_filter(request.group, request.topic)
-            and not self._raft.older_members(TASK_READERS_SINCE)
-        )
+        if not self._takes_tasks(pull.caller, request):
+            return False
+        used = as_filters(request.expression_type, request.expression)
+        return bool(used) and self._groups.subscribers.is_new_filter(request.group, request.topic, used)
 
     # ------------------------------------------------------------------------------------------------------ reading
 

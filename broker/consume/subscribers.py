@@ -39,7 +39,7 @@ def log_starts(
     """Log a group's first offsets in a topic's first `count` queues. `starts_of` chooses those of some queues."""
     term, offsets, had_group = state.term, state.offsets, state.groups.get_pending(group) is not None
     starts: dict[int, int] = {}
-    deleted_at = state.tables.fences.get_pending(topic)
+    deleted_at, was_held = state.tables.fences.get_pending(topic), state.holds.may_hold(topic)
     for part, pause in (parts := in_parts(range(count))):
         yield from pause
         starts |= starts_of(part)
@@ -50,6 +50,8 @@ def log_starts(
         is_gone |= state.tables.fences.get_pending(topic) != deleted_at
         if len(parts) > 1 and (is_gone or not state.is_ready_leader or state.term != term):
             return OUTCOME_UNKNOWN
+        if state.holds.may_hold(topic) and not was_held:
+            starts |= starts_of(part)
         for key in ((group, topic, queue_id) for queue_id in part):
             if offsets.is_unset(*key) and state.tables.pop.next_offset(key) is None:
                 offsets.update(*key, starts[key[2]])
@@ -194,7 +196,7 @@ class Subscribers:
         if config is not None and state.groups.get_pending(group) is not None and not any(failures):
             is_change = key in self._noting or state.tables.task_readers.has_had_filter(*key)
             count = max([config.read_queue_nums - 1, *state.queues.queues_of(topic)]) + 1 if is_change else 0
-            ends = [state.queues.max_offset(topic, queue_id) for queue_id in range(count)]
+            ends = [state.holds.pending_end(topic, queue_id) for queue_id in range(count)]
             self._noting[key] = filters, is_change
             self._clients.changes += 1  # a cached pull would continue with a former filter unnoticed
             state.proposer.propose_op(("task_filter", *key, filters, bool(self.reported(*key)), *ends), logged)
@@ -246,6 +248,6 @@ class Subscribers:
     def _starts(self, group: str, topic: str, queue_ids: Iterable[int], *, is_declared: bool = False) -> dict[int, int]:
         state = self._state
         new = [queue_id for queue_id in queue_ids if state.offsets.is_unset(group, topic, queue_id)]
-        at_end = is_declared and topic not in state.holds
+        at_end = is_declared and not state.holds.may_hold(topic)
         wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
         return state.holds.reserve(group, topic, wanted, is_declared=is_declared)

@@ -15,15 +15,17 @@ from broker.consume.subscriptions import AnyFilter
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import retry_topics_of
-from broker.state.topics import retry_topic
+from broker.state.topics import has_hold, retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import properties_start
+from dledger.wake_up import WakeUp
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
     from broker.state.holds import Steps
     from broker.state.machine import BrokerState
     from broker.state.task_readers import Credit
+    from quorate.remoting.bodies import TopicConfig
 
 INTERVAL_S: Final = 10.0
 SUCCESSOR_WAIT_MS: Final = 600_000
@@ -54,6 +56,8 @@ class TaskAudit:
         self._state = state
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
+        self._wake_up = WakeUp()
+        state.on_leading.append(self._wake_up.notify)  # the former leader may not have logged its corrections
         state.on_topics_changed.append(self._topics_changed)
         state.tables.claims.on_changed.append(self._correct_retries)
         state.offsets.on_moving.append(self._offset_moving)
@@ -68,15 +72,25 @@ class TaskAudit:
     def _topics_changed(self, names: list[str]) -> None:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
         for topic in filter(self._state.holds.__contains__, names if self._state.is_ready_leader else ()):
-            list(self._correct_offsets(topic))
-            for key in self._state.offsets.uncommitted_in(topic):
-                self._correct(*key, self._state.offsets.uncommitted(*key) or 0)
+            self._correct_topic(topic)
+
+    def prepare_hold(self, config: TopicConfig) -> None:
+        """Log the corrections ahead of a configuration that adds a hold, so that every later leader has them."""
+        if has_hold(config.attributes) and config.topic_name not in self._state.holds:
+            self._correct_topic(config.topic_name)
+            self._state.proposer.log_offsets()
+
+    def _correct_topic(self, topic: str) -> None:
+        list(self._correct_offsets(topic))
+        for key in self._state.offsets.uncommitted_in(topic):
+            self._correct(*key, self._state.offsets.uncommitted(*key) or 0)
 
     async def run(self) -> None:
         """Examine the held topics periodically, until cancelled."""
         clock = self._state.env.clock
         while True:
-            await clock.sleep_until(next_tick(clock, INTERVAL_S))
+            with clock.move_on_at(next_tick(clock, INTERVAL_S)):
+                await self._wake_up.wait()
             await self.examine_all()
 
     async def examine_all(self) -> None:

@@ -66,13 +66,19 @@ class TaskReads:
         offsets = self._state.offsets
         return max(offsets.uncommitted(*key) or offsets.query(*key) or 0, self._state.queues.min_offset(*key[1:]))
 
+    def note_filter(self, group: str, topic: str, filters: Filters) -> None:
+        """Log a group's filters if they are new, behind the pops that have skipped by the former ones."""
+        if self._subscribers.is_new_filter(group, topic, filters):
+            self._flush_pops()
+            self._subscribers.note_filter(group, topic, filters)
+
     def note_pop(self, group: str, topic: str) -> None:
         _put(self._popped, (group, topic), None, QUEUES_MAX)
 
     def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> int | None:
         """Record a pull. Return the offset to which it must go back, if it may be ahead because of a former filter."""
         self._popped.pop(key[:2], None)
-        self._subscribers.note_filter(*key[:2], filters)
+        self.note_filter(*key[:2], filters)
         _put(self._filters, used := hash(str(filters)), filters, FILTERS_MAX)
         _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
         read = reads.get(caller.peer_text)
@@ -118,7 +124,16 @@ class TaskReads:
                 ]
             elif used and used[0] != self._subscribers.filter_of(group, topic):
                 ops.append(("task_filter", group, topic, used[0], True))
+            elif not used and (ends := self._backlog_ends(group, topic)):
+                # Anyone may have read ahead, also on another node. So commits need evidence, as after a change.
+                ops.append(("task_filter", group, topic, self._subscribers.filter_of(group, topic), False, *ends))
         return ops
+
+    def _backlog_ends(self, group: str, topic: str) -> list[int]:
+        """Return the last offset that a group has yet to pass, or -1, in each queue up to the last that has one."""
+        queues = self._state.queues.pending.get(topic.encode(), {}).items()
+        ends = {at: each.next_offset for at, each in queues if self._reached((group, topic, at)) < each.next_offset}
+        return [ends.get(at, 0) - 1 for at in range(max(ends, default=-1) + 1)]
 
     def skipping(self, key: QueueKey, offset: int, *, is_clone: bool = False) -> list[tuple[Any, ...]]:
         """Return the operations that record a move to `offset` over tasks which the group has not received.
@@ -148,7 +163,7 @@ class TaskReads:
         reads, present = self._reads.get(key, {}), hash(str(self._subscribers.filter_of(group, topic)))
         served = {peer: each.filter_hash for peer, each in reads.items() if each.start <= start and offset <= each.end}
         own = served.get(caller.peer_text)
-        if not is_changing and own in (None, present):  # a waiting pull may have outlasted the change
+        if not is_changing and own in (None, present):  # an unfiltered pull may have outlasted the change
             return None
         if is_changing and self._subscribers.is_deployed(group, topic):
             reported = connected.reported_by(caller, topic) if connected else None

@@ -69,7 +69,7 @@ class WindowService:
     def _start(self, caller: Caller, key: QueueKey, start: int) -> int:
         low, high = self._state.queues.offsets_of(*key[1:])
         offset = self._state.offsets.query(*key)
-        if offset is None and key[1] in self._state.holds:
+        if offset is None and self._state.holds.may_hold(key[1]):
             offset = self._state.holds.reserve_start(*key)
         elif offset is None:
             offset = low if self._offsets.recreated.is_lost(*key, caller) else start
@@ -120,7 +120,7 @@ class WindowService:
         problem = validate_size("the writer", len(writer), OWNER_TOKEN_CHARS) or validate_queue(state, topic, queue_id)
         if problem is not None or not writer:
             return Failure(ErrorCode.INVALID_ARGUMENT, problem or "the writer must not be empty")
-        return _CHANGING if state.offsets.has_unlogged(*key) else None
+        return _CHANGING if state.offsets.has_unlogged(*key) or self._offsets.tasks.is_beginning(topic) else None
 
     def _log(self, caller: Caller, key: QueueKey, writer: str, serial: int, window: Window, done: Done) -> None:
         user = user_of(caller.principal)

@@ -87,7 +87,10 @@ class PopBatcher:
             found = self._table.next_offset(where)
         if found is None:
             found = self._state.offsets.unlogged(group, topic, queue_id)
-        return self._state.offsets.query(group, topic, queue_id) if found is None else found
+        if found is not None:
+            return found
+        stored, proposed = self._state.offsets.query(*where), self._state.offsets.uncommitted(*where)
+        return stored if stored is None or proposed is None else min(stored, proposed)  # or a pop would undo a rewind
 
     def has_unproposed(self, queue: QueueKey) -> bool:
         """Return whether `next_offset` lies behind the messages of a pop that is not in the log yet."""

@@ -139,7 +139,7 @@ class Selector:
 
         With `from_end` it starts at each queue's last message, except in a retry topic, a held topic or a new queue.
         """
-        from_end = from_end and topic not in self._state.holds
+        from_end = from_end and not self._state.holds.may_hold(topic)
         starts = {}
         for queue_id in () if self._state.topics.is_being_deleted(topic) else queue_ids:
             queue = group, topic, queue_id
@@ -300,7 +300,7 @@ class Selector:
         self._add_matches(selection, scan)
         self.terms += scan.terms if selection.next_offset > offset else 0
 
-    async def search_cold(self, needed: DiskNeeded, has_new_filter: Callable[[], bool]) -> Selection | None:
+    async def search_cold(self, needed: DiskNeeded, is_outdated: Callable[[], bool]) -> Selection | None:
         """Finish a selection that raised DiskNeeded, by reading the messages from disk.
 
         Return the selected messages, or None if the pop must start over. Raises LogUnreadable.
@@ -320,7 +320,7 @@ class Selector:
         if needed.source.gone:  # a new topic of that name has other messages at these offsets
             return None
         is_reset = queue[:2] in self._resets.in_progress or self._resets.get(*queue) is not None
-        if is_reset or has_new_filter() or self._batcher.next_offset(*queue) != needed.begun_at:
+        if is_reset or is_outdated() or self._batcher.next_offset(*queue) != needed.begun_at:
             return None  # the offset also changes if an earlier pop is rejected
         self._add_matches(selection, scan)
         return self.found(selection)

@@ -338,9 +338,9 @@ class PopService:
         try:
             selections = self._select(pop, min(pop.request.messages_max, capacity, allowed))
         except DiskNeeded as needed:
-            filters = self._groups.subscribers.filter_of(group, pop.request.topic)
+            rules = self._rules_of(pop.request)
             if self._jobs.start(
-                partial(self._search_cold, pop, needed, filters), pop.done, pop.caller.peer_text, user=pop.user
+                partial(self._search_cold, pop, needed, rules), pop.done, pop.caller.peer_text, user=pop.user
             ):
                 self._batcher.busy_queues.add(needed.queue)  # other pops may run before the job starts
             else:
@@ -371,9 +371,7 @@ class PopService:
         filters = [] if () in recent else sorted(map(list, recent))
         if filters != own or pop.wanted.own:
             pop.wanted = MessageFilter(sql92=AnyFilter(filters), own=AnyFilter(own))
-        if subscribers.is_new_filter(*key, filters):
-            self._batcher.flush()  # these pops have skipped by the former filters
-            subscribers.note_filter(*key, filters)
+        self._tasks.note_filter(*key, filters)
         return not subscribers.is_new_filter(*key, filters)
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
@@ -466,10 +464,14 @@ class PopService:
             for lease in self._state.tables.pop_leases.of_owner(owner.token)
         )
 
-    async def _search_cold(self, pop: _Pop, needed: DiskNeeded, filters: Filters) -> None:
-        present = partial(self._groups.subscribers.filter_of, pop.request.group, pop.request.topic)
+    def _rules_of(self, request: PopRequest) -> tuple[TopicConfig | None, Filters]:
+        """Return what decides which messages a pop may skip. If that changes, a search starts over."""
+        filters = self._groups.subscribers.filter_of(request.group, request.topic)
+        return self._state.topics.get_pending(request.topic), filters
+
+    async def _search_cold(self, pop: _Pop, needed: DiskNeeded, rules: tuple[TopicConfig | None, Filters]) -> None:
         try:
-            selection = await self._selector.search_cold(needed, lambda: present() != filters)
+            selection = await self._selector.search_cold(needed, lambda: self._rules_of(pop.request) != rules)
         finally:
             self._waits.wake(*needed.queue)  # other pops have skipped this queue meanwhile
         if selection is not None and pop.request.is_ordered:

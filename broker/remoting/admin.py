@@ -255,6 +255,7 @@ class AdminProcessor:
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:
+                self._broker.task_audit.prepare_hold(config)
                 ops += remaining_holds(self._state, config.topic_name, config)
                 ops += [("topic_put", config), *self._broker.offsets.tasks.beginning(config)]
             ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)

@@ -77,13 +77,13 @@ class PopProcessor:
         revive_queue = ORDERED if pop.is_ordered else self._unordered_pops % REVIVE_QUEUES
         self._unordered_pops += not pop.is_ordered
         respond = partial(self._respond, _envelope(request), conn, pop, revive_queue)
-        if topic in self._state.holds and "takesRetries" not in ext:
+        if "takesRetries" not in ext:
             respond = partial(self._without_dropped, conn, pop, respond)
         self._service.receive(conn, pop, respond)
 
     def _without_dropped(self, conn: Client, pop: PopRequest, done: Callback[Popped], result: Popped | Failure) -> None:
         """Make dead letters of the held retries that a stock client would acknowledge unread, because of their tags."""
-        if isinstance(result, Popped):
+        if isinstance(result, Popped) and pop.topic in self._state.holds:
             tags = AnyFilter(as_filters(None, pop.expression) if is_tag_type(pop.expression_type) else [])
             is_shared = self._state.holds.is_work_queue(pop.topic)
             others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))

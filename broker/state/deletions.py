@@ -9,7 +9,7 @@ from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SI
 from broker.service import Done, failure_of
 from broker.state.floors import floor_operation
 from broker.state.pop_batches import lower_to_first
-from broker.state.retry_topics import is_shared
+from broker.state.retry_topics import holds_pull_retries, is_shared, pop_readers_of
 from broker.state.topics import dlq_topic, has_hold, owner_of, retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
@@ -58,11 +58,22 @@ def why_kept(state: BrokerState, topic: str, *, has_returned: bool = False) -> s
     for queue in _work_queues_left(state, group):
         if topic in _kept_topics(group, [queue]):
             return f"{topic} returns a deleted group's tasks to the work queue {queue}: it stays while that exists"
+    if _has_pop_retries(state, topic):
+        return f"{topic} holds unfinished POP retries of an earlier release: purge it first"
     is_held = topic in state.holds or topic in state.holds.claimed(group) or state.holds.owner_of_letters(topic)
     may_have_more = _may_have_retries(state, group, topic) and not state.tables.purges.get_pending(topic)
     if (is_held or topic in state.holds.pending_needs().topics) and (may_have_more or _has_messages(state, topic)):
         return f"{topic} holds a deleted group's unfinished messages: purge it first"
     return None
+
+
+def _has_pop_retries(state: BrokerState, topic: str) -> bool:
+    """Return whether one group's retry topic is also the V1 retry topic of another, which has yet to finish it."""
+    low, high = state.queues.offsets_of(topic, 0)
+    return low < high and any(
+        (state.offsets.query(group, topic, 0) or 0) < high or any(state.tables.pop.of_topic(group, topic))
+        for group in pop_readers_of(state.tables, topic)
+    )
 
 
 def _may_have_retries(state: BrokerState, group: str, topic: str) -> bool:
@@ -94,6 +105,12 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
         is_held = topic in state.holds.claimed(name) or topic in state.holds
         if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):
             ops.insert(0, ("topic_purge", topic, 0))  # only a later purge gives the retries up
+    if (shared := retry_topic(name)) not in kept and _has_pop_retries(state, shared):
+        kept.add(shared)
+        if holds_pull_retries(state.tables, shared) and (clean or not state.offsets.topics_of(name)):
+            # An offset marks the topic as shared, so that the other group does not pop this one's retries.
+            ends = {each: state.holds.pending_end(shared, each) for each in state.queues.queues_of(shared)}
+            ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)], done)
 

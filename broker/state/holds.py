@@ -97,8 +97,6 @@ class Holds:
         """The (group, topic) of each reset that is not committed yet."""
         self.polled: dict[str, dict[int, int]] = {}
         """The ends of the work queues when the last complete poll of the other Raft groups began."""
-        self.gained: set[str] = set()
-        """The topics that have been empty since the last complete poll, and may have subscribers elsewhere."""
         self.are_others_listed: bool | None = None
         """Whether the name servers listed other Raft groups at the last poll, or one has polled this one since."""
         self.popping: dict[int, list[Hold]] = {}

@@ -19,8 +19,33 @@ class KnownSubscribers:
         self.topics -= {name for name in names if not has_hold(self._configs.attributes_of(name))}
 
     def operations(self) -> dict[str, Operation]:
-        """["subscribers_known", topics] adds topics."""
-        return {"subscribers_known": Operation(apply=lambda _term, topics: self.topics.update(topics))}
+        """["subscribers_known", topics] adds those that are held."""
+        return {
+            "subscribers_known": Operation(
+                apply=lambda _term, topics: self.topics.update(topics), applied=self._forget_unheld
+            )
+        }
+
+    def snapshot(self) -> list[str]:
+        return sorted(self.topics)
+
+    def restore(self, snapshot: list[str] | None) -> None:
+        self.topics = set(snapshot or ())
+
+
+class GainedTopics:
+    """Holds the existing topics that have been empty since the last complete poll, and may be read elsewhere."""
+
+    def __init__(self) -> None:
+        self.topics: set[str] = set()
+
+    def operations(self) -> dict[str, Operation]:
+        """["topic_gained", name] follows a "topic_put", and adds its topic."""
+        return {
+            "topic_gained": Operation(apply=lambda _term, name: self.topics.add(name)),
+            "subscribers_known": Operation(apply=lambda _term, topics: self.topics.difference_update(topics)),
+            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.topics.discard(name)),
+        }
 
     def snapshot(self) -> list[str]:
         return sorted(self.topics)

@@ -56,6 +56,8 @@ class Proposer:
         self._when_registered = when_registered
         self.after_offsets: Callable[[list[OffsetRow]], list[tuple[Any, ...]]] = lambda _rows: []
         """Returns the operations that follow offsets which the broker may have chosen, in the same entry."""
+        self.after_topic: Callable[[TopicConfig], list[tuple[Any, ...]]] = lambda _config: []
+        """Returns the operations that follow a topic's configuration, in the same entry."""
         self._topic_waiters: dict[str, list[Done]] = {}
 
     def open_staged(self, physical_offset: int, store_ms: int = 0) -> Staged:
@@ -139,6 +141,7 @@ class Proposer:
     def _log_ops(self, ops: Sequence[tuple[Any, ...]], done: Done) -> None:
         if not self._raft.is_ready_leader:
             raise NotLeader(self._raft.leader_id)
+        ops = [*ops, *(each for op in ops if op[0] == "topic_put" for each in self.after_topic(op[1]))]
         plain = [self._tables.to_log(op) for op in with_retry_queues(ops, self._topics)]
         tail = cbor2.dumps(plain)
         # The log may reject the open batch when this seals it. Nothing of the new entry is staged yet.

@@ -24,7 +24,7 @@ from broker.state.departures import Departures
 from broker.state.fences import TopicFences
 from broker.state.floors import KeepNeeded, Pins, TopicFloors
 from broker.state.groups import GroupTable
-from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers
+from broker.state.known_subscribers import GainedTopics, KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.origins import origin_of
@@ -124,6 +124,7 @@ class ReplicatedTables:
             "task_readers", TaskReaders(self.groups, self.offsets, self.pop_order, self.windows)
         )
         self.raft_groups = self.add("raft_groups", KnownRaftGroups())
+        self.gained = self.add("gained_topics", GainedTopics())
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)

@@ -59,7 +59,7 @@ class TaskReaders:
 
     def is_filtered(self, topic: str) -> bool:
         """Return whether all subscribers may pass a task unread: by filters, or because they were moved past it."""
-        if self._filters.get(topic):
+        if any(len(rows) > 1 for rows in self._filters.get(topic, {}).values()):  # each group begins without a filter
             return True
         moved = {group for group, queues in self._credits.get(topic, {}).items() if any(queues.values())}
         subscribers = filter(self._groups.get, self._offsets.groups_of(topic))

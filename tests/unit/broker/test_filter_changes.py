@@ -11,8 +11,19 @@ from broker.consume.subscribers import ROLLBACK_S
 from broker.service import BUSY
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.windows import Window
+from tests.support.broker.pop_client import pop_ext
 from tests.support.broker.small_disks import leader_and_follower
-from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive, send_tagged, work
+from tests.support.client.jobs import (
+    HELD,
+    WORK,
+    declare,
+    expired,
+    finish_all,
+    receive,
+    request_at_once,
+    send_tagged,
+    work,
+)
 from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -401,7 +412,9 @@ async def test_what_a_waiting_pull_skips_after_a_change_is_counted_by_the_next_l
             await mq.send("jobs", "video", tag="video", queue=queue(1))
 
         async def wait():
-            assert (await consumer.pull(queue(0), 0, filter="mail", suspend=10)).next_offset == 2
+            offset = 0
+            while offset < 2:
+                offset = (await consumer.pull(queue(0), offset, filter="mail", suspend=10)).next_offset
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait)
@@ -475,4 +488,42 @@ async def test_a_task_that_is_dropped_within_a_window_is_not_credited_to_a_later
         for tags in ("mail", "mail || video"):
             await mq.pull_consumer("g").pull(queue(0), 0, filter=tags)
         windows.commit(Mock(principal=None), key, "writer", 2, Window(2), Mock())
+        assert await expired(mq) == {"g": 1}
+
+
+async def test_what_a_waiting_pull_skips_is_counted_after_the_change_has_ended(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "g")
+        consumer, got = mq.pull_consumer("g"), []
+
+        async def wait_for_mail():
+            result = await consumer.pull(queue(0), 0, filter="mail", suspend=15)
+            got.extend(each.body for each in result.messages)
+            with suppress(quorate.QuorateError):
+                await consumer.commit(queue(0), result.next_offset)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_for_mail)
+            await trio.sleep(1)
+            await consumer.pull(queue(0), 0, filter="video")
+            await send_tagged(mq, "video")
+            got.extend(each.body for each in (await consumer.pull(queue(0), 0, filter="video")).messages)
+            await consumer.commit(queue(0), 1)  # this ends the change
+            await send_tagged(mq, "video", "video", "video", "mail")
+        counted = (await expired(mq))["g"]
+        got += await finish_all(mq, "g")
+        assert got.count(b"video") + counted >= 4
+
+
+async def test_a_pop_is_not_credited_to_the_filter_of_a_pull_that_overtakes_it(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        pop = RequestCode.POP_MESSAGE, pop_ext(consumerGroup="g", topic="jobs", invisibleTime=600_000, exp="mail")
+        await request_at_once(mq, cluster, pop)
+        await send_tagged(mq, "video", "mail")
+        pull = {
+            "consumerGroup": "g", "topic": "jobs", "queueId": 0, "queueOffset": 2, "maxMsgNums": 1, "sysFlag": 4,
+            "commitOffset": 0, "suspendTimeoutMillis": 0, "subscription": "*", "subVersion": 0, "expressionType": "TAG",
+        }  # fmt: skip
+        await request_at_once(mq, cluster, pop, (RequestCode.PULL_MESSAGE, pull))
         assert await expired(mq) == {"g": 1}

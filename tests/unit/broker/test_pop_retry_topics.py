@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.pop_client import PopClient, ack_ext
 
@@ -66,3 +68,21 @@ async def test_no_retry_limit_is_logged_while_a_member_cannot_read_it(tmp_path: 
         client.rig.send("T", b"x")
         assert client.bodies(maxReconsumeTimes=20) == ["x"]
         assert limits.get("G") == expected
+
+
+@pytest.mark.parametrize("clean", ["true", "false"])
+async def test_deleting_a_group_keeps_the_v1_retries_of_another(tmp_path: Path, clean: str) -> None:
+    client = PopClient(tmp_path)
+    rig = client.rig
+    rig.create_topic("%RETRY%G_T", 1)
+    assert client.take() == []
+    rig.state.proposer.log_offsets()
+    rig.broker.consumers.ensure("G_T")
+    client.settle()
+    pull_retry = rig.send_ext("%RETRY%G_T") | {"i": "RETRY_TOPIC\x01other\x02"}
+    assert rig.ask(RequestCode.SEND_MESSAGE_V2, pull_retry, b"of G_T").code == ResponseCode.SUCCESS
+    rig.send("%RETRY%G_T", b"of G")
+    rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G_T", "cleanOffset": clean})
+    rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "%RETRY%G_T"})  # as `mqadmin deleteSubGroup` does
+    assert rig.state.groups.get("G_T") is None
+    assert client.bodies() == ["of G"]

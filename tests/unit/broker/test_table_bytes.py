@@ -98,6 +98,7 @@ async def play(folder: Path) -> Node:
     window = {"end": 3, "unfinished": [0], "retries": [[0, 2, 900]], "delayed": []}
     log("window", "G2", "Kept", 3, "writer", 4, window)
     log("subscribers_known", ["Kept"])
+    log("topic_gained", "Kept")
     log("raft_group_put", "broker-b")
     log("raft_group_del", "broker-c")
     log("task_filter", "G1", "Kept", [["TAG", "t"]], True, 1)

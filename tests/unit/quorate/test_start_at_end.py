@@ -1,11 +1,13 @@
 """A group that has started at the end of a topic misses nothing that is sent later."""
 
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 import quorate
+from broker.cluster.subscriptions import SubscriptionExchange
 from tests.support.client.events import Seen, send_events, worker
 from tests.support.client.jobs import fill, finish_all
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
@@ -48,3 +50,24 @@ async def test_a_slow_member_skips_nothing_that_is_sent_once_another_is_assigned
                 await send_events(mq, "abcd", 1, first=1)
                 await wait_until(lambda: seen.count >= 4)
     assert set(seen.calls) == {"a1", "b1", "c1", "d1"}
+
+
+@pytest.mark.parametrize("is_polled", [False, True], ids=["before the first poll", "after it"])
+async def test_a_new_leader_of_an_added_raft_group_skips_nothing(tmp_path, monkeypatch, is_polled):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await fill(mq, 1)
+        assert await finish_all(mq, "g") == []
+        async with second_raft_group(tmp_path, namesrv) as added:
+            with monkeypatch.context() as patch:
+                patch.setattr(SubscriptionExchange, "_learn_from", AsyncMock(return_value=False))
+                await mq.admin.create_topic("jobs", queues=1)
+                await mq.send("jobs", "added", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+                await added.kill("n0")
+                await added.start("n0")
+                node = added.nodes[await added.leader()]
+                monkeypatch.setattr(node.group, "is_hot", lambda _position: False)
+                await node.registration.routed.wait()
+                if is_polled:
+                    patch.undo()
+                    await wait_until(lambda: node.state.offsets.has_offsets("g", "jobs"), limit=30, every=0.1)
+                assert await finish_all(mq, "g") == [b"added"]

@@ -1,0 +1,179 @@
+"""Whatever is under way while a topic becomes held or a work queue, no message is skipped unnoticed."""
+
+import pytest
+import trio
+
+import quorate
+from broker.service import ignore_result
+from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.message_codec import decode_stored_many
+from quorate.remoting.windows import Window
+from tests.support.broker.pop_client import PopClient
+from tests.support.client.jobs import (
+    HELD,
+    WORK,
+    abandon,
+    declare,
+    expired,
+    finish_all,
+    request_at_once,
+    send_tagged,
+)
+from tests.support.client.stock_member import StockMember
+from tests.support.client.whole_cluster import whole_cluster
+
+QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
+CONVERT = (
+    RequestCode.UPDATE_AND_CREATE_TOPIC,
+    {"topic": "T", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "+work.queue=true"},
+)
+POP = {"consumerGroup": "g", "topic": "jobs", "queueId": 0, "invisibleTime": 600_000, "maxMsgNums": 32}
+
+
+def add_group(client, group, offset=None):
+    client.rig.broker.consumers.ensure(group)
+    client.settle()
+    if offset is not None:
+        fields = {"consumerGroup": group, "topic": "T", "queueId": 0, "commitOffset": offset}
+        assert client.rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, fields).code == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize("how", ["undisturbed", "election", "pop behind the correction"])
+async def test_an_offset_beyond_the_end_skips_no_task_that_follows_the_conversion(tmp_path, how):
+    client = PopClient(tmp_path)
+    rig = client.rig
+    add_group(client, "G", 1)
+    client.begin(*CONVERT)
+    client.settle()
+    if how == "election":
+        rig.group.follow()
+        rig.group.lead()
+        client.settle()
+    for body in (b"0", b"1"):
+        assert rig.send("T", body).code == ResponseCode.SUCCESS
+    rig.state.proposer.log_offsets()  # the periodic write
+    if how != "pop behind the correction":
+        client.settle()
+    assert client.bodies() + client.bodies() == ["0", "1"]
+
+
+@pytest.mark.parametrize("order", ["in turn", "race"])
+@pytest.mark.parametrize("how", ["subscribe", "reset", "clone"])
+async def test_a_move_behind_an_uncommitted_conversion_is_not_credited(tmp_path, how, order):
+    client = PopClient(tmp_path)
+    rig = client.rig
+    rig.send("T", b"0")
+    add_group(client, "old", 0)
+    add_group(client, "ahead", 1)
+    add_group(client, "moved", None if how == "subscribe" else 0)
+    move = {
+        "subscribe": (RequestCode.SUBSCRIBE_GROUP, {"consumerGroup": "moved", "topic": "T"}),
+        "reset": (
+            RequestCode.INVOKE_BROKER_TO_RESET_OFFSET,
+            {"group": "moved", "topic": "T", "timestamp": -1, "isForce": "true"},
+        ),
+        "clone": (RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "ahead", "destGroup": "moved", "topic": "T"}),
+    }[how]
+    if order == "in turn":
+        client.begin(*move)
+        client.settle()
+        client.begin(*CONVERT)
+    elif how == "subscribe":
+        client.begin(*CONVERT)
+        client.begin(*move)
+    else:
+        rig.broker.consumers.find_or_create("unrelated")  # any uncommitted entry, for which the move waits
+        client.begin(*move)
+        client.begin(*CONVERT)
+        rig.group.commit(1)
+    client.settle()
+    state = rig.state
+    credits = state.tables.task_readers.credits("moved", "T", 0)
+    filters = next((each.filters for each in credits if each.start <= 0 < each.end), None)
+    assert state.holds.is_work_queue("T")
+    assert filters is None, "the audit takes the task for received, so it goes uncounted once `old` is deleted"
+
+
+async def test_a_pop_that_waits_for_the_disk_during_a_conversion_is_not_credited(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, HELD, "g", "old")
+        await send_tagged(mq, "video", "mail")
+        group, converted = cluster.nodes["n0"].group, trio.Event()
+        read_cold = group.read_cold
+
+        async def slow(*part):
+            await converted.wait()
+            return await read_cold(*part)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(group, "read_cached", lambda *_: None)
+            patch.setattr(group, "read_cold", slow)
+            fields = POP | {"expType": "SQL92", "exp": "kind = 'mail'"}
+            await request_at_once(mq, cluster, (RequestCode.POP_MESSAGE, fields))
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        converted.set()
+        await trio.sleep(1)
+        await mq.admin.delete_group("old")
+        assert (await expired(mq))["g"] or b"video" in await finish_all(mq, "new")
+
+
+@pytest.mark.parametrize("how", ["known member", "pulls on", "heartbeat"])
+async def test_a_reader_that_a_conversion_does_not_know_is_not_credited(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, HELD, "g", "old")
+        await send_tagged(mq, "video", "mail")
+        consumer, member = mq.pull_consumer("g"), StockMember(mq, cluster.address("n0"), "one")
+        if how == "known member":
+            await member.subscribe("mail")
+        assert (await consumer.pull(QUEUE, 0, filter="mail")).next_offset == 2
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        if how == "pulls on":
+            await consumer.pull(QUEUE, 2)
+        else:
+            await member.subscribe("mail")  # as after a reconnection
+        await member.commit(2)
+        await mq.admin.delete_group("old")
+        assert (await expired(mq))["g"] or b"video" in await finish_all(mq, "new")
+
+
+@pytest.mark.parametrize("how", ["held before", "held while it waits"])
+async def test_a_waiting_stock_pop_gets_no_held_retry_that_it_would_drop(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, HELD if how == "held before" else {}, "g")
+        await send_tagged(mq, "mail")
+        assert await abandon(mq, "g", 1, invisible_ms=8_000) == 1
+
+        async def hold():
+            await trio.sleep(1)
+            await mq.admin.create_topic("jobs", attributes=HELD)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(hold)
+            member = StockMember(mq, cluster.address("n0"), "one")
+            response = await member.call(RequestCode.POP_MESSAGE, **POP, exp="video", pollTime=15_000)
+        assert [each.body for each in decode_stored_many(response.body)] == []
+
+
+async def test_no_window_is_stored_behind_an_uncommitted_conversion(tmp_path):
+    client, results = PopClient(tmp_path), []
+    rig, key = client.rig, ("G", "T", 0)
+    rig.send("T", b"0")
+    add_group(client, "G", 0)
+    rig.state.proposer.propose_op(("window", *key, "writer", 0, {"end": 0}), ignore_result)
+    client.settle()
+    client.begin(*CONVERT)
+    rig.broker.windows.commit(rig.conn, key, "writer", 1, Window(1), results.append)
+    client.settle()
+    assert rig.state.offsets.query(*key) == 0
+    rig.broker.windows.commit(rig.conn, key, "writer", 1, Window(1), results.append)
+    client.settle()
+    assert results[1:] == ["stored"]
+
+
+@pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}], ids=["pull", "pop", "by key"])
+async def test_a_stopped_group_finishes_its_backlog_after_a_conversion_and_nothing_is_counted(tmp_path, kind):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 40, HELD, "g")
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        assert len(await finish_all(mq, "g", **kind)) == 40
+        assert await expired(mq) == {"g": 0}
