@@ -157,8 +157,8 @@ async def test_a_trim_spares_a_closed_queue_that_a_large_held_topic_needs_again(
         await mq.admin.create_topic("jobs", write_queues=STEPS_AT_ONCE)
         await mq.admin.create_topic("jobs", read_queues=STEPS_AT_ONCE)
         await mq.admin.delete_group("old")
+        await mq.admin.create_group("g", topics=["jobs"])  # after the hold, it would get the closed queue
         await mq.admin.create_topic("jobs", attributes=HELD)
-        await mq.admin.create_group("g", topics=["jobs"])
         await store(node, "filler", 2, nbytes=SEGMENT_BYTES * 3 // 4)
         for queue_id in range(STEPS_AT_ONCE):
             await store(node, "jobs", 1, queue_id=queue_id)
