@@ -264,7 +264,10 @@ class BrokerContext:
             self.access_control.on_changed.append(self._rights_changed)
 
     def _before_append(self) -> None:
-        self.offsets.log_epoch()
+        if proposals := self.state.proposer.rejected:
+            self.state.proposer.rejected = []
+            for propose in proposals:
+                propose()
         self.pop_batcher.flush(self.pop_waits.offer_proposed)
 
     def _dispatched(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:

@@ -292,7 +292,7 @@ class Retention:
         self._wake_up.notify()
 
     def role_changed(self, *, is_leader: bool, leader_known: bool) -> None:
-        self.is_leader, self._role_since = is_leader, self._env.clock.monotonic()
+        self.is_leader, self._role_since, self._wanted_position = is_leader, self._env.clock.monotonic(), 0
         if leader_known:
             self._leaderless_since = None
         elif self._leaderless_since is None:
@@ -476,7 +476,7 @@ class Retention:
             return self.lacks_messages
         found = await self._catch_up.peers_starts()
         starts = [found.get(name) for name in self._ages.voters() if name != self._config.node_id]
-        if any(start is not None and start < self.lone_trim for start in starts):
+        if any(start is not None and start < self.lone_trim for start in found.values()):
             self.is_unfit = True  # so that the member with more messages can be elected
         elif None in starts:
             self._log.error(
@@ -513,8 +513,11 @@ class Retention:
             is_settled = await live.hide_finished()
             changes, now = live.changes, await self._situation(wanted)
         now = await self._with_ages(now, is_manual=is_manual)
+        if live is not None and live.changes != changes and any(now.rooms(config)):  # a purge may have freed enough
+            changes, now = live.changes, await self._with_ages(await self._situation(wanted), is_manual=is_manual)
         self._update_rejection(now)
         if not is_settled:
+            self._is_manual |= is_manual
             return
         has_garbage = now.holds - now.visible_bytes >= self._segment_bytes  # which that follower then frees too
         released, self._wanted_position = max(self._released, 0 if has_garbage else self._wanted_position), 0

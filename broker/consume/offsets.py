@@ -181,7 +181,6 @@ class OffsetService:
         self._subscribers = subscribers
         self.tasks = TaskReads(state, clients, subscribers, flush_pops)
         self.resets = PendingResets()
-        self._is_epoch_due = False
         self._epoch_start: int | None = None
         """The position at which this leader's epoch begins, until that is committed."""
         state.holds.resetting = self.resets.in_progress
@@ -210,24 +209,16 @@ class OffsetService:
     def _begin_epoch(self) -> None:
         """Note where this leader's messages begin (see `ResetIds`). No log precedes the first term."""
         state = self._state
-        self._is_epoch_due = state.term > 1 and not state.raft.older_members(UNSEEN_RESETS_SINCE)
-        self._epoch_start = state.committed_position if self._is_epoch_due else None
-        self.log_epoch()
+        if state.term > 1 and not state.raft.older_members(UNSEEN_RESETS_SINCE):
+            self._epoch_start = state.committed_position
+            state.proposer.propose_until_accepted(("epoch", self._epoch_start), self._epoch_logged)
 
     def _role_changed(self, *_role: object) -> None:
         if not self._state.ready:
-            self._is_epoch_due, self._epoch_start = False, None
-
-    def log_epoch(self) -> None:
-        """Propose this leader's epoch if the log lacks it. Call this before each append, as a full disk rejects it."""
-        if self._is_epoch_due:
-            self._is_epoch_due = False
-            self._state.proposer.propose_op(("epoch", self._epoch_start), self._epoch_logged)
-
-    def _epoch_logged(self, failure: Failure | None) -> None:
-        if failure is None or failure is OUTCOME_UNKNOWN:  # the entry then precedes all that this leader commits later
             self._epoch_start = None
-        self._is_epoch_due = self._epoch_start is not None
+
+    def _epoch_logged(self, _failure: Failure | None) -> None:
+        self._epoch_start = None  # even with an unknown outcome, the entry precedes all that this leader commits later
         self.resets.count += 1
 
     def resume_resets(self) -> None:

@@ -9,6 +9,7 @@ import trio
 from broker.state.topics import retry_topic
 from broker.storage.key_index import index_key
 from broker.storage.records import Record, decode_record, find_property
+from quorate.remoting.attributes import RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.remoting.message import PROPERTY_RESENT, offset_msg_id
 
@@ -39,32 +40,36 @@ class ResentLetters:
             if group is None or queue is None:
                 continue
             first = offset = queue.min_offset
-            is_unread = False
+            is_kept = False
             retries = sum(
                 state.queues.max_offset(retry_topic(group), each) for each in state.queues.queues_of(retry_topic(group))
             )
             while checked.get(queue) != (first, retries) and offset < first + LETTERS_PER_SCAN:
                 await trio.lowlevel.checkpoint()
                 data = await state.reader.read_queued(state.queues, hold.topic, hold.queue_id, offset)
-                if not data or not await self._is_resent(decode_record(data)):
+                if not data or not await self._is_resent(letter := decode_record(data)):
                     break
-                if is_unread := self._is_unread(queue, offset):
+                if is_kept := self._is_kept(queue, letter):
                     break
                 offset += 1
             if offset > first:
                 floors[queue] = offset
-            elif not is_unread:
+            elif not is_kept:
                 self._checked[queue] = first, retries
         return floors
 
-    def _is_unread(self, queue: QueueState, offset: int) -> bool:
-        """Return whether the dead letter at `offset` may be in flight, or is held for a subscriber."""
-        holds, pops, topic = self._state.holds, self._state.tables.pop, queue.topic
-        return any(
-            (topic in holds and (holds.offset_of(group, topic, queue.queue_id) or 0) <= offset)
-            or pops.first_in_flight(group, topic)
-            for group in holds.subscribers(topic)
-        )
+    def _is_kept(self, queue: QueueState, letter: Record) -> bool:
+        """Return whether a resent letter stays for a group that reads its topic, or for that topic's `reserve.time`."""
+        state, holds, topic = self._state, self._state.holds, queue.topic
+        readers = list(holds.subscribers(topic))
+        is_unread = any((holds.offset_of(each, topic, queue.queue_id) or 0) <= letter.queue_offset for each in readers)
+        if (is_unread and topic in holds) or any(state.tables.pop.first_in_flight(each, topic) for each in readers):
+            return True
+        if (hours := RESERVE_TIME.of(state.topics.attributes_of(topic))) <= 0 and not is_unread:
+            return False
+        kept_hours = hours if hours > 0 else state.config.group.retention_hours
+        now_ms = state.raft.retention_time_ms(state.staging.last_store_ms, kept_hours)
+        return now_ms is None or now_ms < letter.store_timestamp + kept_hours * 3_600_000
 
     async def _is_resent(self, letter: Record) -> bool:
         """Return whether `quorate dlq resend` has copied a dead letter to its group's retry topic."""
@@ -76,7 +81,8 @@ class ResentLetters:
         for position, is_match in state.index.scan({key}, 1 << 62, letter.store_timestamp, 1 << 62):
             await trio.lowlevel.checkpoint()
             if is_match and (data := await state.reader.read_anywhere(position)) is not None:
-                named = find_property(decode_record(data).properties, PROPERTY_RESENT.encode() + b"\x01") or b""
-                if not ids.isdisjoint(named.split()):
+                copy = decode_record(data)
+                named = find_property(copy.properties, PROPERTY_RESENT.encode() + b"\x01") or b""
+                if not ids.isdisjoint(named.split()) and not state.is_hidden(copy):  # a purge takes the copy back
                     return True
         return False

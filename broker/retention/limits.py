@@ -57,6 +57,8 @@ CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
 TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
+FINISHED_WAIT_S: Final = 30.0
+"""How long the limits wait for finished messages that cannot be hidden yet, before they take other messages."""
 _TICK_S: Final = 1.0
 _LOG: Final = ""
 """Stands for the topics without a retention time of their own."""
@@ -102,15 +104,15 @@ class TopicRetention:
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
-        self._is_new_group = False
+        self._unsettled_since: float | None = None
+        """Since when `hide_finished` has been unable to hide all that is finished."""
         state.on_leading.insert(0, self._began_leading)  # after any other entry, the Raft group would look old
 
     def _began_leading(self) -> None:
         """Record in a new Raft group's first entry that it has the current default of `delete_when_full`."""
         state = self._state
         if not state.applied_index and not state.raft.older_members(KEEP_NEEDED_SINCE):
-            self._is_new_group = True
-            state.proposer.propose_op(("keep_needed",), ignore_result)
+            state.proposer.propose_until_accepted(("keep_needed",), ignore_result)
 
     async def run(self) -> None:
         """Scan the topics until cancelled: periodically, and on the leader also whenever a segment has filled up."""
@@ -155,8 +157,6 @@ class TopicRetention:
         if state.raft.is_serving:
             await holds.refresh()
         if state.is_ready_leader and not state.raft.older_members(FLOORS_SINCE):
-            if self._is_new_group and not self.keeps_needed and not state.raft.older_members(KEEP_NEEDED_SINCE):
-                await self._hider.log([("keep_needed",)])  # the first proposal was rejected
             is_enabled = await self._enable()
             if is_enabled:
                 await self._record_trims()
@@ -168,7 +168,7 @@ class TopicRetention:
         if state.is_ready_leader:
             needed = holds.floor()  # a release is final, but a topic may cease to be a work queue and keep its tasks
             if kept := await holds.run_steps(self._first_kept()):
-                state.raft.release_before(min(kept, needed))
+                state.raft.release_before(min(kept, needed, holds.floor()))
 
     async def _record_trims(self) -> None:
         """Raise floors over what the group trimmed before it was needed. `needs_trimmed` then finds only lone trims."""
@@ -206,13 +206,14 @@ class TopicRetention:
         """Find the position before which no topic keeps a message for replay, or 0 if that frees no segment."""
         state, queues = self._state, self._state.queues
         kept, segment_bytes = state.raft.trim_limit(), state.config.group.segment_bytes
+        hides_copies = any(state.holds.topics.values()) or not self.may_compact
         for topic in dict.fromkeys((self._keeping, *queues.topics())):
             if kept < queues.trimmed_to + segment_bytes:
                 return 0
-            owner = owner_of(topic)
-            for queue_id in () if topic in SYSTEM_TOPICS else queues.queues_of(topic):
-                # Nobody replays a group's finished retries, nor finished tasks once all subscribers are known.
-                first = 0 if owner is None else state.offsets.query(owner, topic, queue_id) or 0
+            readers = self._readers_of_retries(topic) if hides_copies else []
+            for queue_id in () if hides_copies and topic in SYSTEM_TOPICS else queues.queues_of(topic):
+                # Nobody replays finished retries, nor finished tasks once all subscribers are known.
+                first = min((state.offsets.query(group, topic, queue_id) or 0 for group in readers), default=0)
                 first = state.holds.polled_to(topic, queue_id) if state.holds.is_work_queue(topic) else first
                 if (position := queues.first_position(topic, queue_id, first)) is not None and position < kept:
                     kept, self._keeping = position, topic
@@ -240,37 +241,41 @@ class TopicRetention:
 
     # ------------------------------------------------------------------------------------------------ finished messages
 
-    async def _hide_finished(self, *, is_short: bool = False) -> None:
-        """Hide what the work queues' groups have finished, and end unneeded pins."""
+    async def _hide_finished(self, *, is_short: bool = False) -> bool:
+        """Hide what the work queues' groups have finished, and end unneeded pins. Return whether that is committed."""
         state, holds, hider = self._state, self._state.holds, self._hider
         work_queues = [topic for topic, is_work_queue in holds.topics.items() if is_work_queue]
 
         async def ends(topic: str) -> Floors:
             return hider.ends(topic) if holds.is_work_queue(topic) else {}
 
-        await self._raise(dict.fromkeys((*work_queues, *state.queues.pins)), ends, is_finished=True)
+        is_whole = await self._raise(dict.fromkeys((*work_queues, *state.queues.pins)), ends, is_finished=True)
         if not self.may_compact or not (limit := state.raft.trim_limit()):
-            return
+            return is_whole
         letters = await self._letters.floors(limit)
         await hider.hide([op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})])
         if work_queues or is_short:  # other groups keep these copies for queries, until a limit needs their space
-            await self._raise(self._of_copies(), partial(self._spent, limit))
+            is_whole &= await self._raise(self._of_copies(), partial(self._spent, limit))
+        return is_whole
 
     def _of_copies(self) -> list[str]:
         return [topic for topic in self._state.queues.topics() if topic in SYSTEM_TOPICS or owner_of(topic)]
 
     async def _spent(self, position: int, topic: str) -> Floors:
         """Return the floors that hide the delivered messages and finished retries before `position`."""
-        floors, offsets, owner = await self._hider.before(topic, position), self._state.offsets, owner_of(topic)
-        if owner is None:
-            return floors
-        # Other groups may read the topic before its owner has an offset there.
-        owners = [owner] if self._state.groups.get(owner) else []
-        groups = [*offsets.groups_of(topic), *owners] or [owner]
+        floors, offsets = await self._hider.before(topic, position), self._state.offsets
+        groups = self._readers_of_retries(topic)
         return {
-            queue: min(to, *(offsets.query(group, topic, queue.queue_id) or 0 for group in groups))
+            queue: min([to, *(offsets.query(group, topic, queue.queue_id) or 0 for group in groups)])
             for queue, to in floors.items()
         }
+
+    def _readers_of_retries(self, topic: str) -> list[str]:
+        """Return the groups that must finish a retry topic's messages. Its owner may have no offset there yet."""
+        if (owner := owner_of(topic)) is None:
+            return []
+        owners = [owner] if self._state.groups.get(owner) else []
+        return [*self._state.offsets.groups_of(topic), *owners] or [owner]
 
     # ------------------------------------------------------------------------------------------------- a topic's limits
 
@@ -357,8 +362,18 @@ class TopicRetention:
                 is_done = await _unless_transient(self._drop_cancelled(), True)
                 await self._audit_tasks()
                 self._state.holds.needed_again.clear()
-                await _unless_transient(self._hide_finished(is_short=True), None)
+                await _unless_transient(self._state.holds.refresh(), None)
+                is_done &= self._is_settled(await _unless_transient(self._hide_finished(is_short=True), False))
         return self.may_compact and is_done
+
+    def _is_settled(self, is_whole: bool) -> bool:
+        """Return whether the limits may go on, given whether all finished messages are hidden."""
+        now, since = self._state.env.clock.monotonic(), self._unsettled_since
+        if since is None or now > since + 2 * FINISHED_WAIT_S:  # that was an earlier shortage
+            since = now
+        is_over = now >= since + FINISHED_WAIT_S
+        self._unsettled_since = None if is_whole else now - FINISHED_WAIT_S if is_over else since
+        return is_whole or is_over
 
     async def hide(self, room: int) -> bool:
         if self._cannot_compact:

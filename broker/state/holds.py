@@ -158,6 +158,10 @@ class Holds:
     def _groups_changed(self, names: list[str]) -> None:
         for group in filter(self.is_holder, names):  # a deleted group may have returned to the offsets that it left
             self._note_holder(group, self._tables.offsets.topics_of(group))
+        if not all(map(self._tables.groups.get, names)):  # without a subscriber, a held topic keeps everything
+            for topic in (each for each in self.topics if not any(self.subscribers(each))):
+                self.needed_again.add(topic)
+                self.note_needed(0)
 
     def _note_holder(self, group: str, topics: Iterable[str] = ()) -> None:
         """Outdate the decisions to delete what a group has begun to hold."""
@@ -198,6 +202,8 @@ class Holds:
         for group in tables.groups.pending_keys():
             if tables.groups.get(group) is None:  # a deleted group may return to the offsets that it left
                 new += zip(repeat(group), offsets.topics_of(group))
+            elif tables.groups.is_being_deleted(group):
+                needs.topics.update(filter(self.__contains__, offsets.topics_of(group)))
         for topic in tables.topics.pending_keys():
             if has_hold(attributes := self._pending_attributes(topic)) or self._is_long_lived(attributes):
                 needs.topics.add(topic)

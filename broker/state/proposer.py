@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 import trio
 
-from broker.service import BUSY, NOT_LEADER, Done, Failure, failure_of, is_backpressure
+from broker.service import BUSY, NOT_LEADER, OUTCOME_UNKNOWN, Done, Failure, failure_of, is_backpressure
 from broker.state.groups import with_retry_queues
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
 from broker.state.staging import Draft, PendingEntries, Staged, Staging
@@ -59,6 +59,8 @@ class Proposer:
         self.after_topic: Callable[[TopicConfig], list[tuple[Any, ...]]] = lambda _config: []
         """Returns the operations that follow a topic's configuration, in the same entry."""
         self._topic_waiters: dict[str, list[Done]] = {}
+        self.rejected: list[Callable[[], None]] = []
+        """The calls that repeat a `propose_until_accepted`. Make them before the next append."""
 
     def open_staged(self, physical_offset: int, store_ms: int = 0) -> Staged:
         """Return the `Staged` of the log entry that the leader is filling. It collects the changes to apply at commit.
@@ -126,6 +128,22 @@ class Proposer:
 
     def propose_op(self, op: tuple[Any, ...], done: Done) -> None:
         self.propose_ops([op], done)
+
+    def propose_until_accepted(self, op: tuple[Any, ...], done: Done) -> None:
+        """Like `propose_op`, but if the log has no room, repeat it with the next append of this term."""
+        term = self._raft.term
+
+        def propose() -> None:
+            if self._raft.term == term:
+                self.propose_op(op, logged)
+
+        def logged(failure: Failure | None) -> None:
+            if failure is None or failure is OUTCOME_UNKNOWN:
+                done(failure)
+            else:
+                self.rejected.append(propose)
+
+        propose()
 
     def propose_ops(self, ops: Sequence[tuple[Any, ...]], done: Done) -> None:
         """Propose one log entry that changes the replicated tables, such as topics or offsets.

@@ -36,7 +36,7 @@ import trio
 from dledger.compaction import PeerNeeds
 from dledger.config import GroupConfig
 from dledger.core import effects as fx
-from dledger.core.errors import RemoteError
+from dledger.core.errors import LocalError, RemoteError
 from dledger.core.events import (
     AcceptLoss,
     DiskState,
@@ -427,7 +427,12 @@ class Driver:
     def _propose_trim(self, plan: Plan) -> None:
         if not self.is_ready and not self.retention.lacks_messages:
             return  # the former leader's last entries are not applied yet, and may need these segments
-        body = encode_trim(plan.position, is_forced=plan.is_forced)
+
+        def make_body() -> bytes:
+            # The requests that were accepted meanwhile precede this entry.
+            if not plan.is_forced and self._machine.trim_floor() < plan.position:
+                raise LocalError("these segments have become needed")
+            return encode_trim(plan.position, is_forced=plan.is_forced)
 
         def done(reason: str | None) -> None:
             self.proposed_trims.remove(plan.position)
@@ -436,7 +441,7 @@ class Driver:
 
         self._log.info("trimming the log", position=plan.position, forced=plan.is_forced, reason=plan.reason)
         self.proposed_trims.append(plan.position)
-        self.leadership.log_control_entry(EntryType.TRIM, lambda: body, done)
+        self.leadership.log_control_entry(EntryType.TRIM, make_body, done)
 
     # Scheduling of iterations.
 

@@ -10,7 +10,7 @@ from broker.state.deletions import delete_group, delete_topic, why_kept
 from broker.state.topics import HALF_TOPIC
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import RemotingError
-from tests.support.broker.trims import log, store
+from tests.support.broker.trims import SMALL, fill_segments, log, store
 from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, reject, send_retry
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
@@ -191,3 +191,24 @@ async def test_a_raft_group_counts_before_it_has_responded_to_a_poll(tmp_path, m
                 await log(node, "offsets", [["g", "jobs", 0, 1]])
             await trio.sleep(40)  # the fourth delay level, and several scans
             assert node.state.queues.offsets_of("%RETRY%g" if kept == "retry" else "jobs", 0) == (0, 1)
+
+
+async def test_no_trim_is_logged_behind_a_hold(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node, when_held = cluster.nodes["n0"], []
+        await declare(mq, 1, {})
+        await fill_segments(node)
+        node.state.on_topics_changed.append(lambda _: when_held.append(node.state.queues.offsets_of("jobs", 0)))
+        node.group.trim_to(node.group.committed_position)  # queued, as by any limit
+        stage_attribute(node.state, "jobs", "hold.unread")  # a request that is read before the next iteration
+        await trio.sleep(2)
+        assert node.state.queues.offsets_of("jobs", 0) == when_held[0]
+
+
+async def test_a_limit_spares_a_held_topic_that_is_losing_its_last_subscriber(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 2, HELD, "g")
+        await log(node, "offsets", [["g", "jobs", 0, 2]])
+        await hide_behind(node, monkeypatch, "jobs", lambda state: delete_group(state, "g", ignore_result, clean=True))
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 2)

@@ -1,0 +1,186 @@
+"""Limits delete in the documented order, and nothing goes before a limit takes it."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from dledger.driver.leader import Leadership
+from dledger.errors import Overloaded
+from dledger.retention import Retention
+from tests.support.broker.compaction import KEPT, NO_WINDOW
+from tests.support.broker.small_disks import fill_to, interleave, small_disks
+from tests.support.broker.trims import SMALL, fill_segments, log, pass_traffic, store
+from tests.support.client.jobs import HELD, WORK, declare, reject
+from tests.support.client.whole_cluster import whole_cluster
+
+
+async def run_short(foreign, node):
+    """Let the disk lack 1.6 segments, and have the periodic decision fall now."""
+    fill_to(foreign, node, 0.89)
+    node.group._driver.retention._decide_soon()
+    await trio.sleep(40)
+
+
+@pytest.mark.parametrize("cause", ["none", "recent start", "rejected proposal"])
+async def test_finished_tasks_go_before_unread_messages(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, *([] if cause == "recent start" else ["g"]))
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 24, events=6, jobs=4)
+        await trio.sleep(22)
+        if cause == "recent start":
+            await mq.admin.create_group("g", topics=["jobs"])
+        await log(node, "offsets", [["g", "jobs", 0, 96]])
+        if cause == "rejected proposal":
+            rejections, log_ops = [Overloaded("busy")], node.state.proposer._log_ops
+
+            def busy_once(ops, done):
+                if rejections and any(op[:2] == ("topic_floor", "jobs") for op in ops):
+                    raise rejections.pop()
+                log_ops(ops, done)
+
+            monkeypatch.setattr(node.state.proposer, "_log_ops", busy_once)
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("events", 0) == (0, 144)
+
+
+@pytest.mark.parametrize("cause", ["none", "unrelated subscription"])
+async def test_finished_retries_go_before_unread_messages(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 24, **{"events": 6, "%RETRY%g": 4})
+        await log(node, "offsets", [["g", "%RETRY%g", 0, 96]])
+        await trio.sleep(22)
+        if cause != "none":
+            await mq.admin.create_group("other", topics=["jobs"])
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("events", 0) == (0, 144)
+
+
+@pytest.mark.parametrize("kept_for", ["another reader", "searches"])
+async def test_a_retry_stays_until_a_limit(tmp_path, kept_for):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, {}, "g", "audit")
+        await mq.admin.create_topic("filler", queues=1)
+        await store(node, "%RETRY%g", 1)
+        if kept_for == "another reader":
+            await log(node, "offsets", [["audit", "%RETRY%g", 0, 0]])
+        await log(node, "offsets", [["g", "%RETRY%g", 0, 1]])
+        await fill_segments(node)
+        await mq.admin.purge_topic("filler")
+        await trio.sleep(40)
+        assert node.state.queues.offsets_of("%RETRY%g", 0) == (0, 1)
+
+
+@pytest.mark.parametrize("kept_for", ["another reader", "reserve.time"])
+async def test_a_resent_letter_stays_until_a_limit(tmp_path, kept_for):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, HELD, "g")
+        await reject(mq, "g")
+        if kept_for == "reserve.time":
+            await mq.admin.create_topic("%DLQ%g", attributes=KEPT)
+        else:
+            await mq.admin.create_group("audit")
+            await log(node, "offsets", [["audit", "%DLQ%g", 0, 0]])
+        await mq.admin.resend_dead_letters("g")
+        await fill_segments(node)
+        await trio.sleep(40)
+        assert node.state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
+
+
+async def test_a_new_group_keeps_its_default_across_an_early_restart(tmp_path, monkeypatch):
+    foreign, rejections = small_disks(monkeypatch), [Overloaded("busy")]
+    monkeypatch.setattr(Leadership, "check_capacity", lambda _: rejections.pop() if rejections else None)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        await store(cluster.nodes["n0"], "early", 1)
+        await cluster.kill("n0")
+        node = await cluster.start("n0")
+        await cluster.leader()
+        await node.registration.routed.wait()
+        await declare(mq, 0, WORK, "g")
+        await interleave(node, 24, jobs=10)
+        await run_short(foreign, node)
+        assert (node.group._driver.retention.deletes, node.state.queues.min_offset("jobs", 0)) == ("unneeded", 0)
+
+
+async def test_a_lone_trim_is_not_imposed_on_a_learner_that_has_the_needed_messages():
+    retention = SimpleNamespace(
+        deletes="unneeded",
+        lacks_messages=True,
+        lone_trim=100,
+        is_unfit=False,
+        _applied=lambda: 9,
+        _store=Mock(last_index=9),
+        _config=Mock(node_id="n0"),
+        _log=Mock(),
+        _ages=Mock(voters=lambda: ("n0", "n1")),
+        _compactor=Mock(live=Mock(needs_trimmed=AsyncMock(return_value=True))),
+        _catch_up=Mock(peers_starts=AsyncMock(return_value={"n1": 100, "learner": 0})),
+    )
+    assert not await Retention._may_impose_trim(retention)
+
+
+async def test_no_trim_rests_on_sizes_from_before_an_acknowledged_purge(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "junk"):
+            await mq.admin.create_topic(topic, queues=1)
+        await interleave(node, 24, events=6, junk=4)
+        retention, topics = node.group._driver.retention, ["junk"]
+        with_ages = retention._with_ages
+
+        async def slow(now, **options):
+            if topics and any(now.rooms(node.config.group)):
+                await mq.admin.purge_topic(topics.pop())
+            return await with_ages(now, **options)
+
+        monkeypatch.setattr(retention, "_with_ages", slow)
+        await run_short(foreign, node)
+        assert (topics, node.state.queues.offsets_of("events", 0)) == ([], (0, 144))
+
+
+async def test_a_topic_that_was_briefly_a_work_queue_keeps_its_unread_messages(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, {}, "g")
+        await interleave(node, 6, jobs=10)
+        retention, run_steps, ordinary = (
+            node.broker.topic_retention,
+            node.state.holds.run_steps,
+            node.state.topics.get("jobs"),
+        )
+
+        async def slow(steps):
+            if steps.__name__ == "_first_kept":  # it yields to other tasks after 100 steps
+                await log(node, "topic_put", replace(ordinary, attributes={"work.queue": "true"}))
+            return await run_steps(steps)
+
+        async with retention._hiding:
+            with monkeypatch.context() as patch:
+                patch.setattr(node.state.holds, "run_steps", slow)
+                await retention._scan()
+            await log(node, "topic_put", ordinary)
+        await trio.sleep(30)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 60)
+
+
+async def test_a_dead_letter_whose_copy_was_purged_stays_held(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        await trio.sleep(70)  # the group no longer pops, so the copy stays where it is
+        assert await mq.admin.resend_dead_letters("g") == await mq.admin.purge_topic("%RETRY%g") == 1
+        assert len(await mq.admin.dead_letters("g", unsent=True)) == 1
+        await pass_traffic(cluster.nodes["n0"])
+        assert [each.body for each in await mq.admin.dead_letters("g", unsent=True)] == [b"0"]
