@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 from attrs import field, frozen
 
@@ -136,6 +136,10 @@ class Merging(Protocol):
         """
 
 
+Progress = Literal["done", "working", "failed"]
+"""The limits wait for work to end, but only for a while for a failure to pass."""
+
+
 class LiveData(Protocol):
     """Tells compaction which bytes of the log are *live*, and hides messages for retention.
 
@@ -198,8 +202,12 @@ class LiveData(Protocol):
     def expire(self, position: int, before_ms: int, *, is_manual: bool) -> None:
         """On the leader, hide the unneeded messages before `position` that were stored before `before_ms`, soon."""
 
-    async def hide_finished(self) -> bool:
-        """On the leader, hide what has been finished or delivered. Return False if it is too early to judge sizes."""
+    @property
+    def purges(self) -> int:
+        """A count that grows when a user deletes messages."""
+
+    async def hide_finished(self) -> Progress:
+        """On the leader, hide what has been finished or delivered."""
 
     async def hide(self, room: int) -> bool:
         """On the leader, hide the oldest unneeded messages until the old files have at most `room` live bytes.

@@ -61,6 +61,7 @@ STUCK_SECONDS = 30.0
 """The same for a full follower that has a leader, whose decisions normally arrive sooner."""
 PRESSURE_DECIDE_SECONDS = 2.0
 """The shorter interval between retention checks that applies while the disk is nearly full."""
+POSTPONE_SECONDS = 30.0
 REFUSAL_SECONDS = 3 * PRESSURE_DECIDE_SECONDS
 """How long after a follower's last request for space the leader rejects client messages, if it may not delete."""
 ALONE_LEADS_AFTER_SECONDS = 30.0
@@ -156,6 +157,7 @@ class Retention:
         self.read_from: int | None = None
         """The first position that the state machine still reads. Its file stays, even if it is trimmed."""
         self._wanted: dict[str, Shortage] = {}
+        self._postponed_at = inf
         self._wanted_position = 0
         self._peer_short_until = self._refusing_until = 0.0
         self._checkpoints = (0, 0)
@@ -292,7 +294,8 @@ class Retention:
         self._wake_up.notify()
 
     def role_changed(self, *, is_leader: bool, leader_known: bool) -> None:
-        self.is_leader, self._role_since, self._wanted_position = is_leader, self._env.clock.monotonic(), 0
+        self.is_leader, self._role_since = is_leader, self._env.clock.monotonic()
+        self._wanted_position, self._postponed_at = 0, inf
         if leader_known:
             self._leaderless_since = None
         elif self._leaderless_since is None:
@@ -507,16 +510,14 @@ class Retention:
 
     async def _decide_for_group(self, wanted: dict[str, Shortage], *, is_manual: bool) -> None:
         config, live = self._config, None if self._compactor is None else self._compactor.live
+        role_since, purges, progress = self._role_since, live and live.purges, "done"
         changes, now = live and live.changes, await self._situation(wanted)
-        is_settled = True
         if live is not None and (any(now.rooms(config)) or self._wanted_position or self._disk.is_reserved):
-            is_settled = await live.hide_finished()
-            changes, now = live.changes, await self._situation(wanted)
+            progress = await live.hide_finished()
+            purges, changes, now = live.purges, live.changes, await self._situation(wanted)
         now = await self._with_ages(now, is_manual=is_manual)
-        if live is not None and live.changes != changes and any(now.rooms(config)):  # a purge may have freed enough
-            changes, now = live.changes, await self._with_ages(await self._situation(wanted), is_manual=is_manual)
         self._update_rejection(now)
-        if not is_settled:
+        if progress == "working" or (progress == "failed" and self._may_postpone()):
             self._is_manual |= is_manual
             return
         has_garbage = now.holds - now.visible_bytes >= self._segment_bytes  # which that follower then frees too
@@ -531,8 +532,20 @@ class Retention:
                 has_unneeded = await live.hide(plan.room) or live.changes != changes  # outdated sizes force nothing
                 now = evolve(now, floor=self._machine.trim_floor(), has_unneeded=has_unneeded)
                 plan = decide(config, now, is_manual=is_manual)
+        is_purged = live is not None and live.purges != purges and any(now.rooms(config))
+        if self._role_since != role_since or (is_purged and self._may_postpone()):  # the sizes are outdated
+            self._is_manual |= is_manual
+            return
+        if progress == "done" and not is_purged:
+            self._postponed_at = inf
         if plan is not None and plan.position > self.begin_position:
             self._propose(plan)
+
+    def _may_postpone(self) -> bool:
+        """Return whether a decision may still wait for a better one, which would delete fewer visible messages."""
+        now = self._env.clock.monotonic()
+        self._postponed_at = min(self._postponed_at, now)
+        return now < self._postponed_at + POSTPONE_SECONDS
 
     def _update_rejection(self, now: Situation) -> None:
         if now.peers or self._disk.full_peer is None:

@@ -93,8 +93,9 @@ class TaskAudit:
                 await self._wake_up.wait()
             await self.examine_all()
 
-    async def examine_all(self) -> None:
-        state = self._state
+    async def examine_all(self) -> bool:
+        """Examine the held topics, and return whether all could be read."""
+        state, is_whole = self._state, True
         async with self._examining:  # or skipped tasks would be counted twice
             for group in list(state.tables.claims.committed):
                 self._correct_retries(group)
@@ -106,7 +107,9 @@ class TaskAudit:
                 except OSError as error:
                     if not is_transient(error):
                         raise
+                    is_whole = False
                 await trio.lowlevel.checkpoint()
+        return is_whole
 
     async def _examine(self, topic: str) -> None:
         state, holds = self._state, self._state.holds

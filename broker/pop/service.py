@@ -564,7 +564,7 @@ class PopService:
 
     def _logged(self, pop: _Pop, selections: list[Selection], pop_ms: int, failure: Failure | None) -> None:
         for hold in self._state.holds.popping.pop(id(selections), ()):
-            self._state.holds.note_needed(hold.position)
+            self._state.holds.note_needed(hold.position, is_popped=True)
         for selection in selections if failure is not None or pop.wanted.own else ():
             self._waits.wake(*selection.queue)  # other pops may take these messages now, or those behind them
         if failure is not None:

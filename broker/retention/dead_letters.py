@@ -83,6 +83,7 @@ class ResentLetters:
             if is_match and (data := await state.reader.read_anywhere(position)) is not None:
                 copy = decode_record(data)
                 named = find_property(copy.properties, PROPERTY_RESENT.encode() + b"\x01") or b""
-                if not ids.isdisjoint(named.split()) and not state.is_hidden(copy):  # a purge takes the copy back
+                where = topic, copy.queue_id, copy.queue_offset, position
+                if not ids.isdisjoint(named.split()) and state.queues.points_to(*where):  # it may have been deleted
                     return True
         return False

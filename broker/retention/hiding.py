@@ -87,8 +87,7 @@ class Hider:
         hold, owner = holds.found.get((topic, queue_id)), owner_of(topic)
         if owner is None:
             return 0 if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
-        # What the last search did not find became needed later, and lies behind `needed_since`.
-        position = holds.needed_since
+        position = holds.found_before
         if topic == retry_topic(owner) and (letter := state.queues.first_position(dlq_topic(owner), 0, 0)) is not None:
             position = min(position, letter)  # a resent dead letter is recognized by its copy in this topic
         groups = () if hold is None else {owner if hold.group is None else hold.group, *holds.subscribers(topic)}

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from broker.state.holds import Steps
     from broker.state.machine import BrokerState
     from broker.storage.queue_state import QueueState
+    from dledger.machine import Progress
     from dledger.store.retained import Range
     from quorate.remoting.bodies import TopicConfig
 
@@ -57,8 +58,6 @@ CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
 TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
-FINISHED_WAIT_S: Final = 30.0
-"""How long the limits wait for finished messages that cannot be hidden yet, before they take other messages."""
 _TICK_S: Final = 1.0
 _LOG: Final = ""
 """Stands for the topics without a retention time of their own."""
@@ -82,7 +81,7 @@ class TopicRetention:
         self,
         state: BrokerState,
         jobs: Jobs,
-        audit_tasks: Callable[[], Awaitable[None]],
+        audit_tasks: Callable[[], Awaitable[bool]],
         drop_cancelled: Callable[[], Awaitable[bool]],
     ) -> None:
         """`audit_tasks` counts the tasks that filters have skipped, which lets the floors pass them.
@@ -104,8 +103,7 @@ class TopicRetention:
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
-        self._unsettled_since: float | None = None
-        """Since when `hide_finished` has been unable to hide all that is finished."""
+        self._purges = 0
         state.on_leading.insert(0, self._began_leading)  # after any other entry, the Raft group would look old
 
     def _began_leading(self) -> None:
@@ -253,10 +251,12 @@ class TopicRetention:
         if not self.may_compact or not (limit := state.raft.trim_limit()):
             return is_whole
         letters = await self._letters.floors(limit)
-        await hider.hide([op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})])
+        is_whole &= await hider.hide(
+            [op for queue, to in letters.items() for op in self._purging(queue.topic, {queue: to})]
+        )
         if work_queues or is_short:  # other groups keep these copies for queries, until a limit needs their space
             is_whole &= await self._raise(self._of_copies(), partial(self._spent, limit))
-        return is_whole
+        return is_whole and holds.found_before >= limit
 
     def _of_copies(self) -> list[str]:
         return [topic for topic in self._state.queues.topics() if topic in SYSTEM_TOPICS or owner_of(topic)]
@@ -353,27 +353,22 @@ class TopicRetention:
         ):
             self._checked_at[_LOG] = state.env.clock.monotonic()
 
-    async def hide_finished(self) -> bool:
+    async def hide_finished(self) -> Progress:
         if self._cannot_compact:
-            return True
-        is_done = True
+            return "done"
         async with self._hiding:
-            if self._state.is_ready_leader and await self._enable():
-                is_done = await _unless_transient(self._drop_cancelled(), True)
-                await self._audit_tasks()
-                self._state.holds.needed_again.clear()
-                await _unless_transient(self._state.holds.refresh(), None)
-                is_done &= self._is_settled(await _unless_transient(self._hide_finished(is_short=True), False))
-        return self.may_compact and is_done
+            return await _unless_transient(self._hide_all_finished(), "failed")
 
-    def _is_settled(self, is_whole: bool) -> bool:
-        """Return whether the limits may go on, given whether all finished messages are hidden."""
-        now, since = self._state.env.clock.monotonic(), self._unsettled_since
-        if since is None or now > since + 2 * FINISHED_WAIT_S:  # that was an earlier shortage
-            since = now
-        is_over = now >= since + FINISHED_WAIT_S
-        self._unsettled_since = None if is_whole else now - FINISHED_WAIT_S if is_over else since
-        return is_whole or is_over
+    async def _hide_all_finished(self) -> Progress:
+        state, rejections = self._state, self._state.proposer.rejections
+        if not state.is_ready_leader or not await self._enable():
+            return "working"
+        are_dropped = await _unless_transient(self._drop_cancelled(), None)
+        is_whole = await self._audit_tasks()
+        state.holds.needed_again.clear()
+        await state.holds.refresh()
+        is_whole &= await self._hide_finished(is_short=True) and state.proposer.rejections == rejections
+        return "working" if are_dropped is False else "done" if is_whole and are_dropped else "failed"
 
     async def hide(self, room: int) -> bool:
         if self._cannot_compact:
@@ -391,7 +386,7 @@ class TopicRetention:
             topics = [topic for topic in state.queues.topics() if (topic in state.holds.long_lived) == is_long_lived]
             if not await self._hide_within(topics, room, limit):
                 return True
-        return self._hidings != before or not state.is_ready_leader
+        return self._hidings != before or not state.is_ready_leader or state.holds.found_before < limit
 
     async def _hide_within(self, topics: Iterable[str], room: int, end: int) -> bool:
         """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
@@ -450,6 +445,10 @@ class TopicRetention:
     @property
     def changes(self) -> object:
         return self._state.queues.floor_changes, self._state.queues.deletions
+
+    @property
+    def purges(self) -> int:
+        return self._purges + self._state.queues.deletions
 
     @property
     def recent_position(self) -> int:
@@ -537,6 +536,7 @@ class TopicRetention:
         ops = [*ops, *self._purging(topic, floors)]
 
         def logged(failure: Failure | None) -> None:
+            self._purges += hidden > 0
             done(failure or hidden)
 
         if ops:

@@ -105,8 +105,12 @@ class Holds:
         """By topic and queue id, the floors that retention has proposed, and that are not committed yet."""
         self._known = 0
         """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
-        self.needed_since = 0
+        self._needed_since = 0
         """The lowest position that has become needed since the latest `refresh` began."""
+        self._held_since = 0
+        """The same without what pops have taken."""
+        self.found_before = 0
+        """Any held message that `found` omits lies behind this position."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.groups.on_changed.append(self._groups_changed)
         tables.claims.on_changed.append(self._note_holder)
@@ -127,9 +131,11 @@ class Holds:
         self.note_needed(0)
         self._topics_changed(list(self._tables.topics.committed))
 
-    def note_needed(self, position: int) -> None:
+    def note_needed(self, position: int, *, is_popped: bool = False) -> None:
         """Keep the log from `position` on, until a search that begins later has finished."""
-        self._known, self.needed_since = min(self._known, position), min(self.needed_since, position)
+        self._known, self._needed_since = min(self._known, position), min(self._needed_since, position)
+        if not is_popped:
+            self.found_before, self._held_since = min(self.found_before, position), min(self._held_since, position)
 
     def _is_long_lived(self, attributes: Mapping[str, str]) -> bool:
         return RESERVE_TIME.of(attributes) > self._tables.config.group.retention_hours
@@ -593,10 +599,11 @@ class Holds:
         """Update `found` and `oldest`, and let other tasks run meanwhile. Raises OSError."""
         found: dict[tuple[str, int], Hold] = {}
         trimmed: set[str] = set()
-        self.needed_since = self._raft.committed_position
+        self._needed_since = self._held_since = self._raft.committed_position
         if (floor := await self.run_steps(self._search(found, trimmed))) is None:
             return
-        self._known, self.found, self.trimmed = min(floor, self.needed_since), found, trimmed
+        self._known, self.found, self.trimmed = min(floor, self._needed_since), found, trimmed
+        self.found_before = self._held_since
         oldest = min(found.values(), default=None)
         head = None if oldest is None else await self._raft.read_cold(oldest.position, STORE_TIMESTAMP_END)
         self.oldest = None if oldest is None else (oldest, None if head is None else store_timestamp_of(head))

@@ -59,6 +59,8 @@ class Proposer:
         self.after_topic: Callable[[TopicConfig], list[tuple[Any, ...]]] = lambda _config: []
         """Returns the operations that follow a topic's configuration, in the same entry."""
         self._topic_waiters: dict[str, list[Done]] = {}
+        self.rejections = 0
+        """How many calls of `propose_ops` the log has rejected."""
         self.rejected: list[Callable[[], None]] = []
         """The calls that repeat a `propose_until_accepted`. Make them before the next append."""
 
@@ -154,6 +156,7 @@ class Proposer:
         try:
             self._log_ops(ops, done)
         except (NotLeader, Overloaded, TooLarge) as error:
+            self.rejections += 1
             done(failure_of(error))
 
     def _log_ops(self, ops: Sequence[tuple[Any, ...]], done: Done) -> None:

@@ -56,6 +56,7 @@ async def test_a_wrong_position_does_not_mislead_the_search_for_the_minimum_offs
             await store(node, "jobs", 10, nbytes=SEGMENT_BYTES // 11)
         await log(node, "offsets", [["g", "jobs", 0, 70]])
         node.group.trim_to(7 * SEGMENT_BYTES)
+        node.state.holds.floor = lambda: 7 * SEGMENT_BYTES  # or that search would find the damage, and cancel the trim
         flip(node, "jobs", 126, POSITION, 8 * SEGMENT_BYTES)
         await trio.sleep(40)
         assert node.state.queues.offsets_of("jobs", 0) == (70, 200)

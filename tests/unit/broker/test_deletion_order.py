@@ -1,5 +1,7 @@
 """Limits delete in the documented order, and nothing goes before a limit takes it."""
 
+import errno
+import random
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -9,12 +11,14 @@ from msgspec.structs import replace
 
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
+from dledger.group import RaftGroup
 from dledger.retention import Retention
 from tests.support.broker.compaction import KEPT, NO_WINDOW
-from tests.support.broker.small_disks import fill_to, interleave, small_disks
+from tests.support.broker.small_disks import DELETING, PART, fill_to, interleave, small_disks
 from tests.support.broker.trims import SMALL, fill_segments, log, pass_traffic, store
-from tests.support.client.jobs import HELD, WORK, declare, reject
+from tests.support.client.jobs import HELD, WORK, abandon, declare, reject, send_retry
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 
 async def run_short(foreign, node):
@@ -22,6 +26,27 @@ async def run_short(foreign, node):
     fill_to(foreign, node, 0.89)
     node.group._driver.retention._decide_soon()
     await trio.sleep(40)
+
+
+async def mix_with_finished_retries(mq, node, attributes):
+    """Store 144 unread jobs among 96 finished retries, which take far more than `run_short` lacks."""
+    await declare(mq, 0, attributes, "g", "worker")
+    await interleave(node, 24, **{"jobs": 6, "%RETRY%g": 4})
+    await log(node, "offsets", [["g", "%RETRY%g", 0, 96]])
+    await trio.sleep(22)
+
+
+def reject_once(monkeypatch, node, *prefix):
+    """Reject the next entry with an operation that starts with `prefix`. The returned list is empty afterwards."""
+    rejections, log_ops = [Overloaded("busy")], node.state.proposer._log_ops
+
+    def busy_once(ops, done):
+        if rejections and any(op[: len(prefix)] == prefix for op in ops):
+            raise rejections.pop()
+        log_ops(ops, done)
+
+    monkeypatch.setattr(node.state.proposer, "_log_ops", busy_once)
+    return rejections
 
 
 @pytest.mark.parametrize("cause", ["none", "recent start", "rejected proposal"])
@@ -37,14 +62,7 @@ async def test_finished_tasks_go_before_unread_messages(tmp_path, monkeypatch, c
             await mq.admin.create_group("g", topics=["jobs"])
         await log(node, "offsets", [["g", "jobs", 0, 96]])
         if cause == "rejected proposal":
-            rejections, log_ops = [Overloaded("busy")], node.state.proposer._log_ops
-
-            def busy_once(ops, done):
-                if rejections and any(op[:2] == ("topic_floor", "jobs") for op in ops):
-                    raise rejections.pop()
-                log_ops(ops, done)
-
-            monkeypatch.setattr(node.state.proposer, "_log_ops", busy_once)
+            reject_once(monkeypatch, node, "topic_floor", "jobs")
         await run_short(foreign, node)
         assert node.state.queues.offsets_of("events", 0) == (0, 144)
 
@@ -175,12 +193,122 @@ async def test_a_topic_that_was_briefly_a_work_queue_keeps_its_unread_messages(t
         assert node.state.queues.offsets_of("jobs", 0) == (0, 60)
 
 
-async def test_a_dead_letter_whose_copy_was_purged_stays_held(tmp_path):
+@pytest.mark.parametrize("pops", [0, 5], ids=["control", "popping"])
+@pytest.mark.parametrize(("attributes", "group"), [({}, SMALL), (HELD, DELETING)], ids=["ordinary", "held"])
+async def test_finished_retries_go_first_while_a_backlog_is_popped(tmp_path, monkeypatch, attributes, group, pops):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=group, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mix_with_finished_retries(mq, node, attributes)
+        refresh, popped = node.state.holds.refresh, []
+
+        async def slow():
+            await refresh()  # it ends with a read of the disk, and further awaits follow
+            if len(popped) < pops:
+                popped.append(await abandon(mq, "worker", 1, invisible_ms=600_000))
+
+        monkeypatch.setattr(node.state.holds, "refresh", slow)
+        await run_short(foreign, node)
+        assert all(popped)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 144)
+
+
+async def test_no_trim_rests_on_sizes_from_before_the_purge_of_a_held_backlog(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 24, jobs=4, events=6)
+        await trio.sleep(22)
+        hide, topics = node.broker.topic_retention.hide, ["jobs"]
+
+        async def slow(room):
+            if topics:  # while it waits for the lock, or measures
+                await mq.admin.purge_topic(topics.pop())
+            return await hide(room)
+
+        monkeypatch.setattr(node.broker.topic_retention, "hide", slow)
+        await run_short(foreign, node)
+        assert (topics, node.state.queues.offsets_of("events", 0)) == ([], (0, 144))
+
+
+async def test_a_leader_that_becomes_ready_during_a_decision_hides_finished_retries_first(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mix_with_finished_retries(mq, node, {})
+        retention = node.broker.topic_retention
+
+        async def before_the_no_op_is_applied():
+            del retention.hide_finished
+            with monkeypatch.context() as patch:
+                patch.setattr(RaftGroup, "is_ready_leader", False)
+                return await retention.hide_finished()
+
+        retention.hide_finished = before_the_no_op_is_applied
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 144)
+
+
+@pytest.mark.parametrize("cause", ["control", "rejected proposal", "unreadable queue"])
+async def test_cancelled_delayed_messages_go_before_unread_messages(tmp_path, monkeypatch, cause):
+    foreign, body = small_disks(monkeypatch), random.Random(0).randbytes(PART)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "later"):
+            await mq.admin.create_topic(topic, queues=1)
+        for _ in range(24):
+            await interleave(node, 1, events=6)
+            for _ in range(4):
+                await mq.send("later", body, delay_level=18)
+        await mq.admin.purge_topic("later")
+        await trio.sleep(22)
+        cancelled = node.broker.topic_retention._drop_cancelled.__self__
+
+        def fail_once(*_):
+            del cancelled._units
+            raise OSError(errno.EMFILE, "Too many open files")
+
+        if cause == "rejected proposal":
+            reject_once(monkeypatch, node, "delay")
+        elif cause == "unreadable queue":
+            cancelled._units = fail_once
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("events", 0) == (0, 144)
+
+
+@pytest.mark.parametrize("pause_s", [70, 35], ids=["control", "soon"])
+async def test_a_second_shortage_waits_for_finished_retries_too(tmp_path, monkeypatch, pause_s):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mix_with_finished_retries(mq, node, {})
+        rejections = reject_once(monkeypatch, node, "topic_floor", "%RETRY%g")
+        fill_to(foreign, node, 0.89)
+        node.group._driver.retention._decide_soon()
+        await wait_until(lambda: not rejections)
+        foreign.clear()
+        await trio.sleep(pause_s)
+        rejections.append(Overloaded("busy"))
+        await run_short(foreign, node)
+        assert (rejections, node.state.queues.offsets_of("jobs", 0)) == ([], (0, 144))
+
+
+@pytest.mark.parametrize("steps", [("purge",), ("delete",), ("purge", "delete")], ids=["purged", "deleted", "both"])
+async def test_a_dead_letter_whose_copy_went_with_its_topic_stays_held(tmp_path, steps):
     async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
         await declare(mq, 1, WORK, "g")
         await reject(mq, "g")
         await trio.sleep(70)  # the group no longer pops, so the copy stays where it is
-        assert await mq.admin.resend_dead_letters("g") == await mq.admin.purge_topic("%RETRY%g") == 1
-        assert len(await mq.admin.dead_letters("g", unsent=True)) == 1
-        await pass_traffic(cluster.nodes["n0"])
-        assert [each.body for each in await mq.admin.dead_letters("g", unsent=True)] == [b"0"]
+        assert await mq.admin.resend_dead_letters("g") == 1
+        config = node.state.topics.get("%RETRY%g")
+        if "purge" in steps:
+            assert await mq.admin.purge_topic("%RETRY%g") == 1
+        if "delete" in steps:
+            await mq.admin.delete_topic("%RETRY%g")
+            await log(node, "topic_put", config)  # as the next heartbeat does
+        await send_retry(mq, cluster, body=b"another")
+        await pass_traffic(node)
+        assert node.state.queues.offsets_of("%DLQ%g", 0) == (0, 1)

@@ -304,10 +304,10 @@ async def test_the_newest_closed_segments_and_what_the_machine_needs_stay(tmp_pa
         end = node.running.end_position - node.running.end_position % SEGMENT
         node.machine.floor = SEGMENT + 5
         assert driver.trim_to(1 << 50) == SEGMENT, "messages that are not delivered yet"
+        await wait_until(lambda: node.machine.trims == [SEGMENT], what="the first trim")
         node.machine.floor = 0
         with pytest.raises(LedgerError, match="no closed segment"):
             driver.trim_to(1 << 50)
-        await wait_until(lambda: node.machine.trims == [SEGMENT], what="the first trim")
         assert driver.trim_to(1 << 50, is_forced=True) == end - 2 * SEGMENT
         await wait_until(lambda: node.machine.trims == [SEGMENT, end - 2 * SEGMENT], what="the forced one")
         assert node.running.statistics().counters["lost_to_trim"] == end - 3 * SEGMENT
