@@ -217,6 +217,10 @@ class ClientTable:
         """Return the consumer group, or None if it has no connected member."""
         return self._consumers.get(name)
 
+    def broadcasts(self, group: str) -> bool:
+        connected = self.consumer_group(group)
+        return connected is not None and connected.message_model == "BROADCASTING"
+
     def consumer_groups(self) -> Iterable[ConsumerGroup]:
         return self._consumers.values()
 

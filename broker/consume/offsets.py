@@ -39,6 +39,7 @@ from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
+from broker.state.topics import owner_of
 from broker.steps import PART_ROWS, Steps, in_parts
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
@@ -300,8 +301,8 @@ class OffsetService:
     def update(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
 
-        Returns False and ignores the offset in two cases: the consumer has not yet seen an offset reset, or the offset
-        refers to a deleted topic of the same name.
+        Returns False and ignores the offset if the consumer has not yet seen an offset reset, or if the offset refers
+        to a deleted topic of the same name or to retries that do not exist.
         """
         if self.resets and self.resets.get(group, topic, queue_id) is not None:
             return False
@@ -314,6 +315,8 @@ class OffsetService:
         if offset > end and (holds.may_hold(topic) or holds.is_held_for(group, topic)):
             message = f"queue {queue_id} of the held topic {topic} ends at {end}: commit at most that, not {offset}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        if offset > end and owner_of(topic) == group:  # its retries may become held at any time
+            return False
         if self.tasks.is_beginning(topic):
             return BUSY
         if holds.is_work_queue(topic):
@@ -357,8 +360,9 @@ class OffsetService:
         `is_first` replaces no other. `lock` has the client id and the fence of a consumer that locks the queue.
         """
         state, key = self._state, (group, topic, queue_id)
-        if is_first and state.holds.has_other_raft_groups and topic in state.tables.gained.topics:
-            self._subscribers.subscribe(group, topic)  # the group may only seem new, and must then skip nothing
+        is_gained = state.holds.has_other_raft_groups and topic in state.tables.gained.topics
+        if is_first and (is_gained or state.holds.may_hold(topic)):
+            self._subscribers.subscribe(group, topic)  # the group may only seem new, or have asked before the hold
         outcome: bool | Failure
         if state.groups.get_pending(group) is None:
             outcome = Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")

@@ -102,12 +102,8 @@ class RecreatedTopics:
         """Return the operations that keep a redirect due, although a subscription or a clone stores these offsets."""
         if not self or self._state.raft.older_members(FORMER_OFFSETS_SINCE):
             return []
-        keys = [row[:3] for row in rows if self._is_former(tuple(row[:3]), "") and not self._broadcasts(row[0])]
+        keys = [row[:3] for row in rows if self._is_former(tuple(row[:3]), "") and not self._clients.broadcasts(row[0])]
         return [("offsets_former", keys)] if keys else []
-
-    def _broadcasts(self, group: str) -> bool:
-        connected = self._clients.consumer_group(group)
-        return connected is not None and connected.message_model == "BROADCASTING"
 
     def _has_never_asked(self, key: Key) -> bool:
         """Return whether the topic was recreated and the consumer group has not queried its offset since.

@@ -6,7 +6,7 @@ A subscription is stored as the group's starting offset in each queue of the top
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -77,16 +77,21 @@ class Subscribers:
         state.offsets.on_moving.append(self._offset_moving)
 
     def _offset_moving(self, group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
-        """Give a new subscriber the closed queues that still hold messages. A work queue keeps those by itself."""
+        """Give a new subscriber offsets in a held topic's closed queues: at the end if the others have finished one."""
         state, holds, offsets = self._state, self._state.holds, self._state.offsets
         if distance or topic not in holds or holds.is_work_queue(topic) or offsets.has_offsets(group, topic):
             return
+        in_flight = cache(state.tables.pop.first_in_flight)
         for queue_id in state.queues.queues_of(topic) if state.is_ready_leader else ():
             if holds.offset_of(group, topic, queue_id) is None and offsets.is_unset(group, topic, queue_id):
                 low, high = state.queues.offsets_of(topic, queue_id)
-                others = (offsets.query(each, topic, queue_id) for each in holds.subscribers(topic))
-                if max(low, min((high if each is None else each for each in others), default=low)) < high:
-                    offsets.update(group, topic, queue_id, low)
+                readers = [each for each in holds.subscribers(topic) if not offsets.is_unset(each, topic, queue_id)]
+                is_finished = readers and all(
+                    offsets.query(each, topic, queue_id) == high and queue_id not in in_flight(each, topic)
+                    for each in readers
+                )
+                if low < high:
+                    offsets.update(group, topic, queue_id, high if is_finished else low)
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""

@@ -6,7 +6,8 @@ and otherwise its tasks are counted as skipped.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain, filterfalse
 from typing import Any, Final, TypeVar
 
 from attrs import define
@@ -105,7 +106,7 @@ class TaskReads:
         config = topics.get_pending(topic) if topics.is_pending(topic) and topics.get(topic) else None
         return config is not None and self._converts(config)
 
-    def beginning(self, config: TopicConfig) -> list[tuple[Any, ...]]:
+    def beginning(self, config: TopicConfig, pulled: Iterable[QueueKey]) -> list[tuple[Any, ...]]:
         """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
         state, topic = self._state, config.topic_name
         if not self._converts(config):
@@ -113,7 +114,10 @@ class TaskReads:
         self._flush_pops()
         state.proposer.log_offsets()  # these were reached with unknown filters
         ops: list[tuple[Any, ...]] = [("tasks_begin", topic, True)]
-        for group in state.holds.subscribers(topic):  # members may commit what they have read without another pull
+        for key in state.offsets.uncommitted_in(topic):
+            if offset := state.offsets.unlogged(*key):  # it was held back or rejected, and follows the conversion
+                ops.append(("tasks_read", *key, state.offsets.query(*key) or 0, offset, None))
+        for group in self._readers(topic, pulled):  # they may commit what they have read without another pull
             used = [each.filters for each in self._subscribers.reported(group, topic)]
             connected = self._clients.consumer_group(group)
             pulls_by_hand = connected is not None and len(connected.newest_reported(topic)) > len(used)
@@ -122,12 +126,22 @@ class TaskReads:
                 ops += [
                     ("tasks_read", *key, self._reached(key), state.holds.pending_end(*key[1:]), None) for key in keys
                 ]
-            elif used and used[0] != self._subscribers.filter_of(group, topic):
-                ops.append(("task_filter", group, topic, used[0], True))
-            elif not used and (ends := self._backlog_ends(group, topic)):
-                # Anyone may have read ahead, also on another node. So commits need evidence, as after a change.
-                ops.append(("task_filter", group, topic, self._subscribers.filter_of(group, topic), False, *ends))
+                continue
+            # Anyone may have read ahead, with any filter and on any node. So commits need evidence, as after a change.
+            logged, ends = self._subscribers.filter_of(group, topic), self._backlog_ends(group, topic)
+            if (filters := used[0] if used else logged) != logged or ends:
+                ops.append(("task_filter", group, topic, filters, bool(used), *ends))
         return ops
+
+    def _readers(self, topic: str, pulled: Iterable[QueueKey]) -> list[str]:
+        """Return a topic's subscribers, and the groups that may have read it before their first commit."""
+        state, groups = self._state, set(self._state.holds.subscribers(topic))
+        if state.queues.queues_of(topic):
+            reading = chain((key[:2] for key in pulled), state.holds.starting())
+            others = {group for group, name in reading if name == topic}
+            others.update(each.name for each in self._clients.consumer_groups() if topic in each.subscriptions)
+            groups.update(filter(state.groups.get_pending, filterfalse(self._clients.broadcasts, others)))
+        return sorted(groups)
 
     def _backlog_ends(self, group: str, topic: str) -> list[int]:
         """Return the last offset that a group has yet to pass, or -1, in each queue up to the last that has one."""

@@ -257,7 +257,10 @@ class AdminProcessor:
             if config != old:
                 self._broker.task_audit.prepare_hold(config)
                 ops += remaining_holds(self._state, config.topic_name, config)
-                ops += [("topic_put", config), *self._broker.offsets.tasks.beginning(config)]
+                ops += [
+                    ("topic_put", config),
+                    *self._broker.offsets.tasks.beginning(config, self._broker.offsets.pulled),
+                ]
             ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)
             is_new |= self._state.topics.is_pending(config.topic_name)
         return self._propose_all(request, conn, ops, routed=bool(ops) or is_new)

@@ -472,10 +472,9 @@ class Holds:
         self, topic: str, groups: Iterator[str], *, can_pin: bool = False
     ) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find each queue's first offset that one of `groups` has yet to finish. Without a group, all are unread."""
-        queue_ids, is_read = self._queues.queues_of(topic), False
+        queue_ids = self._queues.queues_of(topic)
         first: dict[int, tuple[int, str | None]] = {}
         for group in groups if queue_ids else ():
-            is_read = True
             # The offsets are read first, because a pop takes messages from there into flight.
             offsets = [self._received(group, topic, queue_id) for queue_id in queue_ids]
             in_flight = {} if can_pin else (yield from self._first_in_flight(group, topic))
@@ -489,9 +488,8 @@ class Holds:
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 if queue_id in first and offset < first[queue_id][0]:
                     first[queue_id] = offset, None
-        # A queue that was closed and finished before the groups came is not theirs. Tasks there are unfinished.
-        unread = NOTHING_NEEDED if is_read and not self.is_work_queue(topic) else 0
-        return {queue_id: first.get(queue_id, (unread, None)) for queue_id in queue_ids}
+        # Only an offset releases messages, also in a queue that was closed before the groups came.
+        return {queue_id: first.get(queue_id, (0, None)) for queue_id in queue_ids}
 
     # ------------------------------------------------------------------------------------------------------- searching
 

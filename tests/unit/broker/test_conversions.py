@@ -9,6 +9,7 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.windows import Window
 from tests.support.broker.pop_client import PopClient
+from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.jobs import (
     HELD,
     WORK,
@@ -176,4 +177,99 @@ async def test_a_stopped_group_finishes_its_backlog_after_a_conversion_and_nothi
         await declare(mq, 40, HELD, "g")
         await mq.admin.create_topic("jobs", attributes=WORK)
         assert len(await finish_all(mq, "g", **kind)) == 40
+        assert await expired(mq) == {"g": 0}
+
+
+@pytest.mark.parametrize("reader", ["no heartbeat", "former filter", "buffered subscription", "no subscription"])
+async def test_what_was_read_before_a_conversion_is_not_credited_to_the_members(tmp_path, reader):
+    async with whole_cluster(tmp_path) as (mq, servers, cluster), quorate.connect(servers) as other:
+        await declare(mq, 0, HELD, "old", *["g"] * ("subscription" not in reader))
+        await send_tagged(mq, "video", "mail")
+        member = StockMember(mq, address := cluster.address("n0"), "one")
+        if reader in ("former filter", "buffered subscription"):
+            await member.subscribe("mail")
+        assert (await mq.pull_consumer("g").pull(QUEUE, 0, filter="mail")).next_offset == 2
+        if reader == "no heartbeat":
+            await StockMember(other, address, "two").subscribe("video")
+        elif reader == "former filter":
+            await member.subscribe("video")
+        await mq.admin.call(address, CONVERT[0], CONVERT[1] | {"topic": "jobs"})
+        await member.subscribe("video" if reader == "former filter" else "mail")
+        await member.commit(2)
+        await mq.admin.delete_group("old")
+        assert (await expired(mq))["g"] or b"video" in await finish_all(mq, "new")
+
+
+async def test_an_offset_that_a_deletion_holds_back_during_a_conversion_is_not_credited(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, HELD, "g")
+        await send_tagged(mq, "video")
+        await StockMember(mq, cluster.address("n0"), "one").call(RequestCode.POP_MESSAGE, **POP, exp="mail")
+        delete = RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "g"}
+        await request_at_once(mq, cluster, delete, (CONVERT[0], CONVERT[1] | {"topic": "jobs"}))
+        assert await finish_all(mq, "new") == [b"video"]
+
+
+async def test_a_start_that_was_chosen_across_a_new_hold_skips_nothing(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, HELD)
+        await mq.admin.create_group("g")
+        member = StockMember(mq, cluster.address("n0"), "one")
+        await member.call(RequestCode.UPDATE_CONSUMER_OFFSET, commitOffset=1, isFirst="true")
+        assert await finish_all(mq, "g") == [b"0"]
+
+
+@pytest.mark.parametrize("how", ["crash", "former work queue", "in flight"])
+async def test_a_closed_queue_keeps_what_no_subscriber_has_finished(tmp_path, how):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 2, WORK if how == "former work queue" else HELD, queues=2)
+        await mq.admin.create_group("g")
+        fields = {"consumerGroup": "g", "topic": "jobs", "queueId": 0, "commitOffset": 0}
+        commit = RequestCode.UPDATE_CONSUMER_OFFSET, fields
+        close = CONVERT[0], CONVERT[1] | {"topic": "jobs", "attributes": ""}
+        if how == "in flight":
+            assert await abandon(mq, "old", 2, invisible_ms=600_000) == 2
+        await request_at_once(mq, cluster, close)
+        await mq.admin.call(cluster.address("n0"), *commit)
+        if how == "crash":
+            await cluster.kill("n0")
+            await cluster.start("n0")
+            await cluster.nodes[await cluster.leader()].registration.routed.wait()
+        elif how == "former work queue":
+            await mq.admin.create_topic("jobs", attributes={"work.queue": False, **HELD})
+        elif how == "in flight":
+            await mq.admin.delete_group("old")
+        assert await finish_all(mq, "g") == [b"0"]
+        await pass_traffic(cluster.nodes["n0"])
+        await mq.admin.create_topic("jobs", read_queues=2)
+        assert await finish_all(mq, "g") == [b"1"]
+
+
+async def test_a_retry_offset_beyond_the_end_skips_no_held_retry_after_an_election(tmp_path):
+    client = PopClient(tmp_path)
+    rig = client.rig
+    client.begin(*CONVERT)
+    add_group(client, "G")
+    fields = {"consumerGroup": "G", "topic": "%RETRY%G", "queueId": 0, "commitOffset": 1}
+    rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+    add_group(client, "G", 0)
+    assert rig.send("%RETRY%G", b"0").code == ResponseCode.SUCCESS
+    rig.group.follow()
+    rig.group.lead()
+    client.settle()
+    assert rig.ask(RequestCode.QUERY_CONSUMER_OFFSET, fields).ext["offset"] == "0"
+
+
+@pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}], ids=["pull", "pop", "by key"])
+async def test_a_running_group_finishes_its_backlog_across_a_conversion_and_nothing_is_counted(tmp_path, kind):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 5, HELD, "g")
+        async with mq.subscribe("jobs", group="g", **kind) as inbox:
+            message, got = await inbox.receive(timeout=10), set()
+            await mq.admin.create_topic("jobs", attributes=WORK)
+            while message is not None:
+                got.add(message.body)
+                await message.ack()
+                message = await inbox.receive(timeout=40)
+            assert len(got) == cluster.nodes["n0"].state.offsets.query("g", "jobs", 0) == 5
         assert await expired(mq) == {"g": 0}

@@ -12,7 +12,7 @@ from quorate.cluster.doctor import check_group
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.raft_groups import view_groups
 from quorate.cluster.status import StatusReader
-from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, delete_all, fill_segments, store
+from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, delete_all, fill_segments, log, store
 from tests.support.client.jobs import HELD, declare, fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -170,10 +170,10 @@ async def test_a_commit_beyond_the_end_finishes_no_later_message(tmp_path):
 
 
 async def test_an_earlier_offset_beyond_the_end_of_a_retry_topic_skips_no_held_retry(tmp_path):
-    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 0, {}, "g")
         await finish_all(mq, "g")
-        await mq.pull_consumer("g").commit(quorate.MessageQueue("%RETRY%g", "broker-a", 0), 1)  # as after a restore
+        await log(cluster.nodes["n0"], "offsets", [["g", "%RETRY%g", 0, 1]])  # as by an earlier release
         await mq.admin.create_topic("jobs", attributes=HELD)
         await mq.send("jobs", "task")
         await reject(mq, "g")
@@ -182,11 +182,11 @@ async def test_an_earlier_offset_beyond_the_end_of_a_retry_topic_skips_no_held_r
 
 
 async def test_an_earlier_offset_beyond_the_end_skips_no_retry_of_a_new_subscriber(tmp_path):
-    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 1, HELD)
         await mq.admin.create_topic("other", queues=1)
         await finish_all(mq, "g", "other")
-        await mq.pull_consumer("g").commit(quorate.MessageQueue("%RETRY%g", "broker-a", 0), 1)  # as after a restore
+        await log(cluster.nodes["n0"], "offsets", [["g", "%RETRY%g", 0, 1]])  # as by an earlier release
         await reject(mq, "g")
         await mq.admin.resend_dead_letters("g")
         assert await finish_all(mq, "g", pop=True) == [b"0"]

@@ -8,7 +8,7 @@ from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
 from broker.state.claims import ANY_TOPIC, CLAIMS_PER_GROUP
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import after_scans
-from tests.support.broker.trims import SHORT, pass_traffic, store
+from tests.support.broker.trims import SHORT, log, pass_traffic, store
 from tests.support.client.jobs import WORK, declare, finish_all, reject, send_retry
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 
@@ -66,8 +66,7 @@ async def test_an_earlier_offset_beyond_the_end_finishes_no_retry_that_is_held_e
             await mq.admin.create_group("g")
             fields = {"topic": "%RETRY%g", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
             await mq.admin.call(second.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
-            fields = {"consumerGroup": "g", "topic": "%RETRY%g", "queueId": 0, "commitOffset": 1}  # as after a restore
-            await mq.admin.call(second.address("n0"), RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+            await log(node, "offsets", [["g", "%RETRY%g", 0, 1]])  # as by an earlier release
             await mq.admin.create_topic("jobs", attributes=WORK, raft_groups=["broker-a"])
             await after_scans(lambda: node.state.holds.is_holder("g"))
             await store(node, "%RETRY%g", 1)
