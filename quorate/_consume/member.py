@@ -225,8 +225,8 @@ class Member(ABC):
         if stored is not None:
             return stored, reset_id
         offset = await self._first_offset(queue)
-        if self._start == "last" and queue.topic != self.retry_topic:
-            # Store it now, so that messages sent from now on are consumed even if this member crashes.
+        if self._start != "first" and queue.topic != self.retry_topic:
+            # Store it now, because after a crash the next member may choose a later start.
             is_stored = await update_offset(self._client, self.group, queue, offset, is_first=True)
             if not is_stored:
                 stored, reset_id = await query_offset_and_reset(self._client, self.group, queue)

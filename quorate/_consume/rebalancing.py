@@ -214,7 +214,7 @@ class PullMember(Member):
         if self._pauses != pauses:
             return False  # the assignment was computed before a pause, and may be stale
         is_applied = await self._apply(topic, mine)
-        if is_applied and self._start == "last" and topic != self.retry_topic and not self.assigned.is_set():
+        if is_applied and self._start != "first" and topic != self.retry_topic and not self.assigned.is_set():
             return await self._store_starts(sorted(set(route.readable).difference(mine)))
         return is_applied
 

@@ -8,9 +8,9 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import SubscriptionExchange
-from tests.support.client.events import Seen, send_events, worker
-from tests.support.client.jobs import fill, finish_all
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.client.events import Link, Seen, send_events, worker
+from tests.support.client.jobs import fill, finish_all, receive
+from tests.support.client.whole_cluster import now, second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
 MODES = {"pull": {}, "orderly": {"orderly": True}, "by key": {"order_by": "key"}, "pop": {"pop": True}}
@@ -71,3 +71,18 @@ async def test_a_new_leader_of_an_added_raft_group_skips_nothing(tmp_path, monke
                     patch.undo()
                     await wait_until(lambda: node.state.offsets.has_offsets("g", "jobs"), limit=30, every=0.1)
                 assert await finish_all(mq, "g") == [b"added"]
+
+
+@pytest.mark.parametrize("mode", MODES.values(), ids=list(MODES))
+async def test_a_start_time_is_stored_before_the_first_message_is_delivered(tmp_path, mode):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as killed:
+        await fill(mq, 0)
+        async with killed.subscribe("jobs", group="g", start=now(mq), **mode) as inbox:
+            await inbox.assigned.wait()
+            await mq.send("jobs", "unfinished")
+            await receive(inbox)
+            (link := Link(killed)).kill()
+            await trio.sleep(61)
+            got = await finish_all(mq, "g", start=now(mq), **mode)
+            link.resume()
+    assert got == [b"unfinished"]
