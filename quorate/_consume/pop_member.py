@@ -511,11 +511,12 @@ class PopMember(Member):
 
     def held_until(self, lease: Lease) -> float:
         """A broker releases an owned message when the connections close, or have been silent for too long."""
-        if not lease.popped.is_owned:
-            return lease.ends_at[0]
-        confirmed_at = lease.ends_at[0] - self._invisible_s
+        margin_s = self._invisible_s - self.owner.held_s if lease.popped.is_owned else 0.0
         detached_at = self._client.attachments.detached_at.get(lease.popped.queue.broker_name, -math.inf)
-        return confirmed_at + self.owner.held_s if confirmed_at > detached_at + DETACHED_S else 0.0
+        if lease.popped.is_owned and lease.ends_at[0] - self._invisible_s <= detached_at + DETACHED_S:
+            return 0.0
+        # Only the wall clock goes on while the machine is suspended.
+        return lease.ends_at[0] - margin_s if self._clock.wall_ms() / 1000 < lease.ends_at[1] - margin_s else 0.0
 
     async def _renew_leases(self, nursery: trio.Nursery) -> None:
         """Confirm the owned messages, and renew any other once half of its time has passed. Runs until cancelled."""

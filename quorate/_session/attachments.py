@@ -48,7 +48,7 @@ class Attachments:
         self._raft_groups: dict[str, str] = {}
         """The Raft group of each broker that has a task, which the routes may no longer tell."""
         self.detached_at: dict[str, float] = {}
-        """When the last connection to each Raft group ended, in monotonic time. Its owners may have lost messages."""
+        """When each Raft group lost most connections, in monotonic time. Its owners may have lost messages."""
         routes.on_change.append(lambda _topic: self._start_tasks())
 
     def attach(self, token: str, invisible_s: float, max_pause_s: float) -> None:
@@ -70,8 +70,9 @@ class Attachments:
         if address in self._wakeups:
             self._wakeups[address].set()
             name = self._raft_groups[address]
-            others = (other for other, group in self._raft_groups.items() if group == name and other != address)
-            if not any(map(self._pool.connection, others)):
+            nodes = [each for each, group in self._raft_groups.items() if group == name]
+            # The leader hears from a majority, which need not include any of fewer than half of the nodes.
+            if 2 * sum(each != address and bool(self._pool.connection(each)) for each in nodes) < len(nodes):
                 self.detached_at[name] = self._clock.monotonic()
 
     def _start_tasks(self) -> None:

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager, suppress
+from copy import copy
 from functools import partial
 from random import Random
+from unittest.mock import patch
 
 import pytest
 import trio
+from attrs import evolve
 
 import quorate
 from quorate._consume import pop_member
 from quorate.errors import RequestRefused, Unavailable
 from quorate.remoting.errors import ConnectionLost
 from tests.support.client.events import Link, Seen, send_events, worker
+from tests.support.client.jobs import isolated
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
 MODE = {"group": "g", "start": "first", "orderly": True, "pop": True}
@@ -324,4 +329,51 @@ async def test_an_orderly_pop_worker_starts_nothing_after_more_than_its_max_paus
                 await wait_until(lambda: len(seen.calls) >= 3, limit=60, every=0.1)
                 beside = await inbox.receive(timeout=0.1)  # before any response, as after SIGCONT
                 link.resume()
+    assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
+
+
+async def test_an_orderly_pop_worker_starts_nothing_after_its_machine_was_suspended(tmp_path):
+    seen, mode = Seen(), MODE | {"invisible_time": 300, "max_pause": 5}
+    env, suspended_s = make_env(tmp_path), 0.0
+    clock = copy(env.clock)
+    clock.wall_ms, clock.monotonic = env.clock.wall_ms, lambda: env.clock.monotonic() - suspended_s
+    async with (
+        whole_cluster(tmp_path) as (mq, namesrv, _),
+        quorate.connect(namesrv, env=evolve(env, clock=clock)) as client,
+    ):
+        await send_events(mq, "a", 10)
+        async with client.subscribe("events", **mode) as inbox:
+            await finish_one_and_keep_the_rest(inbox)
+            (link := Link(client)).pause()
+            since = clock.monotonic()
+            async with worker(namesrv, partial(seen.handle, seconds=2), mode):
+                await wait_until(lambda: len(seen.calls) >= 3, limit=60, every=0.1)
+                suspended_s = clock.monotonic() - since  # only the wall clock has gone on
+                beside = await inbox.receive(timeout=0.1)
+                suspended_s = 0.0
+                link.resume()
+    assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
+
+
+async def test_an_orderly_pop_worker_does_not_rely_on_a_node_that_is_cut_off_with_it(tmp_path):
+    seen = Seen()
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 10)
+        async with client.subscribe("events", **MODE) as inbox:
+            await finish_one_and_keep_the_rest(inbox)
+            follower = min(set(cluster.nodes) - {await cluster.leader()})
+            with isolated(cluster, follower), patch.object(cluster.nodes[follower].group, "send_app"):
+
+                async def refuse(_address, **_options):
+                    raise ConnectionLost("no new connections")
+
+                (link := Link(client)).pause()
+                for pool in link.pools:
+                    for name in set(cluster.nodes) - {follower}:
+                        pool.close(cluster.address(name))
+                link.pools[1].connect = refuse
+                async with worker(namesrv, partial(seen.handle, seconds=5), MODE):
+                    await wait_until(lambda: seen.calls, limit=40, every=0.05)
+                    beside = await inbox.receive(timeout=0.1)
+                    link.resume()
     assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
