@@ -60,7 +60,9 @@ from quorate._bridge.thread_side import (
     ThreadPortal,
     ThreadPrefetchBuffer,
     function_of,
+    has_left,
     is_running,
+    this_job,
     this_thread,
 )
 from quorate._consume.core import Ticket
@@ -237,6 +239,8 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     prefetch: ThreadPrefetchBuffer[Ticket]
     current_task = staticmethod(this_thread)
     function_of = staticmethod(function_of)
+    has_left = staticmethod(has_left)
+    job = staticmethod(this_job)
 
     def __init__(self, subscription: Subscription, portal: ThreadPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, ThreadPrefetchBuffer)

@@ -19,7 +19,7 @@ import trio
 from quorate._bridge.portal import Call, Closed, HeldContext, Portal, PrefetchBuffer, ending_of
 from quorate._bridge.thread_events import ThreadEvent
 from quorate.runtime.forks import is_uwsgi_parent
-from quorate.runtime.greenlets import ThreadRLock, has_hub, spawn
+from quorate.runtime.greenlets import ThreadRLock, has_hub, is_patched, spawn
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -274,16 +274,31 @@ def _is_called_by_client() -> bool:
     return False
 
 
-def is_running(thread: threading.Thread) -> bool:
-    return thread in threading.enumerate()  # `is_alive` can raise for a greenlet or a foreign thread
+def is_running(task: Any) -> bool:
+    if isinstance(task, threading.Thread):
+        return task in threading.enumerate()  # `is_alive` can raise for a foreign thread
+    return not task.dead
 
 
 _THREAD_RUNNERS = frozenset({"threading", "concurrent", "multiprocessing", "queue", "trio", "outcome", "anyio"})
 
 
-def function_of(task: threading.Thread) -> FrameType | None:
+def function_of(task: Any) -> FrameType | None:
     """Return the frame of a thread's target, or of its current job if it belongs to a pool."""
-    frame = sys._getframe(1) if task is this_thread() else sys._current_frames().get(task.ident or 0)
+    return _outermost(sys._getframe(1) if task is this_thread() else _frame_of(task))
+
+
+def has_left(function: FrameType, task: Any) -> bool:
+    """Return whether a result of `function_of` has ended. A greenlet shows no frame while it is running."""
+    frame = _frame_of(task)
+    return not is_running(task) if frame is None else _outermost(frame) is not function
+
+
+def _frame_of(task: Any) -> FrameType | None:
+    return sys._current_frames().get(task.ident or 0) if isinstance(task, threading.Thread) else task.gr_frame
+
+
+def _outermost(frame: FrameType | None) -> FrameType | None:
     found = None
     while frame is not None:
         if frame.f_globals.get("__name__", "").partition(".")[0] not in _THREAD_RUNNERS:
@@ -292,5 +307,12 @@ def function_of(task: threading.Thread) -> FrameType | None:
     return found
 
 
-def this_thread() -> threading.Thread:
-    return threading.current_thread()
+def this_job() -> FrameType | None:
+    """Return the frame of this thread's current job, or None if it belongs to no pool."""
+    frame = function_of(this_thread())
+    return frame if frame and frame.f_back and frame.f_back.f_globals.get("__name__") != "threading" else None
+
+
+def this_thread() -> object:
+    """Return the current thread, or under gevent the current greenlet."""
+    return sys.modules["gevent"].getcurrent() if is_patched("socket") else threading.current_thread()

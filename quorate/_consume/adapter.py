@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
@@ -80,6 +81,14 @@ class Adapter(Generic[M]):
     def function_of(self, task: Any) -> FrameType | None:
         """Return the frame of the function that a task was started with, while it runs. Any thread may call this."""
         return getattr(task.coro, "cr_frame", None)
+
+    def has_left(self, function: FrameType, task: Any) -> bool:
+        """Return whether a result of `function_of` has ended. Any thread may call this."""
+        return self.function_of(task) is not function
+
+    def job(self) -> FrameType | None:
+        """Return the frame of the current job, if this thread belongs to a pool, and thus outlives its failure."""
+        return None
 
     def cancellations(self, task: Any) -> int:
         """Return a count that grows when the task is cancelled in a way that `how_left` does not see."""
@@ -207,7 +216,7 @@ class Adapter(Generic[M]):
             self.abandon(ticket, how)
         elif not ticket.is_decided:
             ticket.how_left = how
-            self.subscription.kept[ticket] = task, lambda task: self.function_of(task) is not function
+            self.subscription.kept[ticket] = task, partial(self.has_left, function)
 
     def begin_loop(self, task: object) -> Sequence[Ticket]:
         """Return the messages that the earlier loops of a task or thread have left to be finished."""

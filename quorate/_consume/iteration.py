@@ -209,12 +209,16 @@ class Loop(Generic[M]):
         self._cancellations = adapter.cancellations(self.task)
         message = self.message = adapter.deliver(ticket)
         if self.is_dropped:  # as by `anext(aiter(inbox))`
-            self.end("done")
+            self.end("cancelled" if adapter.has_ended(self.task) else "done")
             self.leave()
         return message
 
     def doubt(self) -> None:
         self.may_have_failed = True
+
+    def doubt_job(self) -> None:
+        """Like `doubt`, but the tracer keeps its watch apart from that of a loop in the same frame."""
+        self.doubt()
 
     def end_body(self) -> None:
         if (ticket := self._ticket) is not None and ticket.is_in_call:
@@ -283,6 +287,8 @@ class InboxIterator(Generic[M]):
         for frame, head in statements:
             if frame is not caller:
                 self._watch(loop, frame, head, partial(_has_passed_on, head))
+        if (loop.is_traced or any(frame is not caller for frame, _ in statements)) and (job := self._adapter.job()):
+            tracer.watch(job, lambda _at, _line: True, loop.doubt_job, None)  # it may fail after leaving the loop
         return loop.step()
 
     def _watch(self, loop: Loop[M], frame: FrameType, head: int, is_over: Callable[..., bool] | None = None) -> None:

@@ -119,3 +119,26 @@ async def test_eventlet_is_refused_before_the_first_send(program: str) -> None:
 @pytest.mark.parametrize("patch", [GEVENT, EVENTLET])
 async def test_patching_without_threads_and_select_works(patch: str) -> None:
     assert await run(f"{patch}(thread=False, select=False)" + CONNECT + ROUND_TRIP) == ("hello\n", "")
+
+
+TWO_WORKERS = """
+import gevent
+
+def take():
+    messages = iter(inbox)
+    return next(messages)
+
+def work():
+    message = take()
+    print(gevent.spawn(inbox.receive, 0.3).get())
+
+with mq, mq.subscribe("t", group="g", start="first", orderly=True) as inbox:
+    mq.send("t", "hello")
+    gevent.spawn(work).get()
+    print(inbox.receive(timeout=20).body.decode())
+"""
+
+
+@pytest.mark.parametrize("patch", [f"{GEVENT}()", f"{GEVENT}(thread=False)"])
+async def test_an_ordered_message_stays_with_its_greenlet_until_that_ends(patch: str) -> None:
+    assert await run(patch + CONNECT + TWO_WORKERS) == ("None\nhello\n", "")

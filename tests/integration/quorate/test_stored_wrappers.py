@@ -233,3 +233,51 @@ async def test_a_job_of_a_thread_pool_acknowledges_its_message_only_if_it_return
         fill(cluster, 3, queues=1)
         await run_in_thread(program)
         assert offsets(cluster) == {0: offset}
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "returned"])
+async def test_a_step_that_outlives_its_task_acknowledges_nothing(is_cancelled):
+    async def program():
+        async def work():
+            step.set_result(asyncio.ensure_future(anext(aiter(inbox))))
+            await asyncio.wait([step.result()], timeout=None if is_cancelled else 0)
+
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", **OPTIONS) as inbox:
+            step, worker = asyncio.Future(), asyncio.create_task(work())
+            await step
+            if is_cancelled:
+                worker.cancel()
+            await asyncio.wait([worker])
+            await mq.send("t", "seen by nobody")
+            await asyncio.wait([step.result()])
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 0, queues=1)
+        await run_in_asyncio(program)
+        assert offsets(cluster) == {0: 0}
+
+
+@pytest.mark.parametrize("wrap", [lambda inbox: islice(inbox, 9), lambda inbox: (each for each in inbox)])
+async def test_a_job_that_fails_after_leaving_a_shared_wrapper_skips_nothing(wrap):
+    seen = []
+
+    def job(messages, handle):
+        for message in messages:
+            seen.append(message.queue_offset)
+            break
+        handle(message)
+
+    def program():
+        with (
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", **OPTIONS) as inbox,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            messages = wrap(inbox)
+            for handle in float.fromhex, id, id:
+                pool.submit(job, messages, handle).exception()
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_thread(program)
+    assert seen == [0, 0, 1]

@@ -23,8 +23,8 @@ from tests.support.client.messages import fill, offsets, take
 class Numbers:
     """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
-    claim = current_task = claim_buffered = staticmethod(lambda: None)
-    cancellations = staticmethod(lambda _task: 0)
+    claim = job = current_task = claim_buffered = staticmethod(lambda: None)
+    cancellations = has_ended = staticmethod(lambda _task: 0)
     subscription = SimpleNamespace(is_ordered=False, group="g")
 
     def __init__(self):
