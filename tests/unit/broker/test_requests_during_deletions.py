@@ -104,7 +104,8 @@ async def test_deleting_a_retry_topic_skips_no_task_that_was_popped_along_with_a
         cluster.nodes["n0"].broker.pops._rng.random = lambda: 0  # the pop reads its retries first
         deletion = RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "%RETRY%g+jobs"}
         with monkeypatch.context() as patch:  # forwarded and woken pops wait for the next driver iteration too
-            patch.setattr(cluster.nodes["n0"].broker.pop_batcher, "flush", lambda *_: None)
+            flush = (batcher := cluster.nodes["n0"].broker.pop_batcher).flush
+            patch.setattr(batcher, "flush", lambda *before_append: before_append and flush(*before_append))
             await request_at_once(mq, cluster, (POP[0], POP[1] | {"maxMsgNums": 2}), POP, deletion)
         await trio.sleep(10)
         assert sorted(await finish_all(mq, "g", pop=True)) == [b"a", b"b"]
