@@ -1,6 +1,7 @@
 """Counts the messages that retention deleted before a consumer group had finished them. Purges do not count.
 
 That includes delayed messages and held dead letters. What is lost before any group subscribes counts for `NO_GROUP`.
+So does a delayed message whose destination is unreadable, under `TIMER_TOPIC`.
 A task that no filter of its work queue has matched counts for each subscriber.
 
 Every member of a Raft group counts for itself, from the log that it applies, so an election changes nothing. The counts
@@ -10,7 +11,7 @@ are kept in memory. After a restart, a node knows only of the losses that no gro
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -42,12 +43,14 @@ LOGGED_MAX: Final = 20
 NO_GROUP: Final = ""
 
 
-def delayed_before(state: BrokerState, position: int) -> Iterator[int | None]:
+def delayed_before(state: BrokerState, position: int) -> tuple[Iterator[int | None], dict[tuple[str, int], int]]:
     """Return the positions of the undelivered delayed messages before `position`, with None for a delivered one.
 
-    The queues are read at once, so the result stays valid after a trim. A queue that cannot be read now is left out.
+    The queues are read at once, so the result stays valid after a trim. For each queue that cannot be read now, the
+    second result has the offset of its first undelivered message instead.
     """
     tables, queues = state.tables, state.queues
+    unreadable: dict[tuple[str, int], int] = {}
 
     def units_of(topic: str, queue_id: int, offset: int) -> bytes:
         low, high = queues.offsets_of(topic, queue_id)
@@ -57,13 +60,14 @@ def delayed_before(state: BrokerState, position: int) -> Iterator[int | None]:
             return queues.units(topic, queue_id, low, end - low)
         except OSError as error:
             if is_transient(error):
+                unreadable[topic, queue_id] = low
                 return b""
             raise
 
     levels = b"".join([units_of(SCHEDULE_TOPIC, at, tables.delay.get(at + 1) or 0) for at in range(MAX_LEVEL)])
     timers, delivered = units_of(TIMER_TOPIC, 0, tables.timers.begin[0]), tables.timers.delivered
     waiting = (at if (due_ms, at) > delivered else None for at, _size, due_ms in UNIT.iter_unpack(timers))
-    return chain((unit[0] for unit in UNIT.iter_unpack(levels)), waiting)
+    return chain((unit[0] for unit in UNIT.iter_unpack(levels)), waiting), unreadable
 
 
 class ExpiredMessages:
@@ -80,23 +84,22 @@ class ExpiredMessages:
         self._delayed: deque[Iterator[int | None]] = deque()
         """The positions of the delayed messages that each trim has deleted. Their files stay until they are counted."""
         self._has_delayed = WakeUp()
-        state.on_loss.append(lambda position: partial(self._needed_deleted, delayed_before(state, position)))
+        state.on_loss.append(self._deleting_needed)
         state.tables.floors.on_rising.append(self._floor_rising)
         state.tables.task_readers.on_skipped.append(self._tasks_skipped)
+        self._may_scan = WakeUp()
+        state.on_role.append(self._role_changed)
         state.on_reset.append(self._clear)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
 
     def _clear(self) -> None:
-        self.since_ms = self._state.env.clock.wall_ms()
-        """The wall time from which the counts are complete."""
+        self._first_scan_ms: int | None = None
         self.counts: dict[str, Counter[str]] = {}
         """The number of expired messages by topic and group."""
         self._unlogged: Counter[tuple[str, str]] = Counter()
         self._scanned_to: int | None = None
         """The start of the log at the last scan, or None before the first."""
-        self._lost_to = 0
-        """The start of the log after the last trim that may have deleted needed messages."""
         self._scanned_floors = 0
         """The value of `QueueTable.floor_changes` at the last scan."""
         self._scanned: dict[str, dict[int, int]] = {}
@@ -105,6 +108,15 @@ class ExpiredMessages:
         """By topic, queue id and group, the offset up to which a group has been counted since that scan."""
         self._in_flight: dict[QueueKey, int] = {}
         """The offset up to which in-flight messages have been counted, for queues that have deleted ones."""
+        self._unreadable_popped: dict[QueueKey, set[int]] = {}
+        """The offsets that were in flight at a trim, for queues that have yet to find out how far it went."""
+        self._unreadable_delayed: dict[tuple[str, int], int] = {}
+        """The first undelivered offset at that trim, for such queues of delayed messages."""
+
+    @property
+    def since_ms(self) -> int:
+        """The wall time from which the counts are complete. Some losses show only in comparison with a first scan."""
+        return self._first_scan_ms or self._state.env.clock.wall_ms()
 
     @property
     def _is_in_log_order(self) -> bool:
@@ -167,14 +179,18 @@ class ExpiredMessages:
         return NO_GROUP if topic in holds and next(holds.holders(topic), None) is None else None
 
     def _floor_rising(self, topic: str) -> None:
-        """Count a forced trim's losses before a floor covers them, below which nothing counts."""
-        if self._lost_to > (self._scanned_to or 0):
-            for group in self._groups_of(topic):
-                self.of(group, topic)
+        """Count the losses so far before a floor covers them, below which nothing counts."""
+        self._count_unreadable()
+        for group in self._groups_of(topic):
+            self.of(group, topic)
 
-    def _needed_deleted(self, delayed: Iterator[int | None]) -> None:
+    def _deleting_needed(self, position: int) -> Callable[[], None]:
+        self._count_unreadable()  # before the minimum offsets rise again
+        return partial(self._needed_deleted, *delayed_before(self._state, position))
+
+    def _needed_deleted(self, delayed: Iterator[int | None], unreadable: dict[tuple[str, int], int]) -> None:
         if self._is_in_log_order or self._state.raft.has_trimmed_alone:
-            self._lost_to = self._state.queues.trimmed_to
+            self._unreadable_delayed = unreadable | self._unreadable_delayed
             for topic in filter(self._state.tables.task_readers.is_filtered, self._state.holds.topics):
                 self._floor_rising(topic)  # before the audit passes the deleted tasks
             for _ in self._count_in_flight():
@@ -188,20 +204,42 @@ class ExpiredMessages:
         state, table = self._state, self._state.tables.pop
         for group, topic in table.readers():
             for queue_id, first in table.first_in_flight(group, topic).items():
-                queue, pins = (group, topic, queue_id), state.queues.pins.get(topic, {}).get(queue_id, ())
-                low = next(iter(state.queues.pinned(topic, queue_id)), state.queues.min_offset(topic, queue_id))
-                if first < low:
+                if first < self._first_kept(topic, queue_id) or not self._is_settled(topic, queue_id):
                     # After a reset, the messages from the group's offset on are counted as waiting.
-                    deleted = range(self._in_flight.get(queue, 0), min(low, state.offsets.query(*queue) or 0))
-                    purged = state.tables.floors.purged_to(topic, queue_id)
+                    end = state.offsets.query(group, topic, queue_id) or 0
                     batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
-                    offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
-                    count = sum(at in deleted and (at >= purged or at in pins) for at in offsets)
-                    self._add(group, topic, count)
-                    if group in state.holds.departed(origin := normal_topic(group, topic)):
-                        self._tasks_skipped(origin, count)
-                    self._in_flight[queue] = low
+                    offsets = {at for key, batch in batches for at in offsets_of(key.start, batch.bits) if at < end}
+                    self._count_popped((group, topic, queue_id), offsets)
             yield
+
+    def _first_kept(self, topic: str, queue_id: int) -> int:
+        queues = self._state.queues
+        return next(iter(queues.pinned(topic, queue_id)), queues.min_offset(topic, queue_id))
+
+    def _is_settled(self, topic: str, queue_id: int) -> bool:
+        """Return whether a queue's minimum offset reflects the last trim. It does not while the queue is unreadable."""
+        queue = self._state.queues.get(topic, queue_id)
+        return queue is None or queue.settled_to >= self._state.queues.trimmed_to
+
+    def _count_popped(self, queue: QueueKey, offsets: set[int]) -> None:
+        state, (group, topic, queue_id) = self._state, queue
+        offsets |= self._unreadable_popped.pop(queue, set())
+        if not self._is_settled(topic, queue_id):
+            self._unreadable_popped[queue] = offsets
+        deleted = range(self._in_flight.get(queue, 0), self._first_kept(topic, queue_id))
+        purged, pins = state.tables.floors.purged_to(topic, queue_id), state.queues.pins.get(topic, {})
+        count = sum(at in deleted and (at >= purged or at in pins.get(queue_id, ())) for at in offsets)
+        self._add(group, topic, count)
+        if group in state.holds.departed(origin := normal_topic(group, topic)):
+            self._tasks_skipped(origin, count)
+        self._in_flight[queue] = deleted.stop
+
+    def _count_unreadable(self) -> None:
+        """Count the losses of the queues that were unreadable at a trim, if they have been repaired since."""
+        for queue in list(self._unreadable_popped):
+            self._count_popped(queue, set())
+        for key in [each for each in self._unreadable_delayed if self._is_settled(*each)]:
+            self._add(NO_GROUP, TIMER_TOPIC, self._state.queues.min_offset(*key) - self._unreadable_delayed.pop(key))
 
     async def count_delayed(self) -> None:
         """Count the delayed messages that trims have deleted, for their destination topics, until cancelled."""
@@ -220,6 +258,8 @@ class ExpiredMessages:
                             origin = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode(errors="replace")
                             topic = origin if owner_of(name.decode()) in state.holds.departed(origin) else name.decode()
                             lost[topic] += not is_dropped and not state.timers.is_recalled(name, properties)
+                        elif position is not None and state.reader.is_damaged(position):
+                            self._add(NO_GROUP, TIMER_TOPIC, 1)
             finally:
                 state.raft.keep_files_from(None)
             for topic, count in lost.items():
@@ -254,9 +294,15 @@ class ExpiredMessages:
                         await trio.lowlevel.checkpoint()
                         if state.runs != runs or not self._is_in_log_order:
                             break
+            self._count_unreadable()
             self._log()
             earliest_s = begun_s + PAUSE_PER_SCAN * (clock.monotonic() - begun_s)
-            await clock.sleep_until(max(earliest_s, next_tick(clock, SCAN_INTERVAL_S)))
+            with clock.move_on_at(max(earliest_s, next_tick(clock, SCAN_INTERVAL_S))):
+                await self._may_scan.wait()
+
+    def _role_changed(self, *_role: object) -> None:
+        if self._scanned_to is None:  # the tables were just loaded
+            self._may_scan.notify()
 
     def _scan(self, position: int) -> Iterator[None]:
         """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
@@ -283,6 +329,7 @@ class ExpiredMessages:
                             self._ahead.get(topic, {}).pop(queue_id, None)
                 yield
         self._scanned_to, self._scanned_floors = position, floor_changes
+        self._first_scan_ms = self.since_ms
 
     def _groups_of(self, topic: str) -> Iterator[str]:
         yield from self._state.offsets.groups_of(topic)
@@ -303,6 +350,7 @@ class ExpiredMessages:
                 for table in (self.counts, self._scanned, self._ahead):
                     table.pop(name, None)
                 self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[1] != name}
+                self._unreadable_popped = {key: at for key, at in self._unreadable_popped.items() if key[1] != name}
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:
@@ -310,3 +358,4 @@ class ExpiredMessages:
                 for counts in self.counts.values():
                     counts.pop(name, None)
                 self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[0] != name}
+                self._unreadable_popped = {key: at for key, at in self._unreadable_popped.items() if key[0] != name}

@@ -15,10 +15,19 @@ from quorate._admin.group_progress import _totals_of
 from quorate.cluster.checkup import retention_findings
 from quorate.console.pages.group_diagnosis import diagnose
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
+from quorate.remoting.codes import TIMER_TOPIC
 from quorate.remoting.group_reports import GroupReport, TopicReport
+from quorate.runtime.clock import next_tick
+from tests.support.broker.compaction import (
+    NO_WINDOW,
+    compact,
+    empty_files,
+    flip_byte,
+    retained_files,
+)
 from tests.support.broker.node_rig import cluster_of
-from tests.support.broker.trims import SMALL, delete_all, log, store
-from tests.support.client.jobs import fill
+from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
+from tests.support.client.jobs import HELD, declare, fill
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -123,3 +132,70 @@ def test_the_count_of_an_older_broker_is_unknown() -> None:
     new = GroupReport(group="g", expired_since_ms=1, topics=[TopicReport(topic="T", expired=3)])
     totals = _totals_of([new, GroupReport(group="g", topics=[TopicReport(topic="T")])])
     assert (totals.expired, totals.expired_by_topic) == (None, (("T", 3),))
+
+
+async def just_after_a_scan(node):
+    clock = node.state.env.clock
+    await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S) + 0.2)
+
+
+async def trim_with_damaged_queue(node, topic):
+    await fill_segments(node)
+    await just_after_a_scan(node)
+    node.state.queues.flush()
+    if topic is not None:
+        empty_files(node.config.data_dir, f"consumequeue/{topic}/0/*")
+        node.state.queues.ahead.clear()
+    assert node.group.trim_to(node.group.committed_position, is_forced=True)
+    await trio.sleep(3 * SCAN_INTERVAL_S)
+
+
+@pytest.mark.parametrize("damage", ["queue file", "retained file"])
+async def test_a_delayed_message_is_counted_although_it_is_unreadable_at_the_trim(tmp_path, damage):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        await mq.send("jobs", b"precious", delay=3_600)
+        if damage == "retained file":
+            await compact(mq, node)
+            await trio.sleep(30)
+            (path,) = (each for each in retained_files(node) if b"precious" in each.read_bytes())
+            flip_byte(path, 50)
+        await trim_with_damaged_queue(node, TIMER_TOPIC if damage == "queue file" else None)
+        assert node.state.queues.offsets_of(TIMER_TOPIC, 0) == (1, 1)
+        assert node.broker.expired.counts == {TIMER_TOPIC: {"": 1}}
+
+
+async def test_popped_messages_are_counted_although_their_queue_is_unreadable_at_the_trim(tmp_path):
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        await just_after_a_scan(node)
+        await log(node, "pop", [["g", "T", 0, 100, 10, 1, 3_600_000, 0b1011]])
+        await trim_with_damaged_queue(node, "T")
+        assert node.broker.expired.of("g", "T") == 3
+
+
+async def test_a_trim_just_after_a_reload_is_counted(tmp_path):
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        await just_after_a_scan(node)
+        await store(node, "T", 20, queue_id=1)
+        runs = node.state.runs
+        node.group._driver.reopen("as after a repair or an install")
+        await wait_until(lambda: node.state.runs != runs and node.group.is_ready_leader)
+        await delete_all(node)
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert node.broker.expired.of("g", "T") == 110
+
+
+async def test_a_purge_does_not_erase_what_a_limit_has_taken_before(tmp_path):
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        await just_after_a_scan(node)
+        await log(node, "topic_floor", "T", [[0, 60]], False)
+        await log(node, "topic_floor", "T", [[0, 61]], True)
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert node.broker.expired.of("g", "T") == 50
