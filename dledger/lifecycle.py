@@ -121,8 +121,9 @@ class LifeCycle:
         self._failed_installs = 0
         """The number of consecutive segment transfers that failed verification."""
         self._served_index: int | None = None
-        """The log's last written index when the log was closed for reopening. Entries up to it may have been
-        acknowledged."""
+        """The last index that may have been acknowledged when the log was closed for reopening."""
+        self._commit_index = 0
+        """The commit index at that time. The log's own commit hints never cover its last entries."""
         self._lacks_tables = False
         self._acknowledged_index: Callable[[], int] = int
         """If this node has chosen to replace its intact log, returns the last entry that its peers must have first."""
@@ -195,6 +196,8 @@ class LifeCycle:
             if detector.is_copy:
                 self._log.warning("the data directory is a copy, and may lack acknowledged entries", folder=folder)
             try:
+                if detector.is_cold and meta.saved.term:  # recovery warms the cache, so the next start could not tell
+                    await meta.save_recovering(True)
                 await self._reopen_until_stopped(meta, identity, task_status)
                 if not self._is_started:  # stopping before the log was ever served is not a startup failure
                     task_status.started()
@@ -263,14 +266,13 @@ class LifeCycle:
             store.abandon()
 
     async def _save_served(self, meta: MetaFile) -> None:
-        """With flush = "async", save the index of the last written entry in the metadata file before the log is
-        reopened.
+        """Save the last index that may have been acknowledged in the metadata file, before the log is reopened.
 
         Recovery then reports damage up to that index as corruption, instead of discarding it as an incomplete write.
-        This matters because even unsynced entries may have been acknowledged.
+        An entry has no index row to prove that if it is unsynced, or if the disk was full.
         """
         served_index, self._served_index = self._served_index, None
-        if served_index is None or self._config.flush != "async":
+        if served_index is None:
             return
         while not self._is_stopping:
             try:
@@ -299,7 +301,7 @@ class LifeCycle:
             self._failed_installs += 1  # the peers' log may have shrunk since this download began
             self._log.error("no disk space to install segments", error=str(error))
             return
-        self._failed_installs = 0
+        self._failed_installs = self._commit_index = 0
         self._served_index = self._last_written = None  # both belonged to the old log
         self.counters["installs"] += 1
         self._log.info("segments installed", last_index=pulled.last_index)
@@ -461,11 +463,16 @@ class LifeCycle:
             self._log,
             own,
             replaced=log.store,
-            committed=log.recovered.commit_hint if own is None else 0,  # `adds_to` protects a log that serves
+            committed=self._known_committed(log) if own is None else 0,  # `adds_to` protects a log that serves
             failed_installs=self._failed_installs,
             retained=lambda: log.store.retained.files,
             needs_space=needs_space,
         )
+
+    def _known_committed(self, log: OpenLog) -> int:
+        """Return the highest index of a damaged log that is known to be committed."""
+        checkpoint = read_checkpoint(self._env.files, self._config.data_dir, up_to=log.recovered.last.index)
+        return max(log.recovered.commit_hint, self._commit_index, 0 if checkpoint is None else checkpoint.index)
 
     async def _cancel_when_stopping(self, scope: trio.CancelScope) -> None:
         await self._stop_wanted.wait()
@@ -541,11 +548,11 @@ class LifeCycle:
         finally:
             self._serving(None)  # from here on, proposals and reads fail
             self._catch_up = self.fetch_server = None
-            self._served_index = store.written_index
+            self._served_index = store.written_index if config.flush == "async" else store.durable_index
+            self._commit_index = driver.core.commit_index
             self._last_written = _last_written(store)
             self._batch.stop(None)
-            for name, count in driver.counters.items():
-                self.counters[name] += count
+            self.counters.update(driver.counters)
             with trio.CancelScope(shield=True):
                 await listener.aclose()
             if self._pulled is not None and not is_useful(store, self._pulled):

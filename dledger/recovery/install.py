@@ -40,7 +40,7 @@ from dledger.store.log_store import LogStore
 from dledger.store.manifest import Manifest
 from dledger.store.meta import MetaFile
 from dledger.store.quarantine import drop_quarantine
-from dledger.store.retained import RetainedFile, cover
+from dledger.store.retained import RetainedFile, RetainedFiles, cover
 from dledger.store.rows import DISK_FULL
 from dledger.transport.wire import FetchKind, FetchStatus
 from dledger.wake_up import WakeUp
@@ -169,6 +169,8 @@ class Installer:
         attempt, pulled = self._failed_installs, None
         if self._failed_installs > 1:  # the manifest or any part may be wrong, so start over
             await self.discard()
+        if self._failed_installs and self._replaced is not None:  # one of this node's own files may be the cause
+            await self._replaced.in_retained(RetainedFiles.find_damage)
         while is_needed():
             sources = self._client.sources()
             self.waits_for = "" if sources else "no peer is connected"
@@ -244,6 +246,8 @@ class Installer:
         needed = pulled.manifest.nbytes - sum(info.nbytes for info in pulled.manifest.retained if info in own)
         incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None, needed)
         try:
+            if self._failed_installs and begun is None:  # the source's file may have the name of a damaged one
+                await env.run_in_thread(incoming.verify_own)
             missing = incoming.missing()
             self.total_bytes = sum(segment.used_bytes for segment in pulled.manifest.segments)
             self.total_bytes += sum(info.nbytes for info in pulled.manifest.retained)

@@ -52,14 +52,14 @@ class LostWriteDetector:
         self._claim: tuple[int, int] | None = None
         """The index and checksum of the last entry that the previous process may have acknowledged, or None if
         unknown."""
-        self._is_cold = False
+        self.is_cold = False
         if self._memory is not None:
             self._claim = _unpack(self._memory.read())
-            self._is_cold = is_doubtful and self._claim is None and not _is_end_cached(env.files, folder)
+            self.is_cold = is_doubtful and self._claim is None and not _is_end_cached(env.files, folder)
 
     def is_whole(self, log: LogStore) -> bool:
         """Return whether the log has every entry that an earlier process may have acknowledged."""
-        if self.is_copy or self._is_cold:
+        if self.is_copy or self.is_cold:
             return False
         if self._claim is None:
             return True
@@ -75,7 +75,7 @@ class LostWriteDetector:
         This overwrites the previous process's record, so first call `is_whole` and save its result in the metadata
         file. `is_async` means that entries are acknowledged before they are synced.
         """
-        self._claim, self._is_cold, self.is_copy = None, False, False
+        self._claim, self.is_cold, self.is_copy = None, False, False
         self._is_async = is_async
         self.note(log, log.last_index)
         _renew_stamp(self._files, self._folder)

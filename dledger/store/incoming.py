@@ -10,7 +10,7 @@ Retained files are fetched like segments, except for those that the data directo
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import accumulate, chain
 from typing import Any, Self
 
@@ -164,7 +164,15 @@ class IncomingLog:
         return f"{folder or self._incoming}/{name}"
 
     def _is_in_place(self, base: int) -> bool:
-        return base in self.retained and self._files.exists(self._path(base, self._folder))
+        """Return whether the node's own retained file is used. One in `incoming/`, even if empty, overrides it."""
+        exists = self._files.exists
+        return base in self.retained and exists(self._path(base, self._folder)) and not exists(self._path(base))
+
+    def verify_own(self) -> None:
+        """Make the node's own retained files count as missing if they are damaged. Blocks for a long time."""
+        for start in filter(self._is_in_place, self.retained):
+            with suppress(LogDamaged):
+                self._verify_retained(start)
 
     def put(self, base: int, offset: int, data: bytes, crc: int) -> None:
         """Store a fetched chunk at `offset` of the segment that starts at log position `base`. `crc` is the CRC-32 of
@@ -232,7 +240,10 @@ class IncomingLog:
             with closing(RetainedFile.open(self._files, path)) as file:
                 file.verify()
         except OSError as error:
-            self._forget(start, path)
+            if not is_in_place:
+                self._forget(start, path)
+            elif isinstance(error, RetainedDamaged):
+                self._file(start)  # fetch it, but keep the intact blocks meanwhile: they may be the last copy
             if not isinstance(error, RetainedDamaged):
                 raise
             raise LogDamaged(f"the retained file {path} is damaged") from error
@@ -312,8 +323,7 @@ def _install_retained(files: Files, folder: str) -> None:
         names = []
     for name in files.listdir(source):
         files.make_dirs(target)
-        if not files.exists(f"{target}/{name}"):
-            files.rename(f"{source}/{name}", f"{target}/{name}")
+        files.rename(f"{source}/{name}", f"{target}/{name}")
     remove_except(files, folder, names)
     sync_dirs(files, [target, source])
 

@@ -2,6 +2,7 @@
 
 import errno
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from broker.state.proposer import is_committed
 from broker.storage.consume_queue import QueueTable
 from broker.storage.queue_repair import read_records
 from broker.storage.records import UNIT
+from dledger.errors import LogDamaged
+from dledger.store.incoming import IncomingLog, crc32
 from dledger.store.retained import RetainedWriter
 from quorate.remoting.codes import TIMER_TOPIC
 from quorate.runtime.files import RealFiles
@@ -27,7 +30,15 @@ from tests.support.broker.compaction import (
     send_among_garbage,
     working,
 )
-from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, log, pass_traffic, store, stored_bytes
+from tests.support.broker.trims import (
+    SEGMENT_BYTES,
+    SHORT,
+    SMALL,
+    log,
+    pass_traffic,
+    store,
+    stored_bytes,
+)
 from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -774,3 +785,49 @@ async def test_a_starting_node_leaves_the_space_for_compaction_free(tmp_path, mo
         await cluster.start("n0")
         await after_scans(lambda: spare.exists() or not cluster.nodes["n0"].group.statistics().disk_ok)
         assert not RealFiles().exists(str(spare))
+
+
+@pytest.mark.usefixtures("quick_scans")
+async def test_a_failed_install_keeps_the_intact_blocks_of_the_nodes_own_file(tmp_path, monkeypatch):
+    monkeypatch.setattr("dledger.store.retained.BLOCK_BYTES", 1_000)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("audit", queues=1, attributes=HELD)
+        await send_among_garbage(mq, node, "audit", 30)
+        await compact(mq, node)
+        await trio.sleep(10)
+        manifest, folder = node.group.manifest(), Path(node.config.group.data_dir)
+        await cluster.kill("n0")
+        flip_byte(own := max(retained_files(node), key=lambda path: path.stat().st_size), 500)
+        with closing(IncomingLog.open(cluster.env.files, str(folder), manifest)) as incoming:
+            for base, offset, nbytes in incoming.missing():
+                data = (folder / "log" / f"{base:020d}").read_bytes()[offset : offset + nbytes]
+                incoming.put(base, offset, data, crc32(data))
+            with pytest.raises(LogDamaged, match="is damaged"):
+                incoming.finish((folder / "checkpoint").read_bytes())
+        assert own.exists()
+
+
+@pytest.mark.usefixtures("quick_scans")
+@pytest.mark.parametrize("is_rewritten", [False, True], ids=["same file", "other file"])
+async def test_an_install_replaces_an_own_file_with_unnoticed_damage(tmp_path, monkeypatch, is_rewritten):
+    async with small_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.admin.create_topic("first", queues=1)
+        await mq.send("first", b"prevents a trim")
+        leader, name = await audit_in_files(mq, cluster, 2)
+        node = await cluster.start(name)
+        await after_scans(lambda: node.group.is_serving and stored_bodies(node) == stored_bodies(leader))
+        await trio.sleep(30)
+        own = next(path for path in retained_files(node) if path.stat().st_size > 1_000)
+        await cluster.kill(name)
+        flip_byte(own, 500)
+        bodies = stored_bodies(leader)
+        if is_rewritten:
+            await log(leader, "topic_floor", "audit", [[0, 1]], True)
+        monkeypatch.setattr("dledger.compaction.PeerNeeds.wanted_from", lambda _: 2**62)  # do not wait for it
+        await compact(mq, leader, *cluster.nodes.values())
+        assert is_rewritten != any(path.name == own.name for path in retained_files(leader))
+        node = await cluster.start(name)
+        await after_scans(lambda: node.group._life.counters["installs"] and node.group.is_serving)
+        assert node.group._life.counters["reopened"] > 1
+        assert is_rewritten or stored_bodies(node) == bodies

@@ -14,9 +14,15 @@ from dledger.install_space import InstallSpace
 from dledger.recovery.fetch import LogSource
 from dledger.recovery.install import FetchedLog, SegmentCatchUp
 from dledger.store.log_store import LogStore
-from tests.support.broker.compaction import KEPT, NO_WINDOW, after_scans, flip_byte
+from tests.support.broker.compaction import (
+    KEPT,
+    NO_WINDOW,
+    after_scans,
+    flip_byte,
+)
+from tests.support.broker.node_rig import roles
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, leader_and_follower, small_disks
-from tests.support.broker.trims import SEGMENT_BYTES, SMALL, store
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, delete_all, store
 from tests.support.client.jobs import HELD, WORK, declare, finish_all
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -517,3 +523,33 @@ async def offer_up_to(source, offer, index):
     """Offer a log as a member does that lags."""
     source._committed = lambda: index
     return await offer(source)
+
+
+@pytest.mark.parametrize("evidence", ["commit hint", "memory", "checkpoint"])
+async def test_a_damaged_leader_keeps_the_intact_entry_that_it_has_acknowledged(tmp_path, monkeypatch, evidence):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        first, other, behind = await roles(cluster)
+        node = cluster.nodes[first]
+        await declare(mq, 0, HELD, "g")
+        await store(node, "filler", 1)
+        position = node.state.queues.first_position("filler", 0, 0)
+        node.group.keep_files_from(0)  # as a backup does; members also compact at different times
+        await delete_all(node)
+        await after_scans(lambda: cluster.nodes[behind].group.first_position)
+        await trio.sleep(25)
+        await cluster.kill(behind)
+        await mq.send("jobs", b"precious")
+        await store(node, "filler", int(evidence == "commit hint"))
+        if evidence == "checkpoint":
+            node.state.checkpoint_soon()
+            await trio.sleep(2)
+        await cluster.kill(other)  # its disk is lost, so the leader has the last copy
+        folder = Path(node.config.group.data_dir, "log")
+        flip_byte(folder / f"{0:020d}", position)
+        assert not node.group.is_intact([position])
+        await after_scans(lambda: node.group.state == "repairing")
+        if evidence == "checkpoint":
+            monkeypatch.setattr(node.group._life, "_commit_index", 0)  # as after a restart
+        await cluster.start(behind)
+        await trio.sleep(30)
+        assert any(b"precious" in (folder / name).read_bytes() for name in cluster.env.files.listdir(str(folder)))

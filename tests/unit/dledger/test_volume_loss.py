@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 
 import pytest
+import trio
 
+from dledger.core.types import HEADER_BYTES
+from dledger.errors import LogDamaged
+from dledger.lifecycle import LifeCycle
+from dledger.store.segments import Segment
 from quorate.runtime import write_marker
 from quorate.runtime.files import RealFile
+from tests.support.broker.compaction import (
+    flip_byte,
+)
 from tests.support.dledger.damage import lose_unsynced
-from tests.support.dledger.toy import Node, ToyCluster
+from tests.support.dledger.toy import Node, ToyCluster, driver_of
 from tests.support.dledger.toy import toy_cluster as cluster
-from tests.support.env import needs_shared_memory
+from tests.support.env import needs_shared_memory, wait_until
 
 pytestmark = needs_shared_memory
+PRECIOUS = b"precious".ljust(32, b".")
 
 
 def forget_record(folder: Path) -> None:
@@ -79,3 +89,66 @@ async def test_without_the_record_the_page_cache_is_asked(
         await node.start()
         monkeypatch.undo()
         assert node.running.statistics().recovering is not is_cached
+
+
+async def with_one_down(toy):
+    """Return the leader, its only running follower, and the member that is down."""
+    await toy.put(b"one")
+    await toy.level()
+    await trio.sleep(0.2)
+    leader = await toy.leader()
+    victim, behind = (node for node in toy.alive() if node is not leader)
+    await behind.kill()
+    return leader, victim, behind
+
+
+async def applied_after_election(toy, leader, behind):
+    """Let the others try to elect a leader, and then start the former one, whose disk is intact."""
+    await behind.start()
+    await trio.sleep(3)
+    await leader.start()
+    await toy.put(b"later")
+    return (await toy.leader()).machine.applied
+
+
+async def test_a_cold_cache_is_remembered_if_the_start_is_interrupted(tmp_path, monkeypatch):
+    async with cluster(tmp_path, flush_interval_ms=60_000) as toy:
+        leader, victim, behind = await with_one_down(toy)
+        await toy.put(PRECIOUS)
+        await victim.kill()
+        await leader.kill()
+        lose_unsynced(victim.folder)
+        forget_record(victim.folder)
+        was_read = trio.Event()  # recovery reads the end of the log into the page cache
+        monkeypatch.setattr("dledger.recovery.lost_writes._is_end_cached", lambda *_: was_read.is_set())
+
+        async def stall(*_):
+            was_read.set()
+            await trio.sleep_forever()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(LifeCycle, "_start_writing", stall)
+            toy.nursery.start_soon(victim.run_here)
+            await wait_until(was_read.is_set)
+            await victim.kill()
+        await victim.start()
+        assert PRECIOUS in await applied_after_election(toy, leader, behind)
+
+
+async def test_a_corrupt_synced_entry_without_a_row_is_no_torn_tail_at_a_reopen(tmp_path, monkeypatch):
+    """The long interval only keeps the test within the 0.5 s by which the durable mark lags."""
+
+    def no_space(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with cluster(tmp_path, flush="sync", flush_interval_ms=60_000) as toy:
+        leader, victim, behind = await with_one_down(toy)
+        with monkeypatch.context() as patch:
+            patch.setattr(Segment, "write_rows", no_space)
+            await toy.put(PRECIOUS)
+            await leader.kill()
+            own = driver_of(victim).store
+            flip_byte(victim.folder / "log" / f"{0:020d}", own.position_of(own.last_index) + HEADER_BYTES + 3)
+            driver_of(victim).damaged(LogDamaged("found by a read"))
+            await wait_until(lambda: not victim.running.is_serving)
+        assert PRECIOUS in await applied_after_election(toy, leader, behind)
