@@ -78,6 +78,8 @@ class PullMember(Member):
         self._owner: dict[str, object] = {}
         """The header fields that tie this member's locks to its process. Empty until `lock_queues` is called."""
         self._owner_times = 0.0, 0.0
+        self._taking: set[MessageQueue] = set()
+        """The queues that are being locked and opened."""
         self._renewers: dict[str, trio.CancelScope] = {}
         """The tasks that renew locks, by Raft group."""
 
@@ -270,9 +272,13 @@ class PullMember(Member):
         async with trio.open_nursery() as nursery:
             for queues in by_raft_group(leaving).values():
                 nursery.start_soon(self._release, queues)
-        async with trio.open_nursery() as nursery:
-            for queues in by_raft_group(new).values():
-                nursery.start_soon(self._hold, queues, pauses)
+        self._taking.update(new)
+        try:
+            async with trio.open_nursery() as nursery:
+                for queues in by_raft_group(new).values():
+                    nursery.start_soon(self._hold, queues, pauses)
+        finally:
+            self._taking.difference_update(new)
         is_released = self._assignments.keys().isdisjoint(leaving)
         return self._pauses == pauses and is_released and all(map(self._is_surely_held, new))
 
@@ -529,6 +535,13 @@ class PullMember(Member):
             if queue in granted:
                 state.renewed(self._clock.monotonic(), granted[queue])
         return granted
+
+    async def _request_locks(
+        self, via: MessageQueue, queues: list[MessageQueue], fields: Mapping[str, object], valid_s: float
+    ) -> dict[MessageQueue, float] | None:
+        """Also list the queues that an owner is taking, because a late request can release those that it omits."""
+        taking = [queue for queue in self._taking if self._owner and queue.broker_name == via.broker_name]
+        return await super()._request_locks(via, sorted({*queues, *taking}), fields, valid_s)
 
     async def _find_lost_locks(self, name: str) -> bool:
         """Learn which locks in a Raft group are lost, which taking them again would hide. Return False on failure."""

@@ -440,6 +440,39 @@ async def test_a_late_renewal_frees_no_queue_that_a_paused_member_has_taken_sinc
     assert not seen.calls
 
 
+async def test_a_late_renewal_frees_no_queue_that_its_member_was_opening(tmp_path, monkeypatch):
+    seen, late, open_window = Seen(), [], KeyedMember._open
+
+    async def hold_back(*request, **_options):
+        late.append(request)
+        raise Unavailable("no response", maybe_done=True)
+
+    async def open_slowly(*arguments):
+        window = await open_window(*arguments)
+        with monkeypatch.context() as patch:
+            patch.setattr(client._instance, "call_group", hold_back)
+            client._instance.lock_fence(is_release=True)  # as when another of its subscriptions ends
+            await wait_until(lambda: late)
+        return window
+
+    monkeypatch.setattr(KeyedMember, "_open", open_slowly)
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as client:
+        await send_events(mq, "a", 2)
+        link = Link(client)
+        async with client.subscribe("events", **BY_KEY) as inbox:
+            await inbox.receive()
+            link.pause()
+            monkeypatch.setattr(KeyedMember, "_open", open_window)
+            async with worker(namesrv, seen.handle, BY_KEY | {"strategy": everything}):
+                await trio.sleep(10)
+                assert not seen.calls
+                (renewal,) = late
+                await mq.call_group(*renewal)
+                await trio.sleep(5)
+            link.resume()
+    assert not seen.calls
+
+
 async def test_a_lock_that_its_member_does_not_know_of_is_released(tmp_path):
     seen = Seen()
     async with whole_cluster(tmp_path) as (mq, namesrv, _):
