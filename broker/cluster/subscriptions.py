@@ -2,6 +2,7 @@
 
 Until all of them have responded once for a held topic, that topic keeps all of its messages
 (`Holds.are_subscribers_known`). A work queue then keeps the finished tasks since the last poll (`Holds.polled_to`).
+In an ordinary topic with a history, the members choose the start, and a poll limits it (`OffsetTable.latest_start`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from broker.peer_versions import GAINED_TOPICS_SINCE, RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE, upgrade_problem
+from broker.peer_versions import (
+    GAINED_TOPICS_SINCE,
+    LATEST_STARTS_SINCE,
+    RAFT_GROUPS_SINCE,
+    WORK_QUEUES_SINCE,
+    upgrade_problem,
+)
 from broker.service import Done, ErrorCode, Failure, ignore_result
 from broker.state.claims import ANY_TOPIC
 from broker.state.offsets import ROWS_PER_ENTRY
@@ -88,7 +95,12 @@ class SubscriptionExchange:
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
         self.missing: set[str] = set()
         """The known Raft groups that the name servers lacked at the last poll."""
+        self._polled_at = 0
+        """The committed position at the start of this leader's last complete poll, or else of its term."""
+        self._listed_at: dict[str, int] = {}
+        """The same for each Raft group that has responded since. Its unknown subscriptions are newer than this."""
         self._wake_up = WakeUp()
+        state.on_leading.append(lambda: self._note_polled(state.committed_position))
         state.proposer.after_topic = self._gaining
         state.offsets.on_moving.append(self._offset_moving)
         state.on_groups_changed.append(self._groups_changed)
@@ -164,6 +176,9 @@ class SubscriptionExchange:
         is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
         return [("topic_gained", topic)] if self._is_subscribable(topic) and not is_used else []
 
+    def _note_polled(self, position: int) -> None:
+        self._polled_at, self._listed_at = position, {}
+
     def _poll_all(self) -> None:
         self._versions = {}
         self._wake_up.notify()
@@ -189,7 +204,7 @@ class SubscriptionExchange:
         state, versions, term = self._state, self._versions, self._state.term
         waiting = (state.holds.topics.keys() - state.tables.known.topics) | state.tables.gained.topics
         unknown = {name: state.topics.get(name) for name in sorted(waiting)}
-        new = self._new.copy()
+        new, position = self._new.copy(), state.committed_position
         claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
         unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
         queues, held = state.queues, filter(state.holds.is_work_queue, state.holds.topics)
@@ -215,6 +230,7 @@ class SubscriptionExchange:
         if is_complete:
             state.holds.polled = ends
             self._new -= new
+            self._note_polled(position)
         await self._end_claims(unheld if is_complete else set(), term)
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
@@ -246,6 +262,7 @@ class SubscriptionExchange:
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
         version, is_complete = "", True
+        since, position = self._listed_at.get(name, self._polled_at), state.committed_position
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
@@ -265,9 +282,10 @@ class SubscriptionExchange:
             if is_new and not state.raft.older_members(RAFT_GROUPS_SINCE):
                 await is_committed(partial(state.proposer.propose_op, ("raft_group_put", name)))
             for each in listing.groups:
-                is_complete &= await self._learn(each) and await self._claim(each)
+                is_complete &= await self._learn(each, since) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
+            self._listed_at[name] = position
         return is_complete
 
     def forget(self, name: str, done: Done) -> None:
@@ -286,21 +304,28 @@ class SubscriptionExchange:
         ops = holds.claim(subscribed.config.group_name, [each for each in subscribed.held if each not in holds])
         return not ops or await is_committed(partial(self._state.proposer.propose_ops, ops))
 
-    async def _learn(self, subscribed: Subscribed) -> bool:
-        """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""
+    async def _learn(self, subscribed: Subscribed, since: int) -> bool:
+        """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails.
+
+        They began after the log position `since`.
+        """
         state, group = self._state, subscribed.config.group_name
         for topic in subscribed.topics:
             await trio.lowlevel.checkpoint()
             if state.topics.get(topic) is None or (state.groups.get(group) and state.offsets.has_offsets(group, topic)):
                 continue
-            if topic in self._new or topic in state.tables.gained.topics or self._has_start(topic):
+            has_start = topic in self._new or topic in state.tables.gained.topics or self._has_start(topic)
+            if has_start or not state.raft.older_members(LATEST_STARTS_SINCE):
                 if state.groups.get_pending(group) is None:
                     create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
                     if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):
                         return False
                 if not state.is_ready_leader:
                     return False
-                self._adopt(group, topic)
+                if has_start:
+                    self._adopt(group, topic)
+                elif state.topics.get(topic) is not None:
+                    state.offsets.limit_start(group, topic, since)
                 if state.offsets.delta_size >= ROWS_PER_ENTRY and not await is_committed(state.proposer.log_offsets):
                     return False
         return True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -15,7 +14,7 @@ from broker.consume.clients import ClientTable
 from broker.consume.long_poll import LongPollTable
 from broker.consume.pop_waits import PopWaits
 from broker.consume.recreated_topics import RecreatedTopics
-from broker.consume.subscribers import Subscribers
+from broker.consume.subscribers import Subscribers, limited_start, offset_at
 from broker.consume.task_reads import TaskReads
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
@@ -258,13 +257,7 @@ class OffsetService:
             if (stored := self._state.offsets.query(*key)) is not None:
                 return stored
             later = [each for each in ids.epochs if each[0] > reset_id] or ids.epochs[-1:]
-        return self._offset_at(key, later[0][1] if later else 0)
-
-    def _offset_at(self, key: QueueKey, position: int) -> int:
-        low, high = self._queues.offsets_of(*key[1:])
-        return bisect_left(
-            range(high), position, low, key=lambda at: int.from_bytes(self._queues.units(*key[1:], at, 1)[:8])
-        )
+        return offset_at(self._state, *key[1:], later[0][1] if later else 0)
 
     def checked_id(self, reset_id: int | None, sent_back_at: int) -> int | None:
         """Return a commit's reset id, or an outdated one if the log has lost a retry on which the commit relies."""
@@ -276,7 +269,7 @@ class OffsetService:
         try:
             end = self.epoch_end(key, reset_id)
             if end is None and reset_id is not None and self._epoch_start is not None:
-                end = self._offset_at(key, self._epoch_start)
+                end = offset_at(self._state, *key[1:], self._epoch_start)
         except UnitsLost:
             return True
         return self.has_missed_reset(key, reset_id) or (end is not None and offset > end)
@@ -376,6 +369,9 @@ class OffsetService:
             is_first and (state.offsets.query(*key), state.offsets.uncommitted(*key)) != (None, None)
         ):
             outcome = False
+        elif is_first and (start := limited_start(state, *key, offset)) < offset:
+            updated = self.update(caller, *key, start)
+            outcome = updated if isinstance(updated, Failure) else False  # so the consumer asks for the stored offset
         else:
             outcome = self.update(caller, group, topic, queue_id, offset)
         if done is None:

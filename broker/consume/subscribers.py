@@ -5,6 +5,7 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from itertools import islice
@@ -31,6 +32,23 @@ RETRY_S: Final = 0.5
 """The pause after the log has rejected offsets."""
 ROLLBACK_S: Final = 35.0
 """How long a group's former filter waits for members with the present one, whose heartbeats are up to 30 s apart."""
+
+
+def offset_at(state: BrokerState, topic: str, queue_id: int, position: int) -> int:
+    """Return the offset of a queue's first message from a log position on, or its end. Raises UnitsLost."""
+    low, high = state.queues.offsets_of(topic, queue_id)
+    return bisect_left(
+        range(high), position, low, key=lambda at: int.from_bytes(state.queues.units(topic, queue_id, at, 1)[:8])
+    )
+
+
+def limited_start(state: BrokerState, group: str, topic: str, queue_id: int, wanted: int) -> int:
+    """Lower a group's first offset so that it skips nothing that was sent since it began in another Raft group."""
+    position = state.offsets.latest_start(group, topic)
+    try:
+        return wanted if position is None else min(wanted, offset_at(state, topic, queue_id, position))
+    except OSError:
+        return state.queues.min_offset(topic, queue_id)  # any later start might skip messages
 
 
 def log_starts(
@@ -255,4 +273,7 @@ class Subscribers:
         new = [queue_id for queue_id in queue_ids if state.offsets.is_unset(group, topic, queue_id)]
         at_end = is_declared and not state.holds.may_hold(topic)
         wanted = {queue_id: state.queues.max_offset(topic, queue_id) if at_end else 0 for queue_id in new}
+        wanted = {
+            queue_id: end and limited_start(state, group, topic, queue_id, end) for queue_id, end in wanted.items()
+        }
         return state.holds.reserve(group, topic, wanted, is_declared=is_declared)

@@ -19,6 +19,7 @@ from broker.consume.filters import UNITS_SCANNED_MAX, PropertyScan, units_scanne
 from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.offsets import PendingResets, is_new_queue
 from broker.consume.pop_waits import PopWaits
+from broker.consume.subscribers import limited_start
 from broker.errors import TRANSIENT_ERRNOS, LogUnreadable
 from broker.pop.batcher import Opened, PopBatcher
 from broker.produce.policy import has_priorities
@@ -147,7 +148,10 @@ class Selector:
                 low, high = self._queues.offsets_of(topic, queue_id)
                 is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
                 is_late = is_late and not is_new_queue(self._state, topic, queue_id)
-                starts[queue_id] = high - 1 if is_late else self._state.holds.reserve_start(group, topic, queue_id)
+                if is_late:
+                    starts[queue_id] = limited_start(self._state, *queue, high - 1)
+                else:
+                    starts[queue_id] = self._state.holds.reserve_start(group, topic, queue_id)
         return starts
 
     def unread_queues(self, group: str, topic: str, count: int) -> list[int]:

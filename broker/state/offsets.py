@@ -25,6 +25,8 @@ OffsetRow = list[Any]
 DELTA_LIMIT: Final = 65_536
 BEGUN: Final = -1
 """Placeholder stored as the offset of a consumer group that has asked where to start but consumed nothing yet."""
+LATEST_START: Final = -1
+"""The queue id of the placeholder for `latest_start`. It stores `~position`, which is negative and so is no offset."""
 ROWS_PER_ENTRY: Final = 4_096
 """Maximum offset updates per log entry. With the longest names that is 1.7 MB, well below the entry size limit."""
 FORMER_MAX: Final = 10_000
@@ -140,6 +142,13 @@ class OffsetTable:
         offset = queues.get(queue_id, BEGUN) if queues is not None else BEGUN
         return offset if offset >= 0 else None
 
+    def latest_start(self, group: str, topic: str) -> int | None:
+        """Return the log position that a group's start must not pass, because it has begun in another Raft group."""
+        key = group, topic, LATEST_START
+        pending = self._in_flight[key][0] if key in self._in_flight else self._delta.get(key)
+        stored = self.row_of(group, topic).get(LATEST_START, pending)
+        return None if stored is None else ~stored
+
     def count(self) -> int:
         return sum(map(len, chain.from_iterable(map(dict.values, self._committed.values()))))
 
@@ -219,7 +228,7 @@ class OffsetTable:
         return self._readers.get(topic, ())
 
     def row_of(self, group: str, topic: str) -> Mapping[int, int]:
-        """Like `of_topic`, but unsorted, with `BEGUN`, and valid only until the table changes."""
+        """Like `of_topic`, but unsorted, with placeholders, and valid only until the table changes."""
         return self._committed.get(group, _NO_TOPICS).get(topic, {})
 
     def of_topic(self, group: str, topic: str) -> dict[int, int]:
@@ -254,6 +263,11 @@ class OffsetTable:
         yet."""
         self._delta.setdefault((group, topic, queue_id), BEGUN)
         self._buffered()
+
+    def limit_start(self, group: str, topic: str, position: int) -> None:
+        """Buffer a group's `latest_start`, unless it has one."""
+        if self.latest_start(group, topic) is None:
+            self.update(group, topic, LATEST_START, ~position)
 
     def drop_unlogged(self, group: str, topic: str, queue_id: int) -> None:
         """Drop any update of this consumer offset that the leader has not yet written to the log.

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 import quorate
-from broker.cluster.subscriptions import SubscriptionExchange
+from broker.cluster.subscriptions import POLL_S, SubscriptionExchange
 from tests.support.client.events import Link, Seen, send_events, worker
 from tests.support.client.jobs import fill, finish_all, receive
 from tests.support.client.whole_cluster import now, second_raft_group, whole_cluster
@@ -86,3 +86,38 @@ async def test_a_start_time_is_stored_before_the_first_message_is_delivered(tmp_
             got = await finish_all(mq, "g", start=now(mq), **mode)
             link.resume()
     assert got == [b"unfinished"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"),
+    [*((mode, [b"new"]) for mode in MODES.values()), ({"start": "first"}, [b"old", b"new"])],
+    ids=[*MODES, "from the first"],
+)
+async def test_a_group_that_starts_while_a_raft_group_is_down_skips_nothing_there(tmp_path, mode, expected):
+    async def send(body):
+        async with quorate.connect(namesrv) as client:
+            await client.send("jobs", body, queue=quorate.MessageQueue("jobs", "broker-b", 0))
+
+    async def restart():
+        await other.start("n0")
+        await other.nodes[await other.leader()].registration.routed.wait()
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as other:
+        await fill(mq, 0)
+        await send("purged")
+        await trio.sleep(POLL_S)
+        await mq.admin.purge_topic("jobs")  # so that the queue is not new
+        await send("old")
+        await other.kill("n0")
+        await mq.send("jobs", "elsewhere", queue=quorate.MessageQueue("jobs", "broker-a", 0))
+        async with quorate.connect(namesrv) as client:
+            await finish_all(client, "g", **mode)
+        await restart()
+        await send("new")
+        await send("new")  # a pop would start at the last message anyway
+        await trio.sleep(POLL_S)
+        await other.kill("n0")
+        await restart()
+        async with quorate.connect(namesrv) as client:
+            assert await finish_all(client, "g", **mode) == [*expected, b"new"]
+            assert await finish_all(client, "later") == []
