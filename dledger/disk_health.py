@@ -101,6 +101,8 @@ class DiskMonitor:
         self.usage = Usage()
         self._measured_base = 0
         """The start of the newest segment that `usage` includes."""
+        self.is_measured = False
+        """Whether the last reading of the usage succeeded."""
         self.is_refusing = False
         """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
         self.full_peer: str | None = None
@@ -186,8 +188,9 @@ class DiskMonitor:
             free, total = await self._env.run_in_thread(self._env.files.free_space, self._config.data_dir)
         except OSError as error:
             self._log.warning("cannot read the disk usage", error=str(error))
+            self.is_measured = False
             return
-        self.usage, self._measured_base = Usage(free, total), base
+        self.usage, self._measured_base, self.is_measured = Usage(free, total), base, True
         is_refusing = self.usage.share >= self._config.disk_watermarks[2] or self.uses_last_segment
         if is_refusing != self.is_refusing:
             self.is_refusing = is_refusing

@@ -92,6 +92,8 @@ class Situation:
     """The position before which the state machine keeps nothing, so that the segments need not wait for a limit."""
     disk: Usage
     """The disk usage, not counting segments that are trimmed but not yet deleted."""
+    is_disk_certain: bool = True
+    """Whether that usage is current, and this node has freed what it can alone."""
     are_ages_certain: bool = True
     """Whether the wall clock can be trusted to tell the segments' ages. If not, expired segments are deleted only when
     an operator asks."""
@@ -118,7 +120,8 @@ class Situation:
         return self.visible[0][1]
 
     def disk_shortage(self, config: GroupConfig) -> Shortage:
-        return Shortage(max(0, self.disk.excess(config.disk_watermarks[1])) if self.deletes else 0, self.holds)
+        lacks = self.disk.excess(config.disk_watermarks[1]) if self.deletes and self.is_disk_certain else 0
+        return Shortage(max(0, lacks), self.holds)
 
     def rooms(self, config: GroupConfig) -> Iterator[Room]:
         """Yield the limits of size and of disk usage that the visible messages exceed."""

@@ -157,6 +157,7 @@ class Retention:
         self.read_from: int | None = None
         """The first position that the state machine still reads. Its file stays, even if it is trimmed."""
         self._wanted: dict[str, Shortage] = {}
+        self._has_freed_own = False
         self._postponed_at = inf
         self._wanted_position = 0
         self._peer_short_until = self._refusing_until = 0.0
@@ -441,7 +442,8 @@ class Retention:
         await self._ages.save_jump(self._env, self._config.data_dir)
         await self._ages.save_slowest(self._env, self._config.data_dir)
         await self._disk.refresh_usage()
-        if self._disk.is_under_pressure:
+        self._has_freed_own = self._disk.is_under_pressure
+        if self._has_freed_own:
             await self._env.run_in_thread(drop_quarantine, self._env.files, self._config.data_dir)
             if not await self._catch_up.delete_abandoned():
                 return  # an install is replacing the files, so they say nothing of what this node lacks
@@ -517,7 +519,10 @@ class Retention:
             purges, changes, now = live.purges, live.changes, await self._situation(wanted)
         now = await self._with_ages(now, is_manual=is_manual)
         self._update_rejection(now)
-        if progress == "working" or (progress == "failed" and self._may_postpone()):
+        is_outdated = live is not None and live.changes != changes and any(now.rooms(config))
+        if progress == "working" or ((progress == "failed" or is_outdated) and self._may_postpone()):
+            if progress == "done":
+                self._decide_soon()
             self._is_manual |= is_manual
             return
         has_garbage = now.holds - now.visible_bytes >= self._segment_bytes  # which that follower then frees too
@@ -530,13 +535,13 @@ class Retention:
             self._expire(live, now, is_manual=is_manual)
             if plan is not None and plan.room is not None:
                 has_unneeded = await live.hide(plan.room) or live.changes != changes  # outdated sizes force nothing
-                now = evolve(now, floor=self._machine.trim_floor(), has_unneeded=has_unneeded)
+                now = evolve(now, floor=min(now.floor, self._machine.trim_floor()), has_unneeded=has_unneeded)
                 plan = decide(config, now, is_manual=is_manual)
         is_purged = live is not None and live.purges != purges and any(now.rooms(config))
         if self._role_since != role_since or (is_purged and self._may_postpone()):  # the sizes are outdated
             self._is_manual |= is_manual
             return
-        if progress == "done" and not is_purged:
+        if progress == "done" and not (is_outdated or is_purged):
             self._postponed_at = inf
         if plan is not None and plan.position > self.begin_position:
             self._propose(plan)
@@ -624,6 +629,7 @@ class Retention:
             floor=self._machine.trim_floor(),
             disk=Usage(usage.free + self._stored(self._store.begin_position, self.begin_position), usage.total),
             segment_bytes=self._segment_bytes,
+            is_disk_certain=self._has_freed_own and self._disk.is_measured,
             deletes=self.deletes,
             peers=peers,
         )

@@ -364,7 +364,7 @@ class TopicRetention:
         if not state.is_ready_leader or not await self._enable():
             return "working"
         are_dropped = await _unless_transient(self._drop_cancelled(), None)
-        is_whole = await self._audit_tasks()
+        is_whole = await self._audit_tasks() and not self._is_deleting
         state.holds.needed_again.clear()
         await state.holds.refresh()
         is_whole &= await self._hide_finished(is_short=True) and state.proposer.rejections == rejections
@@ -386,7 +386,7 @@ class TopicRetention:
             topics = [topic for topic in state.queues.topics() if (topic in state.holds.long_lived) == is_long_lived]
             if not await self._hide_within(topics, room, limit):
                 return True
-        return self._hidings != before or not state.is_ready_leader or state.holds.found_before < limit
+        return self._hidings != before or not state.is_ready_leader
 
     async def _hide_within(self, topics: Iterable[str], room: int, end: int) -> bool:
         """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
@@ -405,7 +405,13 @@ class TopicRetention:
             return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
         is_done = self._hidings == hidings and await self._raise(dict.fromkeys(each.topic for each in floors), wanted)
-        return is_done and floors == limits
+        return is_done and floors == limits and state.holds.found_before >= end and not self._is_deleting
+
+    @property
+    def _is_deleting(self) -> bool:
+        """Whether a topic's messages are about to go. They still count as visible, but cannot be hidden."""
+        topics = self._state.topics
+        return any(map(self._state.queues.queues_of, filter(topics.is_being_deleted, topics.pending_keys())))
 
     # ------------------------------------------------------------------------------------------------------ compaction
 
@@ -444,7 +450,7 @@ class TopicRetention:
 
     @property
     def changes(self) -> object:
-        return self._state.queues.floor_changes, self._state.queues.deletions
+        return self._state.queues.floor_changes, self.purges
 
     @property
     def purges(self) -> int:
@@ -536,7 +542,7 @@ class TopicRetention:
         ops = [*ops, *self._purging(topic, floors)]
 
         def logged(failure: Failure | None) -> None:
-            self._purges += hidden > 0
+            self._purges += 1
             done(failure or hidden)
 
         if ops:

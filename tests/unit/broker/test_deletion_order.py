@@ -2,6 +2,7 @@
 
 import errno
 import random
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -9,23 +10,26 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from broker.state.topics import one_queue_topic
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
 from dledger.group import RaftGroup
 from dledger.retention import Retention
+from dledger.store.quarantine import QUARANTINE_FOLDER
+from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import KEPT, NO_WINDOW
-from tests.support.broker.small_disks import DELETING, PART, fill_to, interleave, small_disks
-from tests.support.broker.trims import SMALL, fill_segments, log, pass_traffic, store
-from tests.support.client.jobs import HELD, WORK, abandon, declare, reject, send_retry
+from tests.support.broker.small_disks import DELETING, PART, fill_to, folder_of, interleave, small_disks
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, pass_traffic, store
+from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, reject, send_retry, uncommitted
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
 
-async def run_short(foreign, node):
+async def run_short(foreign, node, seconds=40):
     """Let the disk lack 1.6 segments, and have the periodic decision fall now."""
     fill_to(foreign, node, 0.89)
     node.group._driver.retention._decide_soon()
-    await trio.sleep(40)
+    await trio.sleep(seconds)
 
 
 async def mix_with_finished_retries(mq, node, attributes):
@@ -146,26 +150,6 @@ async def test_a_lone_trim_is_not_imposed_on_a_learner_that_has_the_needed_messa
         _catch_up=Mock(peers_starts=AsyncMock(return_value={"n1": 100, "learner": 0})),
     )
     assert not await Retention._may_impose_trim(retention)
-
-
-async def test_no_trim_rests_on_sizes_from_before_an_acknowledged_purge(tmp_path, monkeypatch):
-    foreign = small_disks(monkeypatch)
-    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
-        node = cluster.nodes["n0"]
-        for topic in ("events", "junk"):
-            await mq.admin.create_topic(topic, queues=1)
-        await interleave(node, 24, events=6, junk=4)
-        retention, topics = node.group._driver.retention, ["junk"]
-        with_ages = retention._with_ages
-
-        async def slow(now, **options):
-            if topics and any(now.rooms(node.config.group)):
-                await mq.admin.purge_topic(topics.pop())
-            return await with_ages(now, **options)
-
-        monkeypatch.setattr(retention, "_with_ages", slow)
-        await run_short(foreign, node)
-        assert (topics, node.state.queues.offsets_of("events", 0)) == ([], (0, 144))
 
 
 async def test_a_topic_that_was_briefly_a_work_queue_keeps_its_unread_messages(tmp_path, monkeypatch):
@@ -312,3 +296,166 @@ async def test_a_dead_letter_whose_copy_went_with_its_topic_stays_held(tmp_path,
         await send_retry(mq, cluster, body=b"another")
         await pass_traffic(node)
         assert node.state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
+
+
+@pytest.mark.parametrize("when", ["after", "uncommitted"])
+@pytest.mark.parametrize(("attributes", "group"), [(KEPT, SMALL), (HELD, DELETING)], ids=["long-lived", "held"])
+async def test_deleting_an_ordinary_topic_costs_no_other_its_messages(tmp_path, monkeypatch, attributes, group, when):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=group, **NO_WINDOW) as (mq, _, cluster):
+        await declare(mq, 0, attributes, "g")
+        await mq.admin.create_topic("junk", queues=1)
+        node = cluster.nodes[await cluster.leader()]
+        await interleave(node, 24, jobs=4, junk=6)
+        await trio.sleep(22)
+        if when == "uncommitted":
+            async with uncommitted(mq, cluster, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "junk"}, is_lost=False):
+                assert node.state.topics.is_being_deleted("junk")
+                await run_short(foreign, node, 0.1)
+        else:
+            await run_short(foreign, node, 0.1)
+            await mq.admin.delete_topic("junk")
+        await trio.sleep(20)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 96)
+
+
+@pytest.mark.parametrize("cause", ["control", "unrelated subscription"])
+async def test_unheld_retries_go_before_long_lived_messages(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "worker")
+        await mq.admin.create_group("g")
+        await mq.admin.create_topic("audit", queues=1, attributes=KEPT)
+        await interleave(node, 24, **{"audit": 4, "%RETRY%g": 6})
+        await trio.sleep(22)
+        hide_within, groups = node.broker.topic_retention._hide_within, ["other"] * (cause != "control")
+
+        async def slow(*arguments):
+            if groups:  # the preceding refresh ends with a read of the disk
+                await mq.admin.create_group(groups.pop(), topics=["jobs"])
+            return await hide_within(*arguments)
+
+        monkeypatch.setattr(node.broker.topic_retention, "_hide_within", slow)
+        await run_short(foreign, node)
+        assert (groups, node.state.queues.offsets_of("audit", 0)) == ([], (0, 96))
+
+
+@pytest.mark.parametrize("usage", ["control", "unreadable"])
+async def test_one_reading_of_the_disk_usage_is_paid_for_once(tmp_path, monkeypatch, usage):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 24, events=10)
+        await trio.sleep(22)
+        disk = node.group._driver.disk
+        fill_to(foreign, node, 0.89)
+        await disk.refresh_usage()
+
+        def fail(_path):
+            raise OSError(errno.EIO, "Input/output error")
+
+        if usage == "unreadable":
+            env, files = disk._env, SimpleNamespace(free_space=fail)
+            disk._env = SimpleNamespace(clock=env.clock, run_in_thread=env.run_in_thread, files=files)
+        await trio.sleep(90)
+        assert node.state.queues.min_offset("events", 0) <= 30
+
+
+async def test_a_shortage_that_floors_have_met_is_not_trimmed_for_again(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 4, jobs=10)
+        await interleave(node, 20, events=10)
+        await trio.sleep(22)
+        hide = node.broker.topic_retention.hide
+
+        async def while_the_group_commits(room):
+            result = await hide(room)
+            await log(node, "offsets", [["g", "jobs", 0, 40]])
+            foreign.clear()  # so that only this decision deletes
+            return result
+
+        monkeypatch.setattr(node.broker.topic_retention, "hide", while_the_group_commits)
+        await run_short(foreign, node)
+        assert node.state.queues.min_offset("events", 0) > 0
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 40)
+
+
+@pytest.mark.parametrize("junk", ["purged", "POP retries", "delayed", "reserve.bytes"])
+async def test_nothing_is_hidden_on_sizes_from_before_other_messages_were_given_up(tmp_path, monkeypatch, junk):
+    foreign, body = small_disks(monkeypatch), random.Random(0).randbytes(PART)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "junk"):
+            await mq.admin.create_topic(topic, queues=1)
+        await mq.admin.create_group("g", topics=["junk"])
+        await log(node, "topic_put", one_queue_topic("%RETRY%g+junk"))
+        for _ in range(24):
+            await interleave(node, 1, events=6)
+            if junk == "delayed":
+                for _ in range(4):
+                    await mq.send("junk", body, delay_level=18)
+            else:
+                await interleave(node, 1, **{"%RETRY%g+junk" if junk == "POP retries" else "junk": 4})
+        await trio.sleep(22)
+        retention, topics = node.group._driver.retention, ["junk"]
+        with_ages = retention._with_ages
+
+        async def slow(now, **options):
+            if topics and any(now.rooms(node.config.group)):
+                if junk == "reserve.bytes":
+                    await mq.admin.create_topic(topics.pop(), attributes={"reserve.bytes": 1})
+                    async with node.broker.topic_retention._hiding:  # the periodic scan falls now
+                        await node.broker.topic_retention._scan()
+                else:
+                    await mq.admin.purge_topic(topics.pop())
+            return await with_ages(now, **options)
+
+        monkeypatch.setattr(retention, "_with_ages", slow)
+        await run_short(foreign, node)
+        assert (topics, node.state.queues.offsets_of("events", 0)) == ([], (0, 144))
+
+
+async def test_a_held_topic_that_loses_its_last_subscriber_keeps_a_pinned_message(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        queues = cluster.nodes["n0"].state.queues
+        await declare(mq, 3, HELD, "g")
+        assert await abandon(mq, "g", 1, invisible_ms=90_000) == 1
+        assert await finish_all(mq, "g", pop=True) == [b"1", b"2"]
+        await mq.admin.create_topic("jobs", attributes={**HELD, "reserve.bytes": 1})
+        await trio.sleep(30)
+        assert not queues.is_removed("jobs", 0, 0)
+        await mq.admin.delete_group("g")
+        await trio.sleep(90)
+        assert await finish_all(mq, "next", pop=True) == [b"0"]
+
+
+@pytest.mark.parametrize("when", ["control", "during a decision"])
+async def test_quarantined_bytes_go_first_whenever_the_watermark_is_passed(tmp_path, monkeypatch, when):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("events", queues=1)
+        await interleave(node, 24, events=10)
+        folder = Path(folder_of(node), QUARANTINE_FOLDER)
+        folder.mkdir(exist_ok=True)  # noqa: ASYNC240 - time is virtual
+        (folder / "corrupt").write_bytes(bytes(3 * SEGMENT_BYTES))
+        await trio.sleep(22)
+        retention = node.group._driver.retention
+
+        async def between_two_readings():
+            del retention._is_rest_reserved
+            fill_to(foreign, node, 0.89)
+            return await retention._is_rest_reserved()
+
+        if when == "control":
+            await run_short(foreign, node)
+        else:
+            retention._is_rest_reserved = between_two_readings
+            await trio.sleep(40)
+        assert node.state.queues.offsets_of("events", 0) == (0, 240)
