@@ -27,7 +27,7 @@ from datetime import datetime
 from math import inf
 from typing import Literal
 
-from attrs import evolve
+from attrs import define, evolve
 
 from dledger.ages import LogAges
 from dledger.compaction import KEPT_FREE_SEGMENTS, LIVE_SHARE_TIGHT, Compactor, PeerNeeds
@@ -94,6 +94,17 @@ def trim_base(entry: Entry, segment_bytes: int) -> int:
     return position - position % segment_bytes
 
 
+@define
+class _Copying:
+    """The progress of a state machine without compaction, which copies needed messages so that a trim can proceed."""
+
+    is_active: bool = False
+    done_to: int = 0
+    """The position before which it has had time to copy its messages."""
+    requested: tuple[int, float] = (0, 0.0)
+    """The next such position, and the monotonic time at which it was requested."""
+
+
 class Retention:
     """Deletes old log segments on one node.
 
@@ -146,18 +157,13 @@ class Retention:
         self._wake_up = WakeUp()
         self._is_due = False
         self._is_manual = False
-        self._is_reappending = False
-        """Whether the state machine is copying still-needed messages to the end of the log, so that a trim can
-        proceed."""
-        self._reappended_to = 0
-        """The position before which the state machine has had time to copy its messages."""
-        self._reappending_to = (0, 0.0)
-        """The next such position, and the monotonic time at which it was requested."""
+        self._copying = _Copying()
         self._released = 0
         self.read_from: int | None = None
         """The first position that the state machine still reads. Its file stays, even if it is trimmed."""
         self._wanted: dict[str, Shortage] = {}
         self._has_freed_own = False
+        """Whether this decision began by deleting the files that only this node has."""
         self._postponed_at = inf
         self._wanted_position = 0
         self._peer_short_until = self._refusing_until = 0.0
@@ -392,7 +398,7 @@ class Retention:
                 await self._decide()
                 if self._compactor is not None:
                     self._compactor.wake()
-                is_soon = self._disk.is_under_pressure or self._is_reappending or self._disk.rejection is not None
+                is_soon = self._disk.is_under_pressure or self._copying.is_active or self._disk.rejection is not None
                 decide_at = clock.monotonic() + (PRESSURE_DECIDE_SECONDS if is_soon else DECIDE_SECONDS)
             await self._persist_local_trim()
             if self._is_removal_due:
@@ -606,16 +612,16 @@ class Retention:
                 plan.position if plan is not None and plan.is_forced else now.first_position + now.disk.excess(forced)
             )
             position = max(position, self.limit(soon + margin))
-        self._is_reappending = position > now.floor
-        if self._is_reappending:
+        self._copying.is_active = position > now.floor
+        if self._copying.is_active:
             self._is_manual = is_manual
             self._machine.reappend_before(position)
-            requested, at = self._reappending_to
+            requested, at = self._copying.requested
             if (now_s := self._env.clock.monotonic()) >= at + PRESSURE_DECIDE_SECONDS:
-                self._reappended_to, self._reappending_to = requested, (position, now_s)
+                self._copying.done_to, self._copying.requested = requested, (position, now_s)
         if plan is None or not plan.is_forced or self._disk.is_full:
             return plan
-        return evolve(plan, position=self.limit(min(plan.position, max(now.floor, self._reappended_to))))
+        return evolve(plan, position=self.limit(min(plan.position, max(now.floor, self._copying.done_to))))
 
     def _stored_situation(self, peers: dict[str, Shortage]) -> Situation:
         """Return the figures of this node's files, in which garbage counts as visible, and without any times."""
