@@ -405,28 +405,43 @@ class OffsetService:
         Set `is_held` if the consumer will keep its own offset and not continue from the result. If the topic was
         recreated, the broker then knows that the consumer's offset still needs correcting.
         """
-        offsets = self._state.offsets
+        offsets, key = self._state.offsets, (group, topic, queue_id)
+        look_up = partial(self._committed, *key, zero_if_new=zero_if_new)
+
+        def begun(failure: Failure | None) -> None:
+            done(look_up() if failure is None or is_backpressure(failure) else failure)
 
         def logged(failure: Failure | None) -> None:
             if failure is not None:
                 # A leader whose log accepts nothing at the moment still knows the newest offset.
                 unlogged = offsets.unlogged(group, topic, queue_id) if is_backpressure(failure) else None
-                done(failure if unlogged is None else unlogged)
-                return
+                if unlogged is not None or not (is_backpressure(failure) and offsets.is_unset(*key)):
+                    done(failure if unlogged is None else unlogged)
+                    return
             if self.recreated and not is_held:
                 self.recreated.asked(group, topic, queue_id, caller)
-            done(self._committed(group, topic, queue_id, zero_if_new=zero_if_new))
+            if isinstance(result := look_up(), Failure) and zero_if_new and self._is_starting(caller, key):
+                offsets.begin(*key)  # a hold may come before its first commit, even under another leader
+                self._state.proposer.log_offsets(begun)
+            else:
+                done(result)
 
         if offsets.has_unlogged(group, topic, queue_id):
             self._state.proposer.log_offsets(logged)
         else:
             logged(None)
 
+    def _is_starting(self, caller: Caller, key: QueueKey) -> bool:
+        """Return whether the log has yet to record that a group chooses its own start, and no redirect is due."""
+        state = self._state
+        exists = state.groups.get_pending(key[0]) is not None and validate_queue(state, *key[1:]) is None
+        return exists and not state.offsets.has_begun(*key) and not self.recreated.is_lost(*key, caller)
+
     def _committed(self, group: str, topic: str, queue_id: int, *, zero_if_new: bool) -> int | Failure:
         offset = self._state.offsets.query(group, topic, queue_id)
         if offset is not None and offset >= 0:
             return offset
-        if self._state.holds.is_held_for(group, topic):
+        if self._state.holds.may_hold(topic) or self._state.holds.is_held_for(group, topic):
             return self._state.holds.reserve_start(group, topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")

@@ -161,7 +161,7 @@ class Subscribers:
     def is_changing(self, group: str, topic: str, queue_id: int) -> bool:
         """Like `TaskReaders.is_changing`, but including a change that is not committed yet."""
         noting = self._noting.get((group, topic))
-        return noting[1] if noting else self._state.tables.task_readers.is_changing(group, topic, queue_id)
+        return bool(noting and noting[1]) or self._state.tables.task_readers.is_changing(group, topic, queue_id)
 
     def is_noting(self, group: str, topic: str) -> bool:
         """Return whether a group's latest filters are not committed yet."""

@@ -6,8 +6,7 @@ and otherwise its tasks are counted as skipped.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from itertools import chain, filterfalse
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from attrs import define
@@ -58,6 +57,7 @@ class TaskReads:
         """By hash, because a filter may be too long to keep for each read."""
         self._popped: dict[tuple[str, str], None] = {}
         """Each (group, topic) whose latest read was a pop. Members that pop commit no offsets."""
+        state.on_leading.append(self._reads.clear)  # another leader may have served those connections since
 
     def is_changing(self, key: QueueKey) -> bool:
         """Return whether commits need evidence. No pull may bypass the pull service then."""
@@ -106,48 +106,23 @@ class TaskReads:
         config = topics.get_pending(topic) if topics.is_pending(topic) and topics.get(topic) else None
         return config is not None and self._converts(config)
 
-    def beginning(self, config: TopicConfig, pulled: Iterable[QueueKey]) -> list[tuple[Any, ...]]:
+    def beginning(self, config: TopicConfig) -> list[tuple[Any, ...]]:
         """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
         state, topic = self._state, config.topic_name
         if not self._converts(config):
             return []
         self._flush_pops()
         state.proposer.log_offsets()  # these were reached with unknown filters
-        ops: list[tuple[Any, ...]] = [("tasks_begin", topic, True)]
+        for key in [key for key in self._reads if key[1] == topic]:  # no pull was recorded since it was a work queue
+            del self._reads[key]
+        # Anyone may have read the backlog, with any filter and on any node. So commits within it need evidence.
+        queues = state.queues.pending.get(topic.encode(), {}).items()
+        ends = sorted([at, each.next_offset] for at, each in queues if each.min_offset < each.next_offset)
+        ops: list[tuple[Any, ...]] = [("tasks_begin", topic, ends)]
         for key in state.offsets.uncommitted_in(topic):
             if offset := state.offsets.unlogged(*key):  # it was held back or rejected, and follows the conversion
                 ops.append(("tasks_read", *key, state.offsets.query(*key) or 0, offset, None))
-        for group in self._readers(topic, pulled):  # they may commit what they have read without another pull
-            used = [each.filters for each in self._subscribers.reported(group, topic)]
-            connected = self._clients.consumer_group(group)
-            pulls_by_hand = connected is not None and len(connected.newest_reported(topic)) > len(used)
-            if pulls_by_hand or any(each != used[0] for each in used):
-                keys = ((group, topic, queue_id) for queue_id in state.queues.queues_of(topic))
-                ops += [
-                    ("tasks_read", *key, self._reached(key), state.holds.pending_end(*key[1:]), None) for key in keys
-                ]
-                continue
-            # Anyone may have read ahead, with any filter and on any node. So commits need evidence, as after a change.
-            logged, ends = self._subscribers.filter_of(group, topic), self._backlog_ends(group, topic)
-            if (filters := used[0] if used else logged) != logged or ends:
-                ops.append(("task_filter", group, topic, filters, bool(used), *ends))
         return ops
-
-    def _readers(self, topic: str, pulled: Iterable[QueueKey]) -> list[str]:
-        """Return a topic's subscribers, and the groups that may have read it before their first commit."""
-        state, groups = self._state, set(self._state.holds.subscribers(topic))
-        if state.queues.queues_of(topic):
-            reading = chain((key[:2] for key in pulled), state.holds.starting())
-            others = {group for group, name in reading if name == topic}
-            others.update(each.name for each in self._clients.consumer_groups() if topic in each.subscriptions)
-            groups.update(filter(state.groups.get_pending, filterfalse(self._clients.broadcasts, others)))
-        return sorted(groups)
-
-    def _backlog_ends(self, group: str, topic: str) -> list[int]:
-        """Return the last offset that a group has yet to pass, or -1, in each queue up to the last that has one."""
-        queues = self._state.queues.pending.get(topic.encode(), {}).items()
-        ends = {at: each.next_offset for at, each in queues if self._reached((group, topic, at)) < each.next_offset}
-        return [ends.get(at, 0) - 1 for at in range(max(ends, default=-1) + 1)]
 
     def skipping(self, key: QueueKey, offset: int, *, is_clone: bool = False) -> list[tuple[Any, ...]]:
         """Return the operations that record a move to `offset` over tasks which the group has not received.

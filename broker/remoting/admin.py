@@ -259,7 +259,8 @@ class AdminProcessor:
                 ops += remaining_holds(self._state, config.topic_name, config)
                 ops += [
                     ("topic_put", config),
-                    *self._broker.offsets.tasks.beginning(config, self._broker.offsets.pulled),
+                    *self._broker.offsets.tasks.beginning(config),
+                    *self._broker.offsets.recreated.outdated_starts(config),
                 ]
             ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)
             is_new |= self._state.topics.is_pending(config.topic_name)

@@ -54,6 +54,8 @@ class TaskReaders:
         self._credits: dict[str, dict[str, dict[int, list[list[Any]]]]] = {}
         """By topic, group and queue id, the fields of each `Credit` above `checked_to`, oldest first."""
         self._checked: dict[str, dict[int, int]] = {}
+        self._backlogs: dict[str, dict[int, int]] = {}
+        """By topic and queue id, the end of the messages that it had when it became a work queue."""
         self.deleted_ms: dict[str, int] = {}
         """By topic, when a group that has left its offsets there was last deleted."""
 
@@ -83,9 +85,10 @@ class TaskReaders:
         return self.has_had_filter(group, topic) and self._filters[topic][group][-1][2]
 
     def is_changing(self, group: str, topic: str, queue_id: int) -> bool:
-        """Return whether a consumer may have got ahead of its group's offset with a former filter."""
+        """Return whether a consumer may have got ahead of its group's offset with a former or unknown filter."""
         ends = self._filters[topic][group][-1][3:] if self.has_had_filter(group, topic) else []
-        return queue_id < len(ends) and (self._offsets.query(group, topic, queue_id) or 0) <= ends[queue_id]
+        offset, backlog = self._offsets.query(group, topic, queue_id) or 0, self._backlogs.get(topic, {})
+        return offset < backlog.get(queue_id, 0) or (queue_id < len(ends) and offset <= ends[queue_id])
 
     def credits(self, group: str, topic: str, queue_id: int) -> Iterator[Credit]:
         """Yield the ranges of offsets that a group has passed. The first one that has an offset applies to it."""
@@ -110,8 +113,8 @@ class TaskReaders:
           on. Former filters, if any, may have been used up to the queues' `ends`.
         - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
-        - ["tasks_begin", topic, is converted] starts the accounts. How a group has got ahead of the slowest subscriber,
-          or of its own offset, is unknown.
+        - ["tasks_begin", topic, [[queue id, end]]] starts the accounts. Only a conversion has the last argument, its
+          backlog. How a group has got ahead of the slowest subscriber, or of its own offset, is unknown.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
@@ -123,11 +126,13 @@ class TaskReaders:
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
-    def _begin(self, _term: int, topic: str, is_converted: bool = False) -> None:
+    def _begin(self, _term: int, topic: str, backlog: list[list[int]] | None = None) -> None:
+        if backlog is not None:
+            self._backlogs[topic] = {row[0]: row[1] for row in backlog}
         self._checked.setdefault(topic, {})
         rows = {each: self._offsets.of_topic(each, topic) for each in self._offsets.groups_of(topic)}
         subscribed = [row for group, row in rows.items() if self._groups.get(group)]
-        if not subscribed and not is_converted:  # an earlier release has recorded the finished tasks in these offsets
+        if not subscribed and backlog is None:  # an earlier release has recorded the finished tasks in these offsets
             return
         for queue_id in sorted(set().union(*rows.values())):
             slowest = min((row.get(queue_id, 0) for row in subscribed), default=0)
@@ -189,12 +194,12 @@ class TaskReaders:
             self._credits.get(topic, {}).pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
-        for table in (self._filters, self._credits, self._checked, self.deleted_ms):
+        for table in (self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs):
             table.pop(topic, None)
 
     def snapshot(self) -> list[Any]:
-        return deepcopy([self._filters, self._credits, self._checked, self.deleted_ms])
+        return deepcopy([self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs])
 
     def restore(self, snapshot: list[Any] | None) -> None:
-        tables = deepcopy(snapshot or [{}, {}, {}, {}])
-        self._filters, self._credits, self._checked, self.deleted_ms = tables
+        tables = deepcopy(snapshot or [{}, {}, {}, {}, {}])
+        self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs = tables

@@ -22,6 +22,7 @@ from tests.support.client.jobs import (
 )
 from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
 CONVERT = (
@@ -273,3 +274,66 @@ async def test_a_running_group_finishes_its_backlog_across_a_conversion_and_noth
                 message = await inbox.receive(timeout=40)
             assert len(got) == cluster.nodes["n0"].state.offsets.query("g", "jobs", 0) == 5
         assert await expired(mq) == {"g": 0}
+
+
+async def restart(cluster):
+    await cluster.kill("n0")
+    await cluster.start("n0")
+    await cluster.nodes[await cluster.leader()].registration.routed.wait()
+
+
+@pytest.mark.parametrize("how", ["follower", "former leader", "deleted group", "former work queue"])
+async def test_a_read_of_which_the_converting_leader_has_no_record_is_not_credited(tmp_path, how):
+    async with whole_cluster(tmp_path, 3 if how == "follower" else 1) as (mq, _, cluster):
+        await declare(mq, 0, WORK if how == "former work queue" else HELD)
+        await mq.admin.create_group("g")
+        leader, consumer = await cluster.leader(), mq.pull_consumer("g")
+        if how == "former work queue":
+            await consumer.pull(QUEUE, 0)
+            await mq.admin.create_topic("jobs", attributes={"work.queue": False, **HELD})
+        await send_tagged(mq, "video", "mail")
+        node = next((name for name in cluster.nodes if name != leader), leader)
+        await wait_until(lambda: cluster.nodes[node].state.queues.max_offset("jobs", 0) == 2)
+        pulled = await StockMember(mq, cluster.address(node), "one").call(
+            RequestCode.PULL_MESSAGE, queueOffset=0, maxMsgNums=32, sysFlag=4, subscription="mail", commitOffset=0,
+            suspendTimeoutMillis=0, subVersion=0,
+        )  # fmt: skip
+        assert [each.body for each in decode_stored_many(pulled.body)] == [b"mail"]
+        if how == "former leader":
+            await restart(cluster)
+        elif how == "deleted group":
+            await mq.admin.delete_group("g")
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        await consumer.pull(QUEUE, 2)
+        assert await StockMember(mq, cluster.address(leader), "one").commit(2)
+        assert (await expired(mq))["g"] or b"video" in await finish_all(mq, "new")
+
+
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+@pytest.mark.parametrize("how", ["commit", "heartbeat", "restarts", "after a deletion"])
+async def test_a_stock_member_that_was_left_to_choose_its_start_skips_nothing_held(tmp_path, attributes, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, {})
+        await mq.admin.call(cluster.address("n0"), RequestCode.PURGE_TOPIC, {"topic": "jobs"})  # no longer a new queue
+        if how == "after a deletion":
+            await mq.admin.create_topic("other")
+            await mq.admin.delete_topic("other")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        assert (await member.call(RequestCode.QUERY_CONSUMER_OFFSET)).code == ResponseCode.QUERY_NOT_FOUND
+        if how == "restarts":
+            await restart(cluster)
+        await mq.admin.create_topic("jobs", attributes=attributes)
+        await send_tagged(mq, "mail")
+        if how == "restarts":
+            await restart(cluster)
+        member.address = cluster.address("n0")
+        start = int((await member.call(RequestCode.GET_MAX_OFFSET)).ext["offset"])
+        if how == "heartbeat":
+            await member.beat()
+            await wait_until(lambda: cluster.nodes["n0"].state.offsets.has_offsets("g", "jobs"))
+        assert not await member.commit(start)
+        await member.beat()
+        assert await member.pull(start) == ResponseCode.PULL_OFFSET_MOVED
+        await member.pull(int((await member.call(RequestCode.QUERY_CONSUMER_OFFSET)).ext["offset"]))
+        assert member.got == [b"mail"]
+        assert await member.commit(start)

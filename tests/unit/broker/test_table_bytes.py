@@ -104,7 +104,7 @@ async def play(folder: Path) -> Node:
     log("task_filter", "G1", "Kept", [["TAG", "t"]], True, 1)
     log("tasks_read", "G1", "Kept", 0, 0, 9, None)
     log("tasks_checked", "Kept", [[0, 2]], 1)
-    log("tasks_begin", "Kept")
+    log("tasks_begin", "Kept", [[1, 2]])
     log("topic_purge_before", "Kept", START_MS)
     log("topic_purge", "Kept", 5_000)
     log("topic_put", TopicConfig(topic_name="Gone"))
