@@ -83,7 +83,9 @@ class TaskReads:
         _put(self._filters, used := hash(str(filters)), filters, FILTERS_MAX)
         _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
         read = reads.get(caller.peer_text)
-        if read is None or read.filter_hash != used or offset < read.start:
+        # What the cache or a follower has served shows only in the offset of a later pull.
+        has_gap = read is not None and offset > read.end and self.is_changing(key) and not caller.is_forwarded
+        if read is None or read.filter_hash != used or offset < read.start or has_gap:
             read = _Read(used, offset, offset, max(read.end, read.former_end) if read else 0)
         read.end = max(read.end, offset)
         _put(reads, caller.peer_text, read, READERS_MAX)
@@ -95,21 +97,20 @@ class TaskReads:
         if read is not None and read.filter_hash == hash(str(filters)):
             read.end = max(read.end, end)
 
-    def _converts(self, config: TopicConfig) -> bool:
-        state = self._state
-        is_new = WORK_QUEUE.of(config.attributes or {}) == "true" and not state.holds.is_work_queue(config.topic_name)
-        return is_new and not state.raft.older_members(TASK_READERS_SINCE)
+    def _converts(self, old: TopicConfig | None, new: TopicConfig) -> bool:
+        before, after = (each is not None and WORK_QUEUE.of(each.attributes or {}) == "true" for each in (old, new))
+        return after and not before and not self._state.raft.older_members(TASK_READERS_SINCE)
 
     def is_beginning(self, topic: str) -> bool:
         """Return whether a topic is about to become a work queue. Progress would enter its accounts unexamined."""
         topics = self._state.topics
         config = topics.get_pending(topic) if topics.is_pending(topic) and topics.get(topic) else None
-        return config is not None and self._converts(config)
+        return config is not None and self._converts(topics.get(topic), config)
 
     def beginning(self, config: TopicConfig) -> list[tuple[Any, ...]]:
         """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
         state, topic = self._state, config.topic_name
-        if not self._converts(config):
+        if not self._converts(state.topics.get_pending(topic), config):
             return []
         self._flush_pops()
         state.proposer.log_offsets()  # these were reached with unknown filters

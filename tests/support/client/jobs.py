@@ -47,6 +47,8 @@ async def fill(mq: quorate.Client, count: int, *, queues: int = 1) -> None:
 
 async def declare(mq: quorate.Client, count: int, attributes: dict[str, bool], *groups: str, queues: int = 1) -> None:
     """Fill a topic, give it `attributes` and subscribers, and let its leader ask the other Raft groups for more."""
+    if count and attributes.get("work.queue"):  # in a conversion's backlog, a commit without a pull finishes nothing
+        await mq.admin.create_topic("jobs", queues=queues, attributes=attributes)
     await fill(mq, count, queues=queues)
     await mq.admin.create_topic("jobs", attributes=attributes)
     for group in groups:

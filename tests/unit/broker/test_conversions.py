@@ -337,3 +337,32 @@ async def test_a_stock_member_that_was_left_to_choose_its_start_skips_nothing_he
         await member.pull(int((await member.call(RequestCode.QUERY_CONSUMER_OFFSET)).ext["offset"]))
         assert member.got == [b"mail"]
         assert await member.commit(start)
+
+
+@pytest.mark.parametrize("how", ["between two changes", "jump"])
+async def test_a_later_pull_is_no_evidence_for_what_was_skipped_before_a_conversion(tmp_path, how):
+    client = PopClient(tmp_path)
+    rig, queue = client.rig, {"consumerGroup": "G", "topic": "T", "queueId": 0}
+
+    def pull(offset, tags):
+        fields = {"sysFlag": 4, "commitOffset": 0, "suspendTimeoutMillis": 0, "subVersion": 0, "maxMsgNums": 1}
+        client.begin(RequestCode.PULL_MESSAGE, queue | fields | {"queueOffset": offset, "subscription": tags})
+
+    if how == "between two changes":
+        client.begin(*CONVERT)
+    add_group(client, "G", 0)
+    for body in (b"0", b"1"):
+        rig.send("T", body)
+    if how == "between two changes":
+        client.begin(CONVERT[0], CONVERT[1] | {"attributes": "+work.queue=false,+hold.unread=true"})
+    client.begin(*CONVERT)
+    if how == "between two changes":
+        rig.group.commit(1)
+    assert not rig.state.holds.is_work_queue("T")
+    pull(0, "mail")
+    client.settle()
+    for offset in (0, 2) if how == "jump" else (2,):
+        pull(offset, "*")
+    add_group(client, "G", 2)
+    credits = rig.state.tables.task_readers.credits("G", "T", 0)
+    assert next(each.filters for each in credits if each.start <= 1 < each.end) is None

@@ -827,6 +827,6 @@ async def test_a_conversion_credits_no_task_to_members_whose_filter_is_unknown(t
             await (await member.subscribe("mail")).pull(0)
             await StockMember(other, member.address, "second").subscribe("*")
         await mq.admin.create_topic("jobs", attributes=WORK)
-        assert await member.commit(1)
+        assert await member.commit(1) == (how == "by hand")
         await mq.admin.delete_group("old")
         assert await finish_all(mq, "new") == [b"0"]
