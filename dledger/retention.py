@@ -528,6 +528,7 @@ class Retention:
         is_outdated = live is not None and live.changes != changes and any(now.rooms(config))
         if progress == "working" or ((progress == "failed" or is_outdated) and self._may_postpone()):
             if progress == "done":
+                self._wanted = wanted | self._wanted
                 self._decide_soon()
             self._is_manual |= is_manual
             return
@@ -547,7 +548,8 @@ class Retention:
         if self._role_since != role_since or (is_purged and self._may_postpone()):  # the sizes are outdated
             self._is_manual |= is_manual
             return
-        if progress == "done" and not (is_outdated or is_purged):
+        is_between_reports = not wanted and self._env.clock.monotonic() < self._peer_short_until
+        if progress == "done" and not (is_outdated or is_purged or is_between_reports):
             self._postponed_at = inf
         if plan is not None and plan.position > self.begin_position:
             self._propose(plan)

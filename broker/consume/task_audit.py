@@ -56,6 +56,7 @@ class TaskAudit:
         self._state = state
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
+        self._is_whole = True
         self._wake_up = WakeUp()
         state.on_leading.append(self._wake_up.notify)  # the former leader may not have logged its corrections
         state.on_topics_changed.append(self._topics_changed)
@@ -95,8 +96,9 @@ class TaskAudit:
 
     async def examine_all(self) -> bool:
         """Examine the held topics, and return whether all could be read."""
-        state, is_whole = self._state, True
+        state = self._state
         async with self._examining:  # or skipped tasks would be counted twice
+            self._is_whole = True
             for group in list(state.tables.claims.committed):
                 self._correct_retries(group)
                 await trio.lowlevel.checkpoint()
@@ -107,9 +109,9 @@ class TaskAudit:
                 except OSError as error:
                     if not is_transient(error):
                         raise
-                    is_whole = False
+                    self._is_whole = False
                 await trio.lowlevel.checkpoint()
-        return is_whole
+            return self._is_whole
 
     async def _examine(self, topic: str) -> None:
         state, holds = self._state, self._state.holds
@@ -177,6 +179,7 @@ class TaskAudit:
             if _EVERYTHING in used:
                 continue
             if not (data := await state.reader.read_queued(state.queues, topic, queue_id, offset)):
+                self._is_whole = False
                 return count, offset
             properties = data, properties_start(data, 0), len(data)
             if not any(each.matches(*properties) for each in used):

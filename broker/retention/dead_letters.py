@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -16,8 +16,17 @@ from quorate.remoting.message import PROPERTY_RESENT, offset_msg_id
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
     from broker.storage.queue_state import QueueState
+    from dledger.machine import Progress
 
 LETTERS_PER_SCAN: Final = 4_096
+
+
+class _Resent(NamedTuple):
+    offset: int
+    starts: dict[QueueState, int]
+    """The starts of the group's retry queues. If they change, copies may have been deleted."""
+    retries: int | None
+    """The sum of their ends, if the letter at `offset` was not resent then. It is checked again once that changes."""
 
 
 class ResentLetters:
@@ -25,38 +34,57 @@ class ResentLetters:
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
-        self._checked: dict[QueueState, tuple[int, int]] = {}
-        """Maps each queue whose first letter was not resent to that offset, and to the end of its group's retry topic.
+        self._known: dict[QueueState, _Resent] = {}
+        self.progress: Progress = "done"
+        """Whether the last call of `floors` has found all resent letters."""
 
-        The letter is not checked again until one of the two changes.
-        """
+    def resent_to(self, queue: QueueState) -> int:
+        """Return the offset before which a queue's letters are known to be resent, and thus no longer needed."""
+        known = self._known.get(queue)
+        return known.offset if known is not None and known.starts == self._starts(queue) else 0
+
+    def _retry_queues(self, queue: QueueState) -> list[QueueState]:
+        topic = retry_topic(queue.topic.removeprefix(DLQ_TOPIC_PREFIX))
+        return list(self._state.queues.pending.get(topic.encode(), {}).values())
+
+    def _starts(self, queue: QueueState) -> dict[QueueState, int]:
+        return {each: each.min_offset for each in self._retry_queues(queue)}
 
     async def floors(self, position: int) -> dict[QueueState, int]:
         """Return the floors that hide resent letters, in the queues whose oldest letter lies before `position`."""
-        state, floors = self._state, {}
-        checked, self._checked = self._checked, {}
+        state, floors, known = self._state, {}, {}
+        self.progress = "done"
         for hold in [each for each in state.holds.found.values() if each.position < position]:
             group, queue = state.holds.owner_of_letters(hold.topic), state.queues.get(hold.topic, hold.queue_id)
             if group is None or queue is None:
                 continue
-            first = offset = queue.min_offset
-            is_kept = False
-            retries = sum(
-                state.queues.max_offset(retry_topic(group), each) for each in state.queues.queues_of(retry_topic(group))
-            )
-            while checked.get(queue) != (first, retries) and offset < first + LETTERS_PER_SCAN:
-                await trio.lowlevel.checkpoint()
-                data = await state.reader.read_queued(state.queues, hold.topic, hold.queue_id, offset)
-                if not data or not await self._is_resent(letter := decode_record(data)):
-                    break
-                if is_kept := self._is_kept(queue, letter):
-                    break
-                offset += 1
-            if offset > first:
-                floors[queue] = offset
-            elif not is_kept:
-                self._checked[queue] = first, retries
-        return floors
+            known[queue] = await self._scan(queue)
+            low, high = queue.min_offset, known[queue].offset
+            while low < high:
+                letter = await self._read(queue, middle := (low + high) // 2)
+                low, high = (low, middle) if letter is None or self._is_kept(queue, letter) else (middle + 1, high)
+            floors[queue] = low
+        self._known = known
+        return {queue: to for queue, to in floors.items() if queue.min_offset < to <= self.resent_to(queue)}
+
+    async def _scan(self, queue: QueueState) -> _Resent:
+        first, starts = max(queue.min_offset, self.resent_to(queue)), self._starts(queue)
+        retries = sum(each.max_offset for each in starts)
+        if self._known.get(queue) == (first, starts, retries):
+            return self._known[queue]
+        for offset in range(first, first + LETTERS_PER_SCAN):
+            await trio.lowlevel.checkpoint()
+            letter = await self._read(queue, offset)
+            if letter is None or not await self._is_resent(letter):
+                return _Resent(offset, starts, None if self.progress == "failed" else retries)
+        self.progress = "working"
+        return _Resent(first + LETTERS_PER_SCAN, starts, None)
+
+    async def _read(self, queue: QueueState, offset: int) -> Record | None:
+        data = await self._state.reader.read_queued(self._state.queues, queue.topic, queue.queue_id, offset)
+        if data is None:
+            self.progress = "failed"
+        return decode_record(data) if data else None
 
     def _is_kept(self, queue: QueueState, letter: Record) -> bool:
         """Return whether a resent letter stays for a group that reads its topic, or for that topic's `reserve.time`."""
@@ -86,4 +114,6 @@ class ResentLetters:
                 where = topic, copy.queue_id, copy.queue_offset, position
                 if not ids.isdisjoint(named.split()) and state.queues.points_to(*where):  # it may have been deleted
                     return True
+            elif is_match and state.reader.is_damaged(position):
+                self.progress = "failed"
         return False

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from broker.retention.dead_letters import ResentLetters
 from broker.retention.visible import Floors, offset_at
 from broker.state.floors import floor_operation
 from broker.state.holds import NOTHING_NEEDED
@@ -41,6 +42,7 @@ class Hider:
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
+        self.letters = ResentLetters(state)
         self.waited_s = 0.0
         """How long `log` has waited for commits, in total."""
         self.started: dict[str, dict[int, int]] = {}
@@ -86,7 +88,7 @@ class Hider:
             return state.transactions.frontier if state.tables.pins.is_enabled else state.transactions.oldest_copy()
         hold, owner = holds.found.get((topic, queue_id)), owner_of(topic)
         if owner is None:
-            return 0 if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
+            return self.letters.resent_to(queue) if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
         position = holds.found_before
         if topic == retry_topic(owner) and (letter := state.queues.first_position(dlq_topic(owner), 0, 0)) is not None:
             position = min(position, letter)  # a resent dead letter is recognized by its copy in this topic

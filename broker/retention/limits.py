@@ -16,7 +16,6 @@ import trio
 from broker.jobs import TOO_MANY_READS
 from broker.peer_versions import COMPACTION_SINCE, FLOORS_SINCE, KEEP_NEEDED_SINCE, PURGED_BEFORE_SINCE, upgrade_problem
 from broker.retention import visible
-from broker.retention.dead_letters import ResentLetters
 from broker.retention.expired import PAUSE_PER_SCAN, SCAN_INTERVAL_S
 from broker.retention.hiding import SYSTEM_TOPICS, Hider, Operation
 from broker.retention.visible import Floors
@@ -58,6 +57,8 @@ CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
 TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
+OUTDATED_MAX: Final = 15
+"""If other deletions outdate this many measurements in a row, the last one stands for the unneeded messages."""
 _TICK_S: Final = 1.0
 _LOG: Final = ""
 """Stands for the topics without a retention time of their own."""
@@ -82,18 +83,18 @@ class TopicRetention:
         state: BrokerState,
         jobs: Jobs,
         audit_tasks: Callable[[], Awaitable[bool]],
-        drop_cancelled: Callable[[], Awaitable[bool]],
+        drop_cancelled: Callable[[], Awaitable[Progress]],
     ) -> None:
         """`audit_tasks` counts the tasks that filters have skipped, which lets the floors pass them.
 
-        `drop_cancelled` lets them pass cancelled delayed messages, and returns False if more are about to follow.
+        `drop_cancelled` lets them pass cancelled delayed messages.
         """
         self._state = state
         self._audit_tasks = audit_tasks
         self._drop_cancelled = drop_cancelled
         self._jobs = jobs
         self._hider = Hider(state)
-        self._letters = ResentLetters(state)
+        self._letters = self._hider.letters
         self._hiding = trio.Lock()
         self._checked_at: dict[str, float] = {}
         """The monotonic time of the last check of each topic that has a retention time."""
@@ -103,7 +104,7 @@ class TopicRetention:
         """The log position and store time before which the log's limit of age wants messages to be hidden."""
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
-        self._purges = 0
+        self._purges = self._outdated = 0
         state.on_leading.insert(0, self._began_leading)  # after any other entry, the Raft group would look old
 
     def _began_leading(self) -> None:
@@ -310,10 +311,10 @@ class TopicRetention:
             if now_ms is not None and (old := await self._older_than(topic, now_ms - round(hours * 3_600_000))):
                 self._checked_at[topic], floors = state.env.clock.monotonic(), old
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
-        hidings = self._hidings
+        starts = [queue.min_offset for queue in ends]
         if (excess := await visible.bytes_within(state.queues, {}, ends) - limit) > 0:
             over = await visible.oldest(state.queues, ends, excess, state.committed_position)
-            if self._hidings == hidings:
+            if starts == [queue.min_offset for queue in ends]:
                 floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
         return floors
 
@@ -363,12 +364,13 @@ class TopicRetention:
         state, rejections = self._state, self._state.proposer.rejections
         if not state.is_ready_leader or not await self._enable():
             return "working"
-        are_dropped = await _unless_transient(self._drop_cancelled(), None)
+        dropping = await _unless_transient(self._drop_cancelled(), "failed")
         is_whole = await self._audit_tasks() and not self._is_deleting
         state.holds.needed_again.clear()
         await state.holds.refresh()
         is_whole &= await self._hide_finished(is_short=True) and state.proposer.rejections == rejections
-        return "working" if are_dropped is False else "done" if is_whole and are_dropped else "failed"
+        parts = {dropping, self._letters.progress if state.raft.trim_limit() else "done"}
+        return "working" if "working" in parts else "done" if is_whole and parts == {"done"} else "failed"
 
     async def hide(self, room: int) -> bool:
         if self._cannot_compact:
@@ -381,9 +383,9 @@ class TopicRetention:
         state = self._state
         state.holds.needed_again.clear()
         await state.holds.refresh()
-        limit, before = state.raft.trim_limit(), self._hidings
+        limit, before, long_lived = state.raft.trim_limit(), self._hidings, state.holds.long_lived.copy()
         for is_long_lived in (False, True):
-            topics = [topic for topic in state.queues.topics() if (topic in state.holds.long_lived) == is_long_lived]
+            topics = [topic for topic in state.queues.topics() if (topic in long_lived) == is_long_lived]
             if not await self._hide_within(topics, room, limit):
                 return True
         return self._hidings != before or not state.is_ready_leader
@@ -404,7 +406,11 @@ class TopicRetention:
         async def wanted(topic: str) -> Floors:
             return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
-        is_done = self._hidings == hidings and await self._raise(dict.fromkeys(each.topic for each in floors), wanted)
+        # A user who keeps purging must not suspend the limits of the others.
+        self._outdated = 0 if self._hidings == hidings else self._outdated + 1
+        if self._outdated % OUTDATED_MAX:
+            return False
+        is_done = await self._raise(dict.fromkeys(each.topic for each in floors), wanted) and not self._outdated
         return is_done and floors == limits and state.holds.found_before >= end and not self._is_deleting
 
     @property
@@ -542,7 +548,7 @@ class TopicRetention:
         ops = [*ops, *self._purging(topic, floors)]
 
         def logged(failure: Failure | None) -> None:
-            self._purges += 1
+            self._purges += failure is None
             done(failure or hidden)
 
         if ops:

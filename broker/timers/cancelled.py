@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
     from broker.timers.service import TimerService
     from broker.timers.wheel import Unit
+    from dledger.machine import Progress
 
 _STEP_UNITS: Final = 1_024
 _SKIPPING_S: Final = 1.0
@@ -44,12 +45,14 @@ class CancelledMessages:
         self._sampled_for = (0, 0)
         """The term and the newest fence at the last sample. Until one changes, the next waits for `_sample_at`."""
         self._sample_at = 0.0
+        self._is_unreadable = False
         self._rotate_to = 0
         self._progress = (0, 0.0)
         """The offset that the rotation has reached, and the monotonic time at which that was first seen."""
 
-    async def drop(self) -> bool:
-        """On the leader, drop cancelled messages. Return False if more are about to follow. Raises OSError."""
+    async def drop(self) -> Progress:
+        """On the leader, drop cancelled messages. Raises OSError."""
+        self._is_unreadable = False
         state, clock = self._state, self._state.env.clock
         fence = max(chain(state.tables.fences.committed.values(), state.tables.purges.committed.values()), default=0)
         until_s = clock.monotonic() + _SKIPPING_S
@@ -57,14 +60,15 @@ class CancelledMessages:
         for skip in (partial(self._skip_timers, fence), *levels):
             while await skip():
                 if clock.monotonic() >= until_s:
-                    return False
-        return await self._rotate(fence)
+                    return "working"
+        return "working" if not await self._rotate(fence) else "failed" if self._is_unreadable else "done"
 
     def _units(self, topic: str, queue_id: int, offset: int) -> list[Unit]:
         return list(UNIT.iter_unpack(self._state.queues.units(topic, queue_id, offset, _STEP_UNITS)))
 
     async def _is_cancelled(self, position: int, cached: bytes | None = None) -> bool:
         data = cached or await self._state.reader.read_anywhere(position)
+        self._is_unreadable |= data is None
         return data is not None and is_cancelled(self._state, decode_record(data))
 
     async def _count_leading(self, units: list[Unit], delivered: tuple[int, int] = (0, -1)) -> int:
@@ -106,13 +110,15 @@ class CancelledMessages:
         """Have the timer queue rotated if that is worthwhile. Return False while the rotation makes progress."""
         state, clock = self._state, self._state.env.clock
         now_s, begin, current = clock.monotonic(), state.timers.oldest_offset(state.queues), (state.term, fence)
+        if begin >= self._rotate_to or state.term != self._sampled_for[0]:
+            self._rotate_to = 0
         is_due = current != self._sampled_for or now_s >= self._sample_at
         if not self._rotate_to and is_due:
             if await self._is_worthwhile(begin, fence):
                 self._rotate_to, self._progress = state.queues.max_offset(TIMER_TOPIC, 0), (begin, clock.monotonic())
-            self._sampled_for, self._sample_at = current, now_s + PAUSE_PER_SCAN * (clock.monotonic() - now_s)
+            pause_s = 0.0 if self._is_unreadable else PAUSE_PER_SCAN * (clock.monotonic() - now_s)
+            self._sampled_for, self._sample_at = current, now_s + pause_s
         if begin >= self._rotate_to:
-            self._rotate_to = 0
             return True
         self._timers.rotate(self._rotate_to)
         if begin != self._progress[0]:

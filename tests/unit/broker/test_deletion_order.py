@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from broker.retention import visible
 from broker.state.topics import one_queue_topic
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
@@ -18,11 +19,21 @@ from dledger.retention import Retention
 from dledger.store.quarantine import QUARANTINE_FOLDER
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import KEPT, NO_WINDOW
-from tests.support.broker.small_disks import DELETING, PART, fill_to, folder_of, interleave, small_disks
+from tests.support.broker.small_disks import (
+    DELETING,
+    PART,
+    fill_to,
+    folder_of,
+    interleave,
+    leader_and_follower,
+    small_disks,
+)
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, pass_traffic, store
 from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, reject, send_retry, uncommitted
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
+
+BODY = random.Random(0).randbytes(PART)
 
 
 async def run_short(foreign, node, seconds=40):
@@ -237,7 +248,7 @@ async def test_a_leader_that_becomes_ready_during_a_decision_hides_finished_retr
 
 @pytest.mark.parametrize("cause", ["control", "rejected proposal", "unreadable queue"])
 async def test_cancelled_delayed_messages_go_before_unread_messages(tmp_path, monkeypatch, cause):
-    foreign, body = small_disks(monkeypatch), random.Random(0).randbytes(PART)
+    foreign = small_disks(monkeypatch)
     async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
         node = cluster.nodes["n0"]
         for topic in ("events", "later"):
@@ -245,7 +256,7 @@ async def test_cancelled_delayed_messages_go_before_unread_messages(tmp_path, mo
         for _ in range(24):
             await interleave(node, 1, events=6)
             for _ in range(4):
-                await mq.send("later", body, delay_level=18)
+                await mq.send("later", BODY, delay_level=18)
         await mq.admin.purge_topic("later")
         await trio.sleep(22)
         cancelled = node.broker.topic_retention._drop_cancelled.__self__
@@ -388,7 +399,7 @@ async def test_a_shortage_that_floors_have_met_is_not_trimmed_for_again(tmp_path
 
 @pytest.mark.parametrize("junk", ["purged", "POP retries", "delayed", "reserve.bytes"])
 async def test_nothing_is_hidden_on_sizes_from_before_other_messages_were_given_up(tmp_path, monkeypatch, junk):
-    foreign, body = small_disks(monkeypatch), random.Random(0).randbytes(PART)
+    foreign = small_disks(monkeypatch)
     async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
         node = cluster.nodes["n0"]
         for topic in ("events", "junk"):
@@ -399,7 +410,7 @@ async def test_nothing_is_hidden_on_sizes_from_before_other_messages_were_given_
             await interleave(node, 1, events=6)
             if junk == "delayed":
                 for _ in range(4):
-                    await mq.send("junk", body, delay_level=18)
+                    await mq.send("junk", BODY, delay_level=18)
             else:
                 await interleave(node, 1, **{"%RETRY%g+junk" if junk == "POP retries" else "junk": 4})
         await trio.sleep(22)
@@ -459,3 +470,147 @@ async def test_quarantined_bytes_go_first_whenever_the_watermark_is_passed(tmp_p
             retention._is_rest_reserved = between_two_readings
             await trio.sleep(40)
         assert node.state.queues.offsets_of("events", 0) == (0, 240)
+
+
+@pytest.mark.parametrize("earlier", ["control", "rotation"])
+async def test_cancelled_timers_go_first_in_a_second_shortage_too(tmp_path, monkeypatch, earlier):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "waiting", "later"):
+            await mq.admin.create_topic(topic, queues=1)
+        await mq.send("waiting", b"0", delay=7000)
+        if earlier == "rotation":
+            for _ in range(8):
+                await mq.send("later", BODY, delay=7000)
+            await mq.admin.purge_topic("later")
+            assert await node.broker.topic_retention._drop_cancelled() == "working"  # a brief shortage
+            await trio.sleep(60)
+        for _ in range(23):
+            await interleave(node, 1, events=6)
+            for _ in range(4):
+                await mq.send("later", BODY, delay=7000)
+        await mq.admin.purge_topic("later")
+        await trio.sleep(22)
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("events", 0) == (0, 138)
+
+
+async def test_cancelled_messages_go_first_although_one_read_fails(tmp_path, monkeypatch):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "later"):
+            await mq.admin.create_topic(topic, queues=1)
+        for _ in range(24):
+            await interleave(node, 1, events=6)
+            for _ in range(4):
+                await mq.send("later", BODY, delay_level=18)
+        await mq.admin.purge_topic("later")
+        await trio.sleep(22)
+        reader, failures = type(node.state.reader), [None]
+        read = reader.read_anywhere
+
+        async def fail_once(self, position):
+            return failures.pop() if failures else await read(self, position)
+
+        monkeypatch.setattr(reader, "read_cached", lambda _, units: [None] * len(units))
+        monkeypatch.setattr(reader, "read_anywhere", fail_once)
+        await run_short(foreign, node)
+        assert (failures, node.state.queues.offsets_of("events", 0)) == ([], (0, 144))
+
+
+@pytest.mark.parametrize("when", ["before", "after", "during"])
+async def test_removing_a_reserve_time_costs_no_held_message(tmp_path, monkeypatch, when):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g")
+        await mq.admin.create_topic("audit", queues=1, attributes=KEPT)
+        await interleave(node, 24, jobs=4, audit=6)
+        await trio.sleep(22)
+        retention, ordinary = node.broker.topic_retention, replace(node.state.topics.get("audit"), attributes={})
+
+        async def slow(*arguments):
+            del retention._hide_within
+            await log(node, "topic_put", ordinary)  # while the first pass measures
+            return await retention._hide_within(*arguments)
+
+        if when == "before":
+            await log(node, "topic_put", ordinary)
+        elif when == "during":
+            retention._hide_within = slow
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 96)
+
+
+@pytest.mark.parametrize("cause", ["reserve.time", "another reader", "more than one scan takes"])
+async def test_resent_letters_go_before_held_messages(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "g", "slow")
+        for _ in range(60):
+            await mq.send("jobs", BODY)
+        await reject(mq, "g", 60)
+        await trio.sleep(70)  # the group no longer pops, so the copies stay where they are
+        if cause == "reserve.time":
+            await mq.admin.create_topic("%DLQ%g", attributes=KEPT)
+        elif cause == "another reader":
+            await mq.admin.create_group("audit")
+            await log(node, "offsets", [["audit", "%DLQ%g", 0, 0]])
+        else:
+            monkeypatch.setattr("broker.retention.dead_letters.LETTERS_PER_SCAN", 1)
+        assert await mq.admin.resend_dead_letters("g") == 60
+        await interleave(node, 6, jobs=10)
+        await trio.sleep(22)
+        for _ in range(2):  # garbage may meet the first shortage
+            await run_short(foreign, node, 12)
+            assert node.state.queues.min_offset("jobs", 0) == 0 or node.state.queues.min_offset("%DLQ%g", 0) == 60
+
+
+@pytest.mark.parametrize("whose", ["leader", "follower"])
+async def test_a_shortage_is_postponed_for_a_bounded_time(tmp_path, monkeypatch, whose):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        for topic in ("events", "empty"):
+            await mq.admin.create_topic(topic, queues=1)
+        node, follower = await leader_and_follower(cluster)
+        await interleave(node, 24, events=10)
+        await trio.sleep(22)
+        retention = node.group._driver.retention
+        with_ages = retention._with_ages
+
+        async def slow(now, **options):
+            if any(now.rooms(node.config.group)):  # any floor that rises during the measurement does the same
+                await trio.sleep(0.3)
+                await mq.admin.purge_topic("empty")
+            return await with_ages(now, **options)
+
+        monkeypatch.setattr(retention, "_with_ages", slow)
+        await run_short(foreign, node if whose == "leader" else cluster.nodes[follower], 120)
+        assert node.state.queues.min_offset("events", 0) > 0
+
+
+@pytest.mark.parametrize("limit", ["disk", "reserve.bytes"])
+async def test_purges_of_an_empty_topic_do_not_suspend_a_limit(tmp_path, monkeypatch, limit):
+    foreign, oldest = small_disks(monkeypatch), visible.oldest
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, HELD, "g")
+        for topic in ("events", "empty"):
+            await mq.admin.create_topic(topic, queues=1)
+        await interleave(node, 24, events=10)
+        await trio.sleep(22)
+
+        async def slow(*arguments):
+            await mq.admin.purge_topic("empty")
+            return await oldest(*arguments)
+
+        monkeypatch.setattr(visible, "oldest", slow)
+        if limit == "disk":
+            fill_to(foreign, node, 0.89)
+        else:
+            await mq.admin.create_topic("events", attributes={"reserve.bytes": 10 * PART})
+        await trio.sleep(120)
+        assert node.state.queues.min_offset("events", 0) > 0

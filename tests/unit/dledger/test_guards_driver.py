@@ -579,5 +579,6 @@ async def test_a_local_trim_keeps_entries_that_no_checkpoint_covers() -> None:
     kept._disk.usage = Usage(5 * SEGMENT, 100 * SEGMENT)
     kept.checkpoint_saved(4)
     kept.checkpoint_saved(8)
+    kept._has_freed_own = True
     await kept._help_itself()
     assert machine.trims == [2 * SEGMENT] and kept.is_unfit and kept.trimmed_position == 2 * SEGMENT
