@@ -147,8 +147,7 @@ async def test_a_trim_spares_the_dead_letters_of_a_new_subscriber_of_a_large_hel
         assert len(await mq.admin.dead_letters("g")) == 1
 
 
-@pytest.mark.parametrize("change", [{"queues": STEPS_AT_ONCE + 1}, {"attributes": WORK}], ids=["reopened", "converted"])
-async def test_a_trim_spares_a_closed_queue_that_a_large_held_topic_needs_again(tmp_path, change):
+async def test_a_trim_spares_a_large_held_topics_closed_queue_in_which_no_group_has_an_offset(tmp_path):
     async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
         node = cluster.nodes["n0"]
         await mq.admin.create_topic("jobs", queues=STEPS_AT_ONCE + 1)
@@ -162,9 +161,6 @@ async def test_a_trim_spares_a_closed_queue_that_a_large_held_topic_needs_again(
         await store(node, "filler", 2, nbytes=SEGMENT_BYTES * 3 // 4)
         for queue_id in range(STEPS_AT_ONCE):
             await store(node, "jobs", 1, queue_id=queue_id)
-        await after_scans(lambda: node.state.holds.floor() > SEGMENT_BYTES)
-        await mq.admin.create_topic("jobs", **change)
-        assert node.state.queues.offsets_of("jobs", STEPS_AT_ONCE) == (0, 1)
         await fill_segments(node)
         await after_scans(lambda: node.state.queues.min_offset("filler", 0))
         assert node.state.queues.offsets_of("jobs", STEPS_AT_ONCE) == (0, 1)

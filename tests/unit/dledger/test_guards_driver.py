@@ -532,6 +532,7 @@ def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int =
         catch_up=cast(Any, None),
     )
     now[0] += alone_for
+    found._has_freed_own = found._disk.is_measured = True
     return found, machine
 
 
@@ -579,6 +580,5 @@ async def test_a_local_trim_keeps_entries_that_no_checkpoint_covers() -> None:
     kept._disk.usage = Usage(5 * SEGMENT, 100 * SEGMENT)
     kept.checkpoint_saved(4)
     kept.checkpoint_saved(8)
-    kept._has_freed_own = True
     await kept._help_itself()
     assert machine.trims == [2 * SEGMENT] and kept.is_unfit and kept.trimmed_position == 2 * SEGMENT
