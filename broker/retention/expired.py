@@ -165,6 +165,8 @@ class ExpiredMessages:
         offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id))
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
         purged = self._state.tables.floors.purged_to(topic, queue_id)
+        if self._state.holds.owner_of_letters(topic) is not None and group == self._keeper_of(topic):
+            purged = self._state.queues.floor(topic, queue_id)  # a floor passes only the resent ones
         self._add(group, topic, count := low - max(offset, scanned, purged, ahead.get(group, 0)))
         for origin in offsets.topics_of(group) if count > 0 and self._state.groups.get(group) is None else ():
             if (group, topic) in self._state.holds.departed_retries(origin):

@@ -39,7 +39,7 @@ from broker.storage.records import UNIT
 from broker.storage.store_times import search_with_pins
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.attributes import RESERVE_BYTES, RESERVE_TIME
-from quorate.remoting.codes import TIMER_TOPIC
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, TIMER_TOPIC
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -376,7 +376,11 @@ class TopicRetention:
         if self._cannot_compact:
             return False
         async with self._hiding:
-            return await _unless_transient(self._hide_oldest(room), True)
+            outdated = self._outdated
+            has_more = await _unless_transient(self._hide_oldest(room), True)
+            if self._outdated == outdated:
+                self._outdated = 0
+            return has_more
 
     async def _hide_oldest(self, room: int) -> bool:
         """Hide the messages that only the log's limits keep, and then the long-lived ones."""
@@ -407,10 +411,13 @@ class TopicRetention:
             return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
         # A user who keeps purging must not suspend the limits of the others.
-        self._outdated = 0 if self._hidings == hidings else self._outdated + 1
-        if self._outdated % OUTDATED_MAX:
+        if self._hidings != hidings and self._outdated < OUTDATED_MAX:
+            self._outdated += 1
             return False
-        is_done = await self._raise(dict.fromkeys(each.topic for each in floors), wanted) and not self._outdated
+        frees_retries = any(
+            each.topic.startswith(DLQ_TOPIC_PREFIX) and to > each.min_offset for each, to in floors.items()
+        )
+        is_done = await self._raise(dict.fromkeys(each.topic for each in floors), wanted) and not frees_retries
         return is_done and floors == limits and state.holds.found_before >= end and not self._is_deleting
 
     @property

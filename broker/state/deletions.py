@@ -84,7 +84,10 @@ def _may_have_retries(state: BrokerState, group: str, topic: str) -> bool:
 def _has_messages(state: BrokerState, topic: str) -> bool:
     """Return whether a topic has visible messages, or uncommitted ones."""
     queues = state.queues.pending.get(topic.encode(), {})
-    return any(queue.next_offset > state.queues.min_offset(topic, queue_id) for queue_id, queue in queues.items())
+    return any(
+        queue.next_offset > state.queues.min_offset(topic, queue_id) or state.queues.pinned(topic, queue_id)
+        for queue_id, queue in queues.items()
+    )
 
 
 def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:

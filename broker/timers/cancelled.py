@@ -110,6 +110,9 @@ class CancelledMessages:
         """Have the timer queue rotated if that is worthwhile. Return False while the rotation makes progress."""
         state, clock = self._state, self._state.env.clock
         now_s, begin, current = clock.monotonic(), state.timers.oldest_offset(state.queues), (state.term, fence)
+        if 0 < self._rotate_to <= begin and now_s < self._progress[1] + _STALLED_S:
+            self._rotate_to = 0
+            return True  # or one rotation after another would suspend the limits
         if begin >= self._rotate_to or state.term != self._sampled_for[0]:
             self._rotate_to = 0
         is_due = current != self._sampled_for or now_s >= self._sample_at

@@ -1,6 +1,7 @@
 """Gives the brokers of a test small disks, and fills them."""
 
 import errno
+import random
 from collections import Counter
 from pathlib import Path
 
@@ -19,6 +20,7 @@ DISK_BYTES = 40 * SEGMENT_BYTES
 PART = SEGMENT_BYTES // 11
 """Ten messages of this size fill a segment."""
 DELETING = {**SMALL, "delete_when_full": True}
+BODY = random.Random(0).randbytes(PART)
 
 
 def used_bytes(folder):
@@ -85,3 +87,20 @@ async def interleave(node, segments, **counts):
         for topic, count in counts.items():
             await store(node, topic, count, nbytes=PART)
     await trio.sleep(1)  # followers receive in batches
+
+
+async def run_short(foreign, node, seconds=40):
+    """Let the disk lack 1.6 segments, and have the periodic decision fall now."""
+    fill_to(foreign, node, 0.89)
+    node.group._driver.retention._decide_soon()
+    await trio.sleep(seconds)
+
+
+def before_each_decision(monkeypatch, node, act):
+    hide_finished = node.broker.topic_retention.hide_finished
+
+    async def after_acting():
+        await act()
+        return await hide_finished()
+
+    monkeypatch.setattr(node.broker.topic_retention, "hide_finished", after_acting)

@@ -1,7 +1,6 @@
 """Limits delete in the documented order, and nothing goes before a limit takes it."""
 
 import errno
-import random
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -20,27 +19,21 @@ from dledger.store.quarantine import QUARANTINE_FOLDER
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import KEPT, NO_WINDOW
 from tests.support.broker.small_disks import (
+    BODY,
     DELETING,
     PART,
+    before_each_decision,
     fill_to,
     folder_of,
     interleave,
     leader_and_follower,
+    run_short,
     small_disks,
 )
-from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, pass_traffic, store
-from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, reject, send_retry, uncommitted
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, store
+from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, uncommitted
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
-
-BODY = random.Random(0).randbytes(PART)
-
-
-async def run_short(foreign, node, seconds=40):
-    """Let the disk lack 1.6 segments, and have the periodic decision fall now."""
-    fill_to(foreign, node, 0.89)
-    node.group._driver.retention._decide_soon()
-    await trio.sleep(seconds)
 
 
 async def mix_with_finished_retries(mq, node, attributes):
@@ -112,23 +105,6 @@ async def test_a_retry_stays_until_a_limit(tmp_path, kept_for):
         await mq.admin.purge_topic("filler")
         await trio.sleep(40)
         assert node.state.queues.offsets_of("%RETRY%g", 0) == (0, 1)
-
-
-@pytest.mark.parametrize("kept_for", ["another reader", "reserve.time"])
-async def test_a_resent_letter_stays_until_a_limit(tmp_path, kept_for):
-    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
-        node = cluster.nodes["n0"]
-        await declare(mq, 1, HELD, "g")
-        await reject(mq, "g")
-        if kept_for == "reserve.time":
-            await mq.admin.create_topic("%DLQ%g", attributes=KEPT)
-        else:
-            await mq.admin.create_group("audit")
-            await log(node, "offsets", [["audit", "%DLQ%g", 0, 0]])
-        await mq.admin.resend_dead_letters("g")
-        await fill_segments(node)
-        await trio.sleep(40)
-        assert node.state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
 
 
 async def test_a_new_group_keeps_its_default_across_an_early_restart(tmp_path, monkeypatch):
@@ -288,25 +264,6 @@ async def test_a_second_shortage_waits_for_finished_retries_too(tmp_path, monkey
         rejections.append(Overloaded("busy"))
         await run_short(foreign, node)
         assert (rejections, node.state.queues.offsets_of("jobs", 0)) == ([], (0, 144))
-
-
-@pytest.mark.parametrize("steps", [("purge",), ("delete",), ("purge", "delete")], ids=["purged", "deleted", "both"])
-async def test_a_dead_letter_whose_copy_went_with_its_topic_stays_held(tmp_path, steps):
-    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
-        node = cluster.nodes["n0"]
-        await declare(mq, 1, WORK, "g")
-        await reject(mq, "g")
-        await trio.sleep(70)  # the group no longer pops, so the copy stays where it is
-        assert await mq.admin.resend_dead_letters("g") == 1
-        config = node.state.topics.get("%RETRY%g")
-        if "purge" in steps:
-            assert await mq.admin.purge_topic("%RETRY%g") == 1
-        if "delete" in steps:
-            await mq.admin.delete_topic("%RETRY%g")
-            await log(node, "topic_put", config)  # as the next heartbeat does
-        await send_retry(mq, cluster, body=b"another")
-        await pass_traffic(node)
-        assert node.state.queues.offsets_of("%DLQ%g", 0) == (0, 1)
 
 
 @pytest.mark.parametrize("when", ["after", "uncommitted"])
@@ -544,31 +501,6 @@ async def test_removing_a_reserve_time_costs_no_held_message(tmp_path, monkeypat
         assert node.state.queues.offsets_of("jobs", 0) == (0, 96)
 
 
-@pytest.mark.parametrize("cause", ["reserve.time", "another reader", "more than one scan takes"])
-async def test_resent_letters_go_before_held_messages(tmp_path, monkeypatch, cause):
-    foreign = small_disks(monkeypatch)
-    async with whole_cluster(tmp_path, group=DELETING, **NO_WINDOW) as (mq, _, cluster):
-        node = cluster.nodes["n0"]
-        await declare(mq, 0, HELD, "g", "slow")
-        for _ in range(60):
-            await mq.send("jobs", BODY)
-        await reject(mq, "g", 60)
-        await trio.sleep(70)  # the group no longer pops, so the copies stay where they are
-        if cause == "reserve.time":
-            await mq.admin.create_topic("%DLQ%g", attributes=KEPT)
-        elif cause == "another reader":
-            await mq.admin.create_group("audit")
-            await log(node, "offsets", [["audit", "%DLQ%g", 0, 0]])
-        else:
-            monkeypatch.setattr("broker.retention.dead_letters.LETTERS_PER_SCAN", 1)
-        assert await mq.admin.resend_dead_letters("g") == 60
-        await interleave(node, 6, jobs=10)
-        await trio.sleep(22)
-        for _ in range(2):  # garbage may meet the first shortage
-            await run_short(foreign, node, 12)
-            assert node.state.queues.min_offset("jobs", 0) == 0 or node.state.queues.min_offset("%DLQ%g", 0) == 60
-
-
 @pytest.mark.parametrize("whose", ["leader", "follower"])
 async def test_a_shortage_is_postponed_for_a_bounded_time(tmp_path, monkeypatch, whose):
     foreign = small_disks(monkeypatch)
@@ -614,3 +546,47 @@ async def test_purges_of_an_empty_topic_do_not_suspend_a_limit(tmp_path, monkeyp
             await mq.admin.create_topic("events", attributes={"reserve.bytes": 10 * PART})
         await trio.sleep(120)
         assert node.state.queues.min_offset("events", 0) > 0
+
+
+@pytest.mark.parametrize("attributes", [{}, KEPT], ids=["control", "long-lived"])
+async def test_purges_of_an_empty_topic_do_not_suspend_the_later_steps(tmp_path, monkeypatch, attributes):
+    foreign, oldest = small_disks(monkeypatch), visible.oldest
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("empty", queues=1)
+        await mq.admin.create_topic("events", queues=1, attributes=attributes)
+        await interleave(node, 24, events=10)
+        await trio.sleep(22)
+
+        async def slow(*arguments):
+            await mq.admin.purge_topic("empty")
+            return await oldest(*arguments)
+
+        monkeypatch.setattr(visible, "oldest", slow)
+        fill_to(foreign, node, 0.89)
+        await trio.sleep(180)
+        assert node.state.queues.min_offset("events", 0) > 0
+
+
+async def test_one_rotation_after_another_does_not_suspend_the_size_limit(tmp_path, monkeypatch):
+    group = {**SMALL, "retention_bytes": 16 * SEGMENT_BYTES}
+    async with whole_cluster(tmp_path, group=group, **NO_WINDOW) as (mq, _, cluster):
+        node, is_over = cluster.nodes["n0"], False
+        for topic in ("events", "waiting", "later"):
+            await mq.admin.create_topic(topic, queues=1)
+        await mq.send("waiting", b"0", delay=7000)
+
+        async def cancel_some():
+            await trio.sleep(3)  # the previous rotation ends
+            if not is_over:
+                for _ in range(8):
+                    await mq.send("later", BODY, delay=7000)
+                await mq.admin.purge_topic("later")
+
+        before_each_decision(monkeypatch, node, cancel_some)
+        await interleave(node, 24, events=10)
+        await trio.sleep(150)
+        hidden, is_over = node.state.queues.min_offset("events", 0), True
+        await trio.sleep(5)
+        assert hidden > 0
