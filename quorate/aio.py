@@ -27,7 +27,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial, wraps
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from quorate._bridge.asyncio_side import (
@@ -260,8 +259,16 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
         # `exception()` would keep asyncio from logging an error that nobody has retrieved.
         return task.done() and not task.cancelled() and getattr(task, "_exception", True) is None
 
-    def function_of(self, task: Any) -> FrameType | None:
-        return getattr(task and task.get_coro(), "cr_frame", None)
+    def coroutine_of(self, task: Any) -> Any:
+        return task and task.get_coro()
+
+    def caller_of(self, task: Any) -> object:
+        """Look through the task in which `wait_for` runs its argument on Python 3.11."""
+        for callback, _ in getattr(task, "_callbacks", None) or ():
+            if getattr(getattr(callback, "func", None), "__name__", "") == "_release_waiter":
+                for wake, _ in callback.args[0]._callbacks or ():
+                    return self.caller_of(wake.__self__)
+        return task
 
     def call(self, function: Callable[..., Awaitable[R]], *arguments: Any) -> Awaitable[R]:
         return self.portal.call(function, *arguments)

@@ -27,7 +27,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from quorate._bridge.detect import check_monkey_patches, expect_loop
@@ -59,12 +59,13 @@ from quorate._bridge.thread_side import (
     ThreadContextProxy,
     ThreadPortal,
     ThreadPrefetchBuffer,
+    frame_of,
     function_of,
     has_left,
     is_running,
-    this_job,
     this_thread,
 )
+from quorate._consume.adapter import callers
 from quorate._consume.core import Ticket
 from quorate._consume.handlers import Handlers, OrderBy, timed_out
 from quorate._consume.iteration import BlockingIterator as _Iterator
@@ -240,11 +241,13 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     current_task = staticmethod(this_thread)
     function_of = staticmethod(function_of)
     has_left = staticmethod(has_left)
-    job = staticmethod(this_job)
 
     def __init__(self, subscription: Subscription, portal: ThreadPortal[Any]) -> None:
         super().__init__(subscription, ReceivedMessage, portal, ThreadPrefetchBuffer)
         self.lock = self.prefetch.lock
+
+    def stack_of(self, task: Any) -> list[FrameType]:
+        return callers(frame_of(task))
 
     def has_ended(self, task: Any) -> bool:
         return not is_running(task)

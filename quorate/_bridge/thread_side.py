@@ -285,32 +285,28 @@ _THREAD_RUNNERS = frozenset({"threading", "concurrent", "multiprocessing", "queu
 
 def function_of(task: Any) -> FrameType | None:
     """Return the frame of a thread's target, or of its current job if it belongs to a pool."""
-    return _outermost(sys._getframe(1) if task is this_thread() else _frame_of(task))
+    return _outermost(frame_of(task))
 
 
 def has_left(function: FrameType, task: Any) -> bool:
     """Return whether a result of `function_of` has ended. A greenlet shows no frame while it is running."""
-    frame = _frame_of(task)
+    frame = frame_of(task)
     return not is_running(task) if frame is None else _outermost(frame) is not function
 
 
-def _frame_of(task: Any) -> FrameType | None:
+def frame_of(task: Any) -> FrameType | None:
+    if task is this_thread():
+        return sys._getframe(1)
     return sys._current_frames().get(task.ident or 0) if isinstance(task, threading.Thread) else task.gr_frame
 
 
 def _outermost(frame: FrameType | None) -> FrameType | None:
     found = None
-    while frame is not None:
+    while frame is not None and frame.f_code.co_qualname != "_WorkItem.run":  # libraries wrap `Thread.run`
         if frame.f_globals.get("__name__", "").partition(".")[0] not in _THREAD_RUNNERS:
             found = frame
         frame = frame.f_back
     return found
-
-
-def this_job() -> FrameType | None:
-    """Return the frame of this thread's current job, or None if it belongs to no pool."""
-    frame = function_of(this_thread())
-    return frame if frame and frame.f_back and frame.f_back.f_globals.get("__name__") != "threading" else None
 
 
 def this_thread() -> object:

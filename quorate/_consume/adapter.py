@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
+from sys import _getframe
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
@@ -25,6 +27,16 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=ReceivedMessage)
 T = TypeVar("T")
+
+
+def callers(frame: FrameType | None) -> list[FrameType]:
+    """Return the stack that ends in `frame`, innermost first, without the client's own frames."""
+    frames = []
+    while frame is not None:
+        if not frame.f_globals.get("__name__", "").startswith(("quorate._consume.", "quorate.blocking")):
+            frames.append(frame)
+        frame = frame.f_back
+    return frames
 
 
 class Adapter(Generic[M]):
@@ -80,15 +92,30 @@ class Adapter(Generic[M]):
 
     def function_of(self, task: Any) -> FrameType | None:
         """Return the frame of the function that a task was started with, while it runs. Any thread may call this."""
-        return getattr(task.coro, "cr_frame", None)
+        return getattr(self.coroutine_of(task), "cr_frame", None)
+
+    def coroutine_of(self, task: Any) -> Any:
+        return task.coro
 
     def has_left(self, function: FrameType, task: Any) -> bool:
         """Return whether a result of `function_of` has ended. Any thread may call this."""
         return self.function_of(task) is not function
 
-    def job(self) -> FrameType | None:
-        """Return the frame of the current job, if this thread belongs to a pool, and thus outlives its failure."""
-        return None
+    def caller_of(self, task: Any) -> object:
+        """Return the task that gets the messages of `task`, which is usually the same."""
+        return task
+
+    def stack_of(self, task: Any) -> list[FrameType]:
+        """Return the frames of a task and of its `caller_of`, innermost first."""
+        frames, awaited = [], self.coroutine_of(task)
+        if task is self.current_task():
+            frames = callers(_getframe(1))
+            while frames and not frames[-1].f_code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR):
+                frames.pop()  # the event loop
+        else:
+            while frame := getattr(awaited, "cr_frame", None):
+                frames, awaited = [frame, *frames], awaited.cr_await
+        return frames if (caller := self.caller_of(task)) is task else frames + self.stack_of(caller)
 
     def cancellations(self, task: Any) -> int:
         """Return a count that grows when the task is cancelled in a way that `how_left` does not see."""
@@ -205,10 +232,10 @@ class Adapter(Generic[M]):
             self.confirm_left(task)
 
     def confirm_left(self, task: object) -> None:
-        """Record that a task is done with the messages that its running function has taken out of loops."""
-        for ticket in self._left.get(task, ()):
-            if ticket.left_in is self.function_of(task):
-                ticket.left_in = None
+        """Record that a task is done with the messages that its running functions have taken out of loops."""
+        for ticket in self._left.get(self.caller_of(task), ()):
+            running = self.stack_of(task)
+            ticket.left_in = [each for each in ticket.left_in if each not in running]
 
     def keep(self, task: object, ticket: Ticket, how: Left) -> None:
         """Abandon a message once its task asks for another, or that task's function ends."""
@@ -222,9 +249,9 @@ class Adapter(Generic[M]):
         """Return the messages that the earlier loops of a task or thread have left to be finished."""
         self.subscription.is_unattended = False
         self.confirm_left(task)
-        tickets = self._left.pop(task, ())
+        tickets = self._left.pop(self.caller_of(task), ())
         for ticket in tickets:
-            if not ticket.is_handled:  # by an earlier job of a thread pool
+            if ticket.how_left == "done" and not ticket.is_handled:
                 self.abandon(ticket, "unknown")
         return [each for each in tickets if each.is_handled]
 
@@ -232,5 +259,7 @@ class Adapter(Generic[M]):
         if how != "done":
             self.abandon(ticket, how)
         elif not ticket.is_decided:
-            ticket.how_left, ticket.left_in = "done", self.function_of(task)
-            self._left.setdefault(task, []).append(ticket)
+            frames, function = self.stack_of(task), self.function_of(caller := self.caller_of(task))
+            ticket.left_in = frames[: frames.index(function) + 1] if function and function in frames else ()
+            ticket.how_left = "done"
+            self._left.setdefault(caller, []).append(ticket)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from dis import opname
 from typing import TYPE_CHECKING, Literal
@@ -113,8 +113,8 @@ class Ticket:
         """Whether that exception may have been caused by another message."""
         self.how_left: Left | None = None
         """How the loop or the handler ended that has left the message unfinished."""
-        self.left_in: FrameType | None = None
-        """The function of the task that has taken the message out of its loop, and may yet fail at it."""
+        self.left_in: Sequence[FrameType] = ()
+        """The functions that have taken the message out of its loop, and may yet fail at it."""
         self.handling: Interceptor[Handling] | None = None
         self.key: object = None
         """The result of the `order_by` function of `run_handler`."""
@@ -123,9 +123,8 @@ class Ticket:
     @property
     def is_handled(self) -> bool:
         """Whether neither its loop nor its task can have failed. A frame that has ended keeps its last instruction."""
-        frame = self.left_in
-        return self.how_left == "done" and (
-            frame is None or opname[frame.f_code.co_code[frame.f_lasti]] in ("RETURN_VALUE", "RETURN_CONST")
+        return self.how_left == "done" and all(
+            opname[each.f_code.co_code[each.f_lasti]] in ("RETURN_VALUE", "RETURN_CONST") for each in self.left_in
         )
 
     def claim(self, now: float, grace_s: float = 0.0) -> bool:
@@ -136,6 +135,8 @@ class Ticket:
         reservation, source = self._reservation, self.source
         if now >= source.dispatcher.stopped_at + grace_s or not source.may_start(self.raw, now):
             reservation.is_refused = True
+        if source.is_exclusive and source.dispatcher.has_slept():
+            reservation.is_refused = True
         if reservation.is_refused or not reservation.pop(self, False):
             return False
         self.started_at = now
@@ -143,7 +144,7 @@ class Ticket:
 
     def close(self) -> bool:
         """Take the message from user code, and return False if that has already happened."""
-        self.is_decided, self.left_in = True, None
+        self.is_decided, self.left_in = True, ()
         if self.handling is not None:
             self.handling.end()
         is_open = self.returned is None and not self.keeps_lane and self in self.source.dispatcher.tickets
@@ -169,6 +170,8 @@ class Ticket:
 class MessageSource(ABC):
     """The fetched and unfinished messages of one queue."""
 
+    is_exclusive = False
+    """Whether its messages start only under a lock on the queue."""
     priority = 0
     """The messages start before those of the same topic with a lower priority."""
 
@@ -295,6 +298,8 @@ class Dispatcher:
         """The tickets in flight, oldest first."""
         self.ready: deque[Lane] = deque()
         self.stopped_at = math.inf
+        self.has_slept: Callable[[], bool] = lambda: False
+        """Whether locks may have expired in a suspension of the machine, which the monotonic clock does not count."""
         self._on_ready = on_ready
         self._on_pause = on_pause
 

@@ -2,16 +2,17 @@
 
 Python does not notify an iterator when a loop ends early, but it does drop the iterator. Its `__del__` therefore looks
 at the bytecode instruction that the user's code is executing. Only a known kind of success acknowledges.
+
+That is enough only for a plain `for` statement, which has the only reference. All other askers are under a `Watch`.
 """
 
 from __future__ import annotations
 
 import dis
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
-from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from itertools import takewhile
 from sys import _getframe
 from types import CodeType, FrameType
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import trio
 
 from quorate._consume.core import Left
-from quorate.runtime.loop_tracer import tracer
+from quorate.runtime.loop_tracer import GENERATOR, LOOP_STEPS, Watch, instruction, loop_head, span
 
 if TYPE_CHECKING:
     from quorate._consume.adapter import Adapter
@@ -31,10 +32,8 @@ M = TypeVar("M", bound="ReceivedMessage")
 T = TypeVar("T")
 
 _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
-_LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
-_GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
-_YIELD_FROM = "SEND"
-_WITHIN_STEP = frozenset({"EXTENDED_ARG", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "PUSH_NULL", "SEND"})
+_BUILT_IN = frozenset({"iter", "aiter", "enumerate", "zip", "map", "filter", "islice", "range"})
+_GLOBALS = frozenset({"LOAD_GLOBAL", "LOAD_NAME"})
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
 _PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
 """Functions that return every message that they take, and run no user code."""
@@ -50,106 +49,65 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("a handler waited for an event loop")
 
 
-def _instruction(code: CodeType, at: int) -> str:
-    return dis.opname[code.co_code[at]]
-
-
 def is_loop() -> bool:
-    """Return whether a `for` statement has called the `__iter__` or `__aiter__` that calls this."""
+    """Return whether a `for` statement has called the `__iter__` that calls this. Released as `quorate.loops`."""
     caller = _getframe(2)
-    return _instruction(caller.f_code, caller.f_lasti) in _LOOP_BEGINS
+    return instruction(caller.f_code, caller.f_lasti) in _LOOP_BEGINS
+
+
+def _operands(code: CodeType, at: int) -> list[dis.Instruction]:
+    """Return the instructions that compute the arguments of a call, or the iterator of a `for` statement."""
+    begin, end = span(code, at)
+    *steps, _ = (each for each in dis.get_instructions(code) if each.offset <= at)
+    return [each for each in steps if begin <= span(code, each.offset)[1] <= end]
 
 
 @lru_cache(maxsize=256)
-def _is_in_loop(code: CodeType, asked_at: int, at: int, line: int) -> bool:
-    """Return whether an instruction is in a `for` statement, which only the jumps out of it and back to it reveal.
-
-    The lines of its other instructions would not do, because a `return` contains a copy of each outer `finally` clause.
-    """
-    steps = list(dis.get_instructions(code))
-    head = next(each for each in steps if each.offset == asked_at)
-    ends = [each for each in steps if "BACKWARD" in each.opname and 0 <= asked_at - each.argval <= 2]
-    last_line = max(_span(each)[1][0] for each in (head, *ends))
-    return asked_at <= at < (head.argval or 0) or _span(head)[0][0] <= line <= last_line
-
-
-def _has_left_loop(frame: FrameType | None, code: CodeType, asked_at: int) -> bool:
-    """Return whether an instruction is a `for` statement, and no longer on the stack that ends in `frame`."""
-    if _instruction(code, asked_at) not in _LOOP_STEPS:
+def _is_plain(created: tuple[CodeType, int], code: CodeType, asked_at: int) -> bool:
+    """Return whether a `for` statement has created its iterator, and passed it only to built-in wrappers."""
+    if code.co_flags & GENERATOR or instruction(code, asked_at) not in LOOP_STEPS:
         return False
-    while frame is not None and not (
-        frame.f_code is code and _is_in_loop(code, asked_at, frame.f_lasti, frame.f_lineno)
-    ):
-        frame = frame.f_back
-    return frame is None
-
-
-@lru_cache(maxsize=256)
-def _begins_unseen(code: CodeType, asked_at: int, begun: tuple[CodeType, int]) -> bool:
-    """Return whether an instruction is a `for` statement that does not contain `begun`, which has called `__iter__`."""
-    if _instruction(code, asked_at) != "FOR_ITER":
-        return False
-    head, call = (
-        _span([each for each in dis.get_instructions(where) if each.offset <= at][-1])
-        for where, at in ((code, asked_at), begun)
-    )
-    is_inside = code.co_filename == begun[0].co_filename and head[0] <= call[1] <= head[1]
-    return not is_inside or begun == (code, asked_at)  # `chain` calls `__iter__` only in its first step
-
-
-@lru_cache(maxsize=256)
-def _loop_head(code: CodeType, at: int) -> int | None:
-    """Return the head of the `for` statement that an instruction advances, if any."""
-    steps = [each for each in dis.get_instructions(code) if each.offset <= at and each.opname not in _WITHIN_STEP]
-    return steps[-1].offset if steps[-1].opname in _LOOP_STEPS else None
+    if instruction(*created) in _LOOP_BEGINS:
+        return True
+    head = [each for each in _operands(code, asked_at) if span(code, each.offset)[0] >= span(code, asked_at)[0]]
+    uses = sum(each.opname.startswith(("CALL", "STORE")) for each in head)
+    known = sum(each.argval in _BUILT_IN for each in head if each.opname in _GLOBALS or each.argval == "islice")
+    return created[0] is code and 0 < uses <= known and head[0].offset <= created[1] < asked_at
 
 
 def _is_wrapper(code: CodeType) -> bool:
-    return bool(code.co_flags & _GENERATOR) or code.co_name in ("__next__", "__anext__")
+    return bool(code.co_flags & GENERATOR) or code.co_name in ("__next__", "__anext__")
 
 
-def _asking_loops(frame: FrameType | None) -> list[tuple[FrameType, int]]:
-    """Return the frame and head of each `for` statement that is asking, up to the first one outside a wrapper."""
-    found = []
-    while frame is not None:
-        if (head := _loop_head(frame.f_code, frame.f_lasti)) is not None:
-            found.append((frame, head))
-            if not _is_wrapper(frame.f_code):
-                break
-        frame = frame.f_back
-    return found
-
-
-def _has_passed_on(head: int, frame: FrameType, event: str, argument: Any) -> bool:
-    """Return whether a trace event shows that a loop's wrapper has run out, or that its body yields to an outer one."""
-    if event == "exception":
-        end = StopIteration if _instruction(frame.f_code, head) == "FOR_ITER" else StopAsyncIteration
-        return argument[0] is end and _loop_head(frame.f_code, frame.f_lasti) == head
-    return bool(frame.f_code.co_flags & CO_GENERATOR) or type(argument).__name__ == "async_generator_wrapped_value"
+def _is_looping(frame: FrameType) -> bool:
+    return loop_head(frame.f_code, frame.f_lasti) is not None
 
 
 @lru_cache(maxsize=256)
 def _may_be_closing(code: CodeType, line: int) -> bool:
     """Return whether a line leaves an `except` clause of a generator, which may have caught GeneratorExit."""
-    steps = dis.get_instructions(code) if code.co_flags & _GENERATOR else ()
-    return any(each.opname == "POP_EXCEPT" and _span(each)[0][0] == line for each in steps)
+    steps = dis.get_instructions(code) if code.co_flags & GENERATOR else ()
+    return any(each.opname == "POP_EXCEPT" and span(code, each.offset)[0][0] == line for each in steps)
+
+
+def _is_cancelled() -> bool:
+    with suppress(RuntimeError):  # not in a trio task
+        return trio.current_effective_deadline() == -math.inf
+    return False
 
 
 def how_left() -> Left:
     """Return how a plain `for` statement has dropped the iterator whose `__del__` calls this."""
-    with suppress(RuntimeError):  # not in a trio task
-        if trio.current_effective_deadline() == -math.inf:
-            return "cancelled"
+    if _is_cancelled():
+        return "cancelled"
     caller = _getframe(1).f_back
-    return "done" if caller and _instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT else "failed"
+    return "done" if caller and instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT else "failed"
 
 
 @lru_cache(maxsize=256)
 def _is_only_taken(code: CodeType, created_at: int, asked_at: int, line: int) -> bool:
     """Return whether an expression that begins in `line` only takes messages, as `next(iter(inbox))` does."""
-    *steps, asking = (each for each in dis.get_instructions(code) if each.offset <= asked_at)
-    begin, end = _span(asking)
-    inside = [each for each in steps if begin <= _span(each)[1] <= end]
+    begin, inside = span(code, asked_at)[0], _operands(code, asked_at)
     names = {each.argval for each in inside if each.opcode in dis.hasname}
     calls = sum(each.opname.startswith("CALL") for each in inside)
     return begin[0] == line and calls < len(names & _PASS_ON) and inside[0].offset <= created_at
@@ -163,12 +121,6 @@ def _targets(code: CodeType, asked_at: int) -> list[str]:
     return [name for each in stores for name in each.argrepr.split(", ")[: each.opname.count("STORE")]]
 
 
-def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
-    """Return the line and column at which the source of an instruction begins, and those at which it ends."""
-    line, end_line, column, end_column = (each or 0 for each in step.positions or dis.Positions())
-    return (line, column), (end_line, end_column)
-
-
 class Loop(Generic[M]):
     """The state of an iterator. A pending step refers only to this, so that it does not keep the iterator alive."""
 
@@ -178,7 +130,12 @@ class Loop(Generic[M]):
         """The instruction that has asked last."""
         self._ticket: Ticket | None = None
         self.message: M | None = None
-        self.is_dropped = self.is_traced = self.may_have_failed = False
+        self.is_dropped = False
+        self.is_owned = False
+        """Whether `task` has asked with a `for` statement that no other task can resume."""
+        self.watch: Watch | None = None
+        self.call: int | None = None
+        """The index of the watched frame whose call has asked. That call may be handling the message, as with `map`."""
         self.task = adapter.current_task()
         """The task or thread that has asked last. The message belongs to it."""
         self._token: object = None
@@ -187,7 +144,7 @@ class Loop(Generic[M]):
 
     async def step(self) -> M:
         """Finish the previous message, and wait for the next one. Cancel-safe."""
-        adapter, done, ticket = self.adapter, self._ticket, None
+        adapter, done, ticket, watch = self.adapter, self._ticket, None, self.watch
         if (subscription := adapter.subscription).is_ordered:
             if self._token is None:
                 self._token = token = object()
@@ -205,6 +162,8 @@ class Loop(Generic[M]):
         finally:
             if ticket is None:
                 self.leave()
+                if watch is not None:
+                    watch.close()
         self._ticket, ticket.is_in_call = ticket, self._token is not None
         self._cancellations = adapter.cancellations(self.task)
         message = self.message = adapter.deliver(ticket)
@@ -213,12 +172,32 @@ class Loop(Generic[M]):
             self.leave()
         return message
 
-    def doubt(self) -> None:
-        self.may_have_failed = True
+    def watch_step(self, frames: list[FrameType], key: int) -> None:
+        """Watch the code that asks for the next message, and give up the last one unless its watch saw no failure."""
+        last = self._ticket
+        watch = Watch(frames, key, self.fail, lambda: self._is_settled(None if self._ticket is last else self._ticket))
+        if self.end_watch():
+            self.end("unknown")
+        self.watch = watch
 
-    def doubt_job(self) -> None:
-        """Like `doubt`, but the tracer keeps its watch apart from that of a loop in the same frame."""
-        self.doubt()
+    def end_watch(self) -> bool:
+        """Return whether the code that has the message may have failed."""
+        return self.watch is not None and self.watch.close()
+
+    def _is_settled(self, ticket: Ticket | None) -> bool:
+        is_finished = ticket is not None and ticket.is_decided and not ticket.is_in_call
+        return is_finished or self.adapter.subscription.is_leaving
+
+    def fail(self) -> None:
+        self.end("cancelled" if _is_cancelled() else "unknown")
+        self.leave()
+
+    def may_pass_to(self, task: object) -> bool:
+        """Return whether a step for `task` may finish the message that another task or thread has asked for."""
+        if self.watch is not None and self.call in self.watch.asking:
+            return False
+        has_returned = _is_wrapper(self.asked[0]) and self.adapter.has_succeeded(self.task)
+        return self.task is task or not self.is_owned or has_returned
 
     def end_body(self) -> None:
         if (ticket := self._ticket) is not None and ticket.is_in_call:
@@ -234,6 +213,7 @@ class Loop(Generic[M]):
     def end(self, how: Left, *, is_kept: bool = False) -> None:
         """`is_kept` means that the task may go on using its message, unless it has since asked for another."""
         is_kept = is_kept and self._ticket is not None and self._ticket.is_in_call
+        self.end_watch()
         self.end_body()
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
@@ -244,94 +224,62 @@ class Loop(Generic[M]):
                 self.adapter.keep(self.task, ticket, how)
             else:
                 self.adapter.end_loop(self.task, ticket, how)
+            if how == "done" and any(map(_is_looping, frames := self.adapter.stack_of(self.task)[1:])):
+                # The message is on its way to an outer `for` statement.
+                abandon = partial(self.adapter.abandon, ticket, "unknown")
+                Watch(frames, id(ticket), abandon, partial(self._is_settled, ticket))
 
 
 class InboxIterator(Generic[M]):
     """The iterator of one loop. Create it directly in `__iter__` or `__aiter__`, because it inspects the stack."""
 
-    _STEP = "FOR_ITER"
-
     def __init__(self, adapter: Adapter[M]) -> None:
         caller = _getframe(2)
         self._adapter, self._created = adapter, (caller.f_code, caller.f_lasti)
-        self._loops: dict[object, Loop[M]] = {None: Loop(adapter, self._created)}
-        """By the task or thread whose `for` statement asks. Any of them may continue the one under None."""
+        self._loops: dict[object, Loop[M]] = {}
+        """By the task or thread that has asked last."""
         self._task = adapter.current_task()
         self._plain: Loop[M] | None = None
         """The loop, if a `for` statement of one task has the only reference to this. Its steps need no checks."""
-        self._begun = self._created
-        """The instruction that has called `__iter__` last."""
 
     def _step(self, caller: FrameType) -> Coroutine[Any, Any, M]:
-        """Begin a step. If the last `for` statement was left unseen, as behind a wrapper, it may have failed."""
-        asked, statements = (caller.f_code, caller.f_lasti), _asking_loops(caller)
-        if (task := self._adapter.current_task()) is not self._task:
-            function = self._adapter.function_of(task)
-            # A task that runs nothing but one step, as for `wait_for` or `to_thread`, acts for the one before it.
-            is_user = any(each and not _is_wrapper(each.f_code) for each in (function, *dict(statements)))
-            task = self._task = task if is_user else self._task
-        loop = self._loops.get(task) or self._join(task, statements)
-        if len(self._loops) > 1:
-            self._end_orphans()
-        before, loop.asked, loop.task = loop.asked, asked, task
-        tracer.check()
-        if loop.may_have_failed or (before != asked and _has_left_loop(caller, *before)):
-            loop.may_have_failed = False
-            loop.end("unknown")
-        if before != asked or loop.message is None:
-            loop.is_traced = _begins_unseen(*asked, self._begun)
-            if _instruction(*self._created) in _LOOP_BEGINS and not asked[0].co_flags & _GENERATOR:
-                self._plain = loop
-        if loop.is_traced:
-            self._watch(loop, caller, caller.f_lasti)
-        for frame, head in statements:
-            if frame is not caller:
-                self._watch(loop, frame, head, partial(_has_passed_on, head))
-        if (loop.is_traced or any(frame is not caller for frame, _ in statements)) and (job := self._adapter.job()):
-            tracer.watch(job, lambda _at, _line: True, loop.doubt_job, None)  # it may fail after leaving the loop
+        adapter, asked = self._adapter, (caller.f_code, caller.f_lasti)
+        task = adapter.current_task()
+        asker = adapter.caller_of(task)
+        if not self._loops and _is_plain(self._created, *asked):
+            self._plain = self._loops[asker] = Loop(adapter, asked)
+            return self._plain.step()
+        frames = adapter.stack_of(task)
+        users = [each for each in frames if not _is_wrapper(each.f_code)]
+        # A task that runs nothing but one step, as for `wait_for` or `to_thread`, acts for the one before it.
+        function, is_loop = adapter.function_of(task), any(map(_is_looping, users))
+        task = self._task = asker if is_loop or function in users else self._task
+        loop = self._loops.pop(asker, None) or self._take_over(task) or Loop(adapter, asked)
+        loop.watch_step(frames, id(self))
+        loop.call = frames.index(users[0]) if users and not is_loop else None
+        loop.asked, loop.task, loop.is_owned = asked, task, is_loop or (loop.is_owned and loop.task is task)
+        for key, each in self._loops.copy().items():
+            if adapter.has_ended(each.task) and adapter.has_ended(key) and self._loops.pop(key, None) is each:
+                each.fail()
+        self._loops[asker] = loop
         return loop.step()
 
-    def _watch(self, loop: Loop[M], frame: FrameType, head: int, is_over: Callable[..., bool] | None = None) -> None:
-        tracer.watch(frame, partial(_is_in_loop, frame.f_code, head), loop.doubt, is_over)
-
-    def _join(self, task: object, statements: list[tuple[FrameType, int]]) -> Loop[M]:
-        """Keep other tasks from finishing the message of a `for` statement, unless they can resume that statement."""
-        is_own = any(not _is_wrapper(f.f_code) and _instruction(f.f_code, at) == self._STEP for f, at in statements)
-        # A task that has returned from a watched loop passes it on, as one of `wait_for` must.
-        watched = (key for key, each in self._loops.copy().items() if key and _is_wrapper(each.asked[0]))
-        free = next(filter(self._adapter.has_succeeded, watched), None) if None not in self._loops else None
-        loop = self._loops.pop(free, None) if is_own or free else self._loops.get(None)
-        loop = loop or Loop(self._adapter, self._created)
-        return self._loops.setdefault(task if is_own else None, loop)
-
-    def _end_orphans(self) -> None:
-        for task in self._loops.copy():
-            if task is not None and self._adapter.has_ended(task) and (loop := self._loops.pop(task, None)):
-                loop.end("unknown")
-                loop.leave()
-
-    def _own_loop(self) -> Loop[M] | None:
-        return self._loops.get(self._adapter.current_task()) or self._loops.get(None)
-
-    def _resumed(self, how: Left) -> Self:
-        """Treat a second loop over this iterator as a sign that the first one may have failed."""
-        if (loop := self._own_loop()) is not None and _instruction(*loop.asked) in (*_LOOP_STEPS, _YIELD_FROM):
-            loop.end(how)
-        return self
+    def _take_over(self, task: object) -> Loop[M] | None:
+        loops = sorted(self._loops.copy().items(), key=lambda each: each[1].task is not task)
+        return next((self._loops.pop(key, None) for key, each in loops if each.may_pass_to(task)), None)
 
     def __del__(self) -> None:
-        tracer.check()
         for loop in self._loops.values():
-            loop.is_dropped = True
+            loop.is_dropped, may_have_failed = True, loop.end_watch()
             if len(self._loops) > 1:
-                loop.end("unknown", is_kept=not loop.may_have_failed)
+                loop.end("unknown", is_kept=not may_have_failed)
             elif loop.message is not None:
                 how, caller = how_left(), _getframe().f_back
-                is_kept = caller is not None and _instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT
+                is_kept = caller is not None and instruction(caller.f_code, caller.f_lasti) in _LOOP_IS_LEFT
                 how = how if how == "cancelled" or caller is None else self._judge(loop, caller, how)
-                how = "unknown" if how == "done" and loop.may_have_failed else how
-                is_unseen = how == "unknown" or bool(loop.asked[0].co_flags & _GENERATOR)  # trio cancels a dropped one
-                loop.end(how, is_kept=not loop.may_have_failed if is_unseen else is_kept)
+                how = "unknown" if how == "done" and may_have_failed else how
+                is_unseen = how == "unknown" or bool(loop.asked[0].co_flags & GENERATOR)  # trio cancels a dropped one
+                loop.end(how, is_kept=not may_have_failed if is_unseen else is_kept)
             loop.leave()
 
     def _judge(self, loop: Loop[M], caller: FrameType, how: Left) -> Left:
@@ -339,10 +287,10 @@ class InboxIterator(Generic[M]):
         (code, asked_at), at = loop.asked, caller.f_lasti
         if caller.f_code is not code or (how == "done" and _may_be_closing(code, caller.f_lineno)):
             is_done = False
-        elif _instruction(code, asked_at) not in _LOOP_STEPS:
+        elif instruction(code, asked_at) not in LOOP_STEPS:
             is_done = self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
-        elif _instruction(*self._created) not in _LOOP_BEGINS and (
-            at == asked_at or (how == "done" and _instruction(code, at - 2) == "END_FOR")
+        elif instruction(*self._created) not in _LOOP_BEGINS and (
+            at == asked_at or (how == "done" and instruction(code, at - 2) == "END_FOR")
         ):
             # A wrapper has ended the loop. Unlike `islice`, `map` and `zip` may not have passed the message on.
             is_done = any(caller.f_locals.get(name) is loop.message for name in _targets(code, asked_at))
@@ -352,10 +300,8 @@ class InboxIterator(Generic[M]):
 
 
 class AsyncIterator(InboxIterator[M]):
-    _STEP = "GET_ANEXT"
-
     def __aiter__(self) -> Self:
-        return self._resumed("failed" if is_loop() else "unknown")
+        return self
 
     def __anext__(self) -> Coroutine[Any, Any, M]:
         return self._plain.step() if self._plain else self._step(_getframe(1))
@@ -363,9 +309,7 @@ class AsyncIterator(InboxIterator[M]):
 
 class BlockingIterator(InboxIterator[M]):
     def __iter__(self) -> Self:
-        caller = _getframe(1)
-        self._begun = caller.f_code, caller.f_lasti
-        return self._resumed("failed" if is_loop() else "unknown")
+        return self
 
     def __next__(self) -> M:
         try:
@@ -373,7 +317,7 @@ class BlockingIterator(InboxIterator[M]):
         except StopAsyncIteration:
             raise StopIteration from None
         except BaseException:  # as from a signal handler, when this thread has already taken a ticket
-            if (loop := self._own_loop()) is not None:
-                loop.doubt()
+            if (loop := self._loops.get(self._adapter.current_task())) is not None:
+                loop.fail()
             self._adapter.post(self._adapter.subscription.void)
             raise

@@ -71,6 +71,7 @@ class PullMember(Member):
         self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
         """When this process last ran, as (monotonic, wall-clock) time. The monotonic clock stops during suspend."""
         self._pauses = 0
+        dispatcher.has_slept = self._has_slept
         self._is_stopped = self._is_leaving = False
         self._is_listed = False
         """Whether a broker has listed this member in its group."""
@@ -144,6 +145,13 @@ class PullMember(Member):
                 if assignment.state.is_suspended:
                     self.rebalance_soon()
 
+    def _long_pause_s(self) -> float:
+        return OWNED_VALID_S if self._owner else LOCK_VALID_S if self.orderly else MEMBER_S
+
+    def _has_slept(self) -> bool:
+        """Return whether `detect_pause` is about to find a suspension. Any thread may call this."""
+        return (self._clock.wall_ms() - self._awake_at[1]) / 1000 > self._long_pause_s()
+
     def detect_pause(self) -> None:
         """Mark all queues as possibly reassigned if this process has just resumed from a long suspension.
 
@@ -151,9 +159,10 @@ class PullMember(Member):
         delivering a message or committing an offset, because the periodic background check may not have run yet.
         """
         monotonic, wall_ms = self._awake_at
-        now = self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
+        now = (self._clock.monotonic(), self._clock.wall_ms())
         away_s = max(now[0] - monotonic, (now[1] - wall_ms) / 1000)
-        if away_s <= (OWNED_VALID_S if self._owner else LOCK_VALID_S if self.orderly else MEMBER_S):
+        if away_s <= self._long_pause_s():
+            self._awake_at = now
             return
         self._client.log.warning(
             "process was paused, other members may own its queues", group=self.group, seconds=away_s
@@ -161,6 +170,7 @@ class PullMember(Member):
         self._pauses += 1
         for assignment in self._assignments.values():
             assignment.state.suspend()
+        self._awake_at = now  # not earlier, or another thread could start a message in between
         self._register()
         self.rebalance_soon()
 

@@ -206,6 +206,7 @@ class Subscription:
             ticket.source.finish(ticket)
 
     def give_back(self, tickets: Sequence[Ticket]) -> None:
+        self.member.detect_pause()  # which may be why they were refused
         for ticket in filter(Ticket.close, reversed(tickets)):
             ticket.source.give_back(ticket)
 
@@ -355,8 +356,6 @@ class Subscription:
         self.abandon_kept()
         for loop in self.loops.copy().values():
             if loop.adapter.has_ended(loop.task):
-                if loop.may_have_failed:
-                    loop.end("unknown")
                 loop.leave()
         return bool(self.loops)
 

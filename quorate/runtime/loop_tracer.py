@@ -1,106 +1,188 @@
-"""Notices an exception that ends a `for` statement over a stored wrapper, such as `it = enumerate(inbox)`.
+"""Notices an exception in the code that has asked for a message.
 
-Such a statement neither drops the inbox's iterator nor calls its `__iter__` when it begins again. The next `__next__`
-comes from the same instruction as after a success, so only a trace function can tell the two apart.
+An iterator that outlives a failure is asked again just as after a success, so only a trace function can tell the two
+apart. Nothing here refers to a frame, because that would keep the frame's iterators alive.
 """
 
 from __future__ import annotations
 
 import dis
 import sys
-import threading
 from collections.abc import Callable
-from types import FrameType
+from functools import lru_cache
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
+from types import CodeType, FrameType
 from typing import Any
 
 from attrs import define
 
-_SUSPENDED = dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"]
+from quorate.runtime.greenlets import original
+
+GENERATOR = CO_GENERATOR | CO_ASYNC_GENERATOR
+LOOP_STEPS = frozenset({"GET_ANEXT", "FOR_ITER"})
+_WITHIN_STEP = frozenset(
+    {"EXTENDED_ARG", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "PUSH_NULL", "SEND", "YIELD_VALUE", "RESUME"}
+)
+_this_thread = original("_thread", "_local")()  # greenlets share their thread's trace function
+
+
+def instruction(code: CodeType, at: int) -> str:
+    return dis.opname[code.co_code[at]]
+
+
+@lru_cache(maxsize=256)
+def _positions(code: CodeType) -> list[tuple[int | None, ...]]:
+    return list(code.co_positions())
+
+
+def span(code: CodeType, at: int) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the line and column at which the source of an instruction begins, and those at which it ends."""
+    line, end_line, column, end_column = _positions(code)[at // 2]
+    return (line or 0, column or 0), (end_line or 0, end_column or 0)
+
+
+@lru_cache(maxsize=1024)
+def loop_head(code: CodeType, at: int) -> int | None:
+    """Return the head of the `for` statement that an instruction advances, if any."""
+    while at > 0 and instruction(code, at) in (*_WITHIN_STEP, "CACHE"):
+        at -= 2
+    return at if instruction(code, at) in LOOP_STEPS else None
+
+
+@lru_cache(maxsize=1024)
+def _is_in_statement(code: CodeType, asked_at: int, at: int, line: int) -> bool:
+    """Return whether an instruction is in the asking call or `for` statement, whose extent only its jumps reveal.
+
+    The lines of its other instructions would not do, because a `return` contains a copy of each outer `finally` clause.
+    """
+    if (head := loop_head(code, asked_at)) is None:
+        return span(code, asked_at)[0][0] <= line <= span(code, asked_at)[1][0]
+    steps = {each.offset: each for each in dis.get_instructions(code)}
+    ends = [offset for offset, each in steps.items() if "BACKWARD" in each.opname and 0 <= head - each.argval <= 2]
+    last_line = max(span(code, each)[1][0] for each in (head, *ends))
+    return head <= at < (steps[head].argval or 0) or span(code, head)[0][0] <= line <= last_line
+
+
+class Watch:
+    """Calls `on_failure` if an exception ends one of some frames, or leaves the statement that one is now executing.
+
+    In each frame, it replaces the watch with the same `key`. It lasts until `close`, or until `is_over()`.
+    """
+
+    def __init__(
+        self, frames: list[FrameType], key: int, on_failure: Callable[[], None], is_over: Callable[[], bool]
+    ) -> None:
+        self.on_failure, self.is_over = on_failure, is_over
+        self.is_open, self.is_doubtful = True, False
+        self.asking = set(range(len(frames)))
+        """The indexes of the frames that are still in their statements."""
+        tracer = getattr(_this_thread, "tracer", None)
+        if tracer is None or not tracer.is_installed():
+            tracer = _this_thread.tracer = _ThreadTracer(sys.gettrace(), {})
+        self._tracer: _ThreadTracer = tracer
+        self._thread = _this_thread.__dict__
+        for index, frame in enumerate(frames):
+            if not isinstance(local := frame.f_trace, _FrameTracer):
+                local = frame.f_trace = _FrameTracer(local, {})
+            local.statements = {other: each for other, each in local.statements.items() if each.watch.is_open}
+            local.statements[key] = _Statement(self, index, frame.f_lasti)
+        tracer.watches[self] = None
+        sys.settrace(tracer)
+
+    def close(self) -> bool:
+        """Return whether there was a failure, or another tool may have hidden one. Any thread may call this."""
+        if self.is_open:
+            current = sys.gettrace() if self._thread is _this_thread.__dict__ else self._thread["tracer"]
+            self.is_doubtful |= current is not self._tracer
+            self.is_open = False
+            self.asking.clear()
+            self._tracer.watches.pop(self, None)
+            self._tracer.end_if_idle()
+        return self.is_doubtful
 
 
 @define
-class _Body:
-    contains: Callable[[int, int], bool]
-    is_over: Callable[[FrameType, str, Any], bool] | None
+class _Statement:
+    watch: Watch
+    index: int
+    at: int
     has_raised: bool = False
     is_raising: bool = False
 
-    def has_ended(self, frame: FrameType, event: str, argument: Any) -> bool:
-        """Take note of a trace event, and return whether it ends the watch. `has_raised` then means a failure."""
-        pauses = event == "return" and not self.is_raising and frame.f_code.co_code[frame.f_lasti] in _SUSPENDED
-        if (pauses or event == "exception") and self.is_over and self.is_over(frame, event, argument):
-            self.has_raised = False
-            return True
-        if pauses:
+    def has_failed(self, frame: FrameType, event: str, argument: Any) -> bool:
+        code, at, asking = frame.f_code, frame.f_lasti, self.watch.asking
+        was_raising, self.is_raising = self.is_raising, False
+        if event == "exception":
+            is_end = issubclass(argument[0], StopIteration | StopAsyncIteration)
+            if is_end and (argument[2] is None or loop_head(code, at) is not None):  # of an `await` or a wrapper
+                return False
+            self.has_raised = self.is_raising = True
+            (begin, end), asked = span(code, at), span(code, self.at)
+            if loop_head(code, self.at) is not None:  # a one-line body or a comprehension cannot catch it
+                return self.index in asking and begin[0] <= asked[0][0]
+            return not is_end and begin <= asked[0] and asked[1] <= end
+        if event == "return":
+            if instruction(code, at) in ("YIELD_VALUE", "RESUME"):
+                return was_raising
+            asking.discard(self.index)
+            return not instruction(code, at).startswith("RETURN")
+        if self.index not in asking or _is_in_statement(code, self.at, at, frame.f_lineno or 0):
             return False
-        is_awaited = event == "exception" and argument[0] is StopIteration and argument[2] is None
-        self.is_raising = event == "exception" and not is_awaited
-        self.has_raised |= self.is_raising
-        return event == "return" or not self.contains(frame.f_lasti, frame.f_lineno or 0)
+        asking.discard(self.index)
+        return self.has_raised and (sys.exception() is not None or instruction(code, at) == "PUSH_EXC_INFO")
 
 
-class _Tracer(threading.local):
-    """A thread's trace function while it has a body to watch. It passes events on to a debugger or coverage tool."""
+@define(eq=False)
+class _FrameTracer:
+    other: Any
+    """The trace function of a debugger or coverage tool, which still gets every event."""
+    statements: dict[int, _Statement]
+    is_running: bool = True
 
-    def __init__(self) -> None:
-        self._bodies: dict[FrameType, dict[Callable[[], None], _Body]] = {}
-        self._replaced: dict[FrameType | None, Any] = {}
-        """The other tool's trace function for each watched frame, and under None for the thread."""
+    def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
+        self.other = self.other and (self.other(frame, event, argument) or self.other)
+        self.is_running = event != "return"
+        if event == "exception" and argument[0] is GeneratorExit and frame.f_code.co_flags & GENERATOR:
+            self.statements = {}  # its consumer's frame shows why
+        statements = [each for each in self.statements.values() if each.watch.is_open]
+        for each in statements:
+            if each.has_failed(frame, event, argument):
+                each.watch.is_doubtful = True
+                each.watch.on_failure()
+                each.watch.close()
+        frame.f_trace = self if statements else self.other
 
-    def watch(
-        self,
-        frame: FrameType,
-        contains: Callable[[int, int], bool],
-        on_failure: Callable[[], None],
-        is_over: Callable[[FrameType, str, Any], bool] | None,
-    ) -> None:
-        """Call `on_failure` if, after an exception, `frame` leaves the code for which `contains(offset, line)` holds.
+    def __del__(self) -> None:
+        for each in self.statements.values():  # another tool may have replaced this
+            each.watch.is_doubtful |= self.is_running and each.watch.is_open
 
-        `is_over(frame, event, argument)` tells which suspensions and exceptions end the watch without a failure.
-        """
-        self._bodies.setdefault(frame, {})[on_failure] = _Body(contains, is_over)
-        self._install(frame)
 
-    def check(self) -> None:
-        """Fail the bodies whose events may have been missed, because another tool has replaced this function."""
-        for frame in list(self._bodies):
-            if sys.gettrace() is not self or frame.f_trace is not self:
-                for on_failure in self._bodies.get(frame, ()):
-                    on_failure()
-                self._uninstall(frame)
+@define(eq=False)
+class _ThreadTracer:
+    other: Any
+    watches: dict[Watch, None]
+    calls: int = 0
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
-        result = None
-        if other := self._replaced.get(None if event == "call" else frame):
-            result = other(frame, event, argument)
-            if self._bodies:
-                self._install(frame)  # coverage.py installs itself again at each call
-        if (bodies := self._bodies.get(frame)) is None:
-            return result
-        self._replaced[frame] = result or self._replaced.get(frame)
-        for on_failure, body in () if event == "call" else list(bodies.items()):
-            if body.has_ended(frame, event, argument) and bodies.pop(on_failure).has_raised:
-                on_failure()
-        if not bodies:
-            self._uninstall(frame)
-        return None
+        local, result = frame.f_trace, None
+        if self.other is not None:
+            current = sys.gettrace()
+            result = self.other(frame, event, argument)
+            sys.settrace(current)  # coverage.py installs itself again at each call
+        self.calls += 1
+        if self.calls % 64 == 0:
+            for watch in self.watches.copy():
+                if watch.is_over():
+                    watch.is_doubtful = True
+                    watch.close()
+            self.end_if_idle()
+        if isinstance(local, _FrameTracer):
+            local.other, result = result or local.other, local
+        return result
 
-    def _install(self, frame: FrameType) -> None:
-        if frame in self._bodies and frame.f_trace is not self:
-            self._replaced[frame], frame.f_trace = frame.f_trace, self
-        if sys.gettrace() is not self:
-            self._replaced[None] = sys.gettrace()
-            sys.settrace(self)
+    def is_installed(self) -> bool:
+        return sys.gettrace() is self
 
-    def _uninstall(self, frame: FrameType) -> None:
-        self._bodies.pop(frame, None)
-        other = self._replaced.pop(frame, None)
-        if frame.f_trace is self:
-            frame.f_trace = other
-        if not self._bodies:
-            other = self._replaced.pop(None, None)
-            if sys.gettrace() is self:
-                sys.settrace(other)
-
-
-tracer = _Tracer()
+    def end_if_idle(self) -> None:
+        if not self.watches and self.is_installed():
+            sys.settrace(self.other)

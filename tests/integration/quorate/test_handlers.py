@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -587,3 +588,26 @@ async def test_a_cancellation_in_the_event_loop_of_a_blocking_handler_costs_an_a
             inbox.run_handler(handle, concurrency=1)
 
     assert await sent_back_by(consume) == (["0"], 1)
+
+
+async def test_no_queued_call_of_a_key_starts_on_a_lock_from_before_a_suspension(monkeypatch):
+    noticed = []
+
+    def program():
+        def handle(_message):
+            noticed.append(member._pauses > 0)
+            if len(noticed) == 1:
+                while not any(inbox._adapter.busy_keys.values()):  # the other thread queues the next message
+                    time.sleep(0.01)
+                monkeypatch.setattr(clock, "wall_ms", lambda _self: time.time_ns() // 1_000_000 + 60_000)
+            else:
+                inbox.stop()
+
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+            member, clock = inbox._adapter.subscription.member, type(inbox._adapter.client.clock)
+            inbox.run_handler(handle, concurrency=2, order_by="key")
+
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, "aa")
+        await run_in_thread(program)
+    assert noticed == [False, True]

@@ -142,3 +142,48 @@ with mq, mq.subscribe("t", group="g", start="first", orderly=True) as inbox:
 @pytest.mark.parametrize("patch", [f"{GEVENT}()", f"{GEVENT}(thread=False)"])
 async def test_an_ordered_message_stays_with_its_greenlet_until_that_ends(patch: str) -> None:
     assert await run(patch + CONNECT + TWO_WORKERS) == ("None\nhello\n", "")
+
+
+WATCHED_GREENLETS = """
+import gevent, gevent.event
+
+seen, is_busy, is_over = [], gevent.event.Event(), gevent.event.Event()
+
+def handle_one(is_slow):
+    messages = enumerate(inbox)
+    for _, message in messages:
+        seen.append(message.body)
+        message.ack()
+        if is_slow:
+            is_busy.set()
+            is_over.wait()
+        break
+
+def work():
+    messages = enumerate(inbox)
+    for _ in range(2):
+        try:
+            for _, message in messages:
+                seen.append(message.body)
+                if len(seen) == 1:
+                    gevent.spawn(handle_one, False).get()  # another worker leaves its loop
+                    raise OSError
+                if len(seen) == 5:
+                    break
+        except OSError:
+            other = gevent.spawn(handle_one, True)  # and begins one during this one's back-off
+            is_busy.wait()
+    is_over.set()
+    other.get()
+
+with mq, mq.subscribe("t", group="g", start="first") as inbox:
+    for body in "abcd":
+        mq.send("t", body)
+    gevent.spawn(work).get()
+print(seen.count(seen[0]))
+"""
+
+
+@pytest.mark.parametrize("patch", [f"{GEVENT}(thread=False)", f"{GEVENT}()"], ids=["control", "all"])
+async def test_a_greenlet_that_leaves_its_loop_does_not_end_the_watch_of_another(patch):
+    assert (await run(patch + CONNECT + WATCHED_GREENLETS))[0] == "2\n"

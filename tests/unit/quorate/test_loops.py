@@ -15,6 +15,7 @@ import trio
 from coverage import Coverage
 
 import quorate
+from quorate._consume.adapter import callers
 from quorate._consume.iteration import AsyncIterator, BlockingIterator
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.messages import fill, offsets, take
@@ -23,9 +24,10 @@ from tests.support.client.messages import fill, offsets, take
 class Numbers:
     """An inbox and its adapter, which records the messages that are acknowledged, and how each loop ends."""
 
-    claim = job = current_task = claim_buffered = staticmethod(lambda: None)
+    claim = current_task = claim_buffered = staticmethod(lambda: None)
     cancellations = has_ended = staticmethod(lambda _task: 0)
-    subscription = SimpleNamespace(is_ordered=False, group="g")
+    subscription = SimpleNamespace(is_ordered=False, group="g", is_leaving=False)
+    caller_of = function_of = staticmethod(lambda _task: None)
 
     def __init__(self):
         self.said = []
@@ -37,7 +39,10 @@ class Numbers:
         return BlockingIterator(self)
 
     async def next(self, _timeout, _admit):
-        return SimpleNamespace()
+        return SimpleNamespace(is_decided=False, is_in_call=False)
+
+    def stack_of(self, _task):
+        return list(takewhile(lambda each: not each.f_code.co_name.startswith("test_"), callers(sys._getframe(1))))
 
     def deliver(self, ticket):
         return ticket
@@ -222,6 +227,25 @@ PROGRAMS = {
     "it = enumerate(inbox)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(settrace(None))\ndel it": (
         "failed failed"
     ),
+    **{
+        f"it, kept = iter(inbox), {{}}\nfor _ in 1,2:\n  with suppress(TypeError):\n    {each}": "failed failed"
+        for each in (
+            "bad(\nnext(it)\n)",
+            "max(it, key=bad)",
+            "[*map(bad, it)]",
+            "(lambda: [m := next(it), bad(m)])()",
+            "for m in kept.setdefault(0, enumerate(inbox)): bad(m)",
+            "for m in kept or (kept := enumerate(inbox)): bad(m)",
+            "for m in it:\n      try: bad(m)\n      finally: id(m)",
+            "for m in it:\n      try: bad(m)\n      except TypeError: raise",
+        )
+    },
+    "it = iter(inbox)\nfor _ in 1,2:\n  m = next(it)\n  with suppress(TypeError): bad(m)": "next failed",
+    "it = iter(inbox)\nfor _ in 1,2:\n  for m in it:\n    with suppress(TypeError): bad(m)\n    if m: break": (
+        "next failed"
+    ),
+    "it = iter(inbox)\nfor _ in 1,2:\n  with suppress(TypeError): [bad(m) for m in it]": "failed failed",
+    "it = iter(inbox)\nfor _ in 1,2: list(islice(it, 2))": "next next next failed",
     "await anext(aiter(inbox))": "done",
     "it = aiter(inbox)\nbad(await anext(it))": "failed",
     "async for m in aiter(inbox): break": "done",

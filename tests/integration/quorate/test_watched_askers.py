@@ -1,0 +1,278 @@
+"""A failure of any code that has asked for a message redelivers that message."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from operator import itemgetter
+
+import pytest
+
+from quorate import aio, blocking
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, offsets
+from tests.support.client.programs import run_in_asyncio, run_in_thread
+from tests.support.env import test_env as make_env
+
+ORDERLY = {"group": "g", "start": "first", "orderly": True}
+
+
+async def with_blocking_inbox(use):
+    def program():
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", **ORDERLY) as inbox:
+            use(inbox)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_thread(program)
+
+
+async def with_asyncio_inbox(use):
+    async def program():
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", **ORDERLY) as inbox:
+            await use(inbox)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_asyncio(program)
+        return offsets(cluster)
+
+
+@pytest.fixture(autouse=True)
+def _frequent_sweeps(monkeypatch):
+    monkeypatch.setattr("quorate._consume.subscription.STUCK_S", 1.2)
+
+
+class Calls(list):
+    def fail(self, message):
+        self.append(message.queue_offset)
+        raise OSError
+
+
+async def test_a_failed_loop_over_an_object_that_returns_a_stored_iterator_skips_nothing():
+    class Stream:
+        def __init__(self, inbox):
+            self.messages = aiter(inbox)
+
+        def __aiter__(self):
+            return self.messages
+
+    async def use(inbox):
+        stream = Stream(inbox)
+        for _ in range(2):
+            with suppress(OSError):
+                async for message in stream:
+                    calls.fail(message)
+
+    calls = Calls()
+    await with_asyncio_inbox(use)
+    assert calls == [0, 0]
+
+
+async def test_discarding_the_iterator_of_a_failed_loop_is_not_taken_for_a_break():
+    def use(inbox):
+        streams = {}
+        for _ in range(2):
+            streams["t"] = iter(inbox)
+            try:
+                for message in streams["t"]:
+                    calls.fail(message)
+            except OSError:
+                streams.pop("t")
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0]
+
+
+async def test_an_exception_that_is_thrown_into_a_loop_over_a_generator_skips_nothing():
+    @contextmanager
+    def next_job(messages):
+        for message in messages:
+            yield message
+            break
+
+    def use(inbox):
+        messages = (each for each in inbox)
+        for _ in range(2):
+            with suppress(OSError), next_job(messages) as message:
+                calls.fail(message)
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0]
+
+
+def for_over_map(handle, messages):
+    for _ in map(handle, messages):
+        pass
+
+
+def for_over_expression(handle, messages):
+    for _ in (handle(each) for each in messages):
+        pass
+
+
+def sum_of_expression(handle, messages):
+    sum(handle(each) for each in messages)
+
+
+def sum_of_map(handle, messages):
+    sum(map(handle, messages))
+
+
+@pytest.mark.parametrize(
+    "drain",
+    [for_over_map, for_over_expression, sum_of_expression, sum_of_map],
+    ids=["control-map", "control-expression", "expression", "map"],
+)
+async def test_threads_that_drain_one_iterator_do_not_overlap(drain):
+    began, overlapped = threading.Event(), threading.Event()
+
+    def use(inbox):
+        def slow(_message):
+            began.set()
+            overlapped.wait(0.5)
+            inbox.stop()
+            return 1
+
+        def quick(_message):
+            overlapped.set()
+            return 1
+
+        messages = iter(inbox)
+        with ThreadPoolExecutor(2) as pool:
+            first = pool.submit(drain, slow, messages)
+            assert began.wait(30)
+            pool.submit(drain, quick, messages).result()
+            first.result()
+
+    await with_blocking_inbox(use)
+    assert not overlapped.is_set()
+
+
+async def test_a_failed_map_over_a_stored_iterator_skips_nothing():
+    def use(inbox):
+        messages = iter(inbox)
+        for _ in range(2):
+            with suppress(OSError):
+                list(map(calls.fail, messages))
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0]
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True], ids=["control", "wrapped"])
+async def test_a_failed_job_skips_nothing_if_a_monitoring_library_wraps_its_thread(monkeypatch, is_wrapped):
+    original = threading.Thread.run
+
+    def job(inbox):
+        message = next(iter(inbox))
+        calls.fail(message)
+
+    def use(inbox):
+        with monkeypatch.context() as patch, ThreadPoolExecutor(1) as pool:
+            if is_wrapped:
+                patch.setattr(threading.Thread, "run", lambda thread: original(thread))
+            for _ in range(2):
+                pool.submit(job, inbox).exception()
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0]
+
+
+@pytest.mark.parametrize("wrap", [iter, lambda inbox: map(itemgetter(1), enumerate(inbox))], ids=["iterator", "map"])
+async def test_another_thread_gets_the_message_of_a_job_that_has_failed_at_a_shared_iterator(wrap):
+    def job(messages):
+        for message in messages:
+            calls.fail(message)
+
+    def use(inbox):
+        messages = wrap(inbox)
+        with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as other:
+            pool.submit(job, messages).exception()
+            with suppress(TimeoutError):
+                other.submit(job, messages).exception(12)
+            inbox.stop()
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0]
+
+
+async def test_a_waiting_task_gets_the_message_of_one_that_has_failed_at_the_same_iterator():
+    async def work(messages):
+        with suppress(OSError):
+            async for message in messages:
+                calls.fail(message)
+
+    async def use(inbox):
+        messages = aiter(inbox)
+        workers = [asyncio.create_task(work(messages)) for _ in range(2)]
+        await asyncio.wait(workers, timeout=14)
+        inbox.stop()
+        await asyncio.wait(workers)
+
+    calls = Calls()
+    await with_asyncio_inbox(use)
+    assert calls == [0, 0]
+
+
+@pytest.mark.parametrize("timeout", [None, 30], ids=["control", "python-3.11"])
+async def test_a_cancelled_caller_of_wait_for_does_not_lose_its_message(timeout):
+    async def take(inbox):
+        async for message in inbox:
+            return message
+
+    async def use(inbox):
+        async def work():
+            await asyncio.wait_for(take(inbox), timeout)
+            began.set()
+            await asyncio.sleep(100)
+
+        began, worker = asyncio.Event(), asyncio.create_task(work())
+        await began.wait()
+        worker.cancel()
+        await asyncio.wait([worker])
+
+    assert await with_asyncio_inbox(use) == {0: 0}
+
+
+def take_first(messages):
+    for message in messages:
+        return message
+
+
+@pytest.mark.parametrize("take", [take_first, lambda inbox: next(iter(inbox))], ids=["return", "next"])
+async def test_a_failure_further_up_the_stack_skips_nothing(take):
+    def use(inbox):
+        for _ in range(2):
+            with suppress(OSError):
+                (lambda: calls.fail(take(inbox)))()
+
+    def loop(inbox):
+        for _ in range(2):
+            with suppress(OSError):
+                for message in map(take, [inbox]):
+                    calls.fail(message)
+        calls.extend(each.queue_offset for each in map(take, [inbox] * 3))
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    await with_blocking_inbox(loop)
+    assert calls == [0, 0, 0, 0, 0, 1, 2]
+
+
+@pytest.mark.parametrize("wrap", [lambda inbox: inbox, aiter], ids=["inbox", "iterator"])
+async def test_loops_under_wait_for_make_progress(wrap):
+    async def take(messages):
+        async for message in messages:
+            return message.queue_offset
+
+    async def use(inbox):
+        messages = wrap(inbox)
+        assert [await asyncio.wait_for(take(messages), 10) for _ in range(3)] == [0, 1, 2]
+
+    await with_asyncio_inbox(use)
