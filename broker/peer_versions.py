@@ -54,6 +54,7 @@ GONE_OWNERS_SINCE: Final = 8  # the mark on a queue lock whose owner has gone
 LOCK_FENCES_SINCE: Final = 8  # the session and the epoch of a queue lock
 GAINED_TOPICS_SINCE: Final = 8  # the table of the new topics whose subscribers elsewhere are unknown
 LATEST_STARTS_SINCE: Final = 8  # the row of a group's latest start in the offset table
+OPEN_STARTS_SINCE: Final = 8  # the table of the queues in which a consumer is choosing its start
 FORMER_OFFSETS_SINCE: Final = 8  # the `offsets_former` operation
 REQUESTER_USERS_SINCE: Final = 8  # the report of the user to whom a relayed reply goes
 

@@ -43,6 +43,8 @@ class Position(NamedTuple):
     offset: int
     filters: Filters | None = None
     """The pull's filters, while they are new. Only then is the field sent, which older members cannot decode."""
+    served: tuple[int, int] | None = None
+    """The latest range that the follower has served to this connection with those filters. It is sent with them."""
 
 
 class Move(NamedTuple):
@@ -65,7 +67,7 @@ class _Check:
     def __init__(self, caller: Caller, position: Position, done: Callback[Move | None]) -> None:
         self.caller = caller
         self._is_needed = position.filters is not None
-        self.payload = _ENCODING, msgspec.msgpack.encode(position if self._is_needed else position[:-1]), b""
+        self.payload = _ENCODING, msgspec.msgpack.encode(position if self._is_needed else position[:4]), b""
         self._done = done
 
     def withdrawn(self) -> None:

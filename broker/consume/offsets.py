@@ -18,7 +18,7 @@ from broker.consume.subscribers import Subscribers, limited_start, offset_at
 from broker.consume.task_reads import TaskReads
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.loop import NodeLoop
-from broker.peer_versions import UNSEEN_RESETS_SINCE
+from broker.peer_versions import OPEN_STARTS_SINCE, UNSEEN_RESETS_SINCE
 from broker.service import (
     BUSY,
     LOG_UNAVAILABLE,
@@ -45,7 +45,7 @@ from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate._limits import RESERVE_PERCENT
 from quorate.remoting.bodies import TopicConfig
-from quorate.remoting.names import validate_group
+from quorate.remoting.names import validate_group, validate_subscription
 
 RESETS_MAX: Final = 100_000
 PULLED_MAX: Final = 200_000
@@ -295,7 +295,7 @@ class OffsetService:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
 
         Returns False and ignores the offset if the consumer has not yet seen an offset reset, or if the offset refers
-        to a deleted topic of the same name or to retries that do not exist.
+        to a deleted topic of the same name or to retries that do not exist, or may be a start from before a hold.
         """
         if self.resets and self.resets.get(group, topic, queue_id) is not None:
             return False
@@ -312,6 +312,10 @@ class OffsetService:
             return False
         if self.tasks.is_beginning(topic):
             return BUSY
+        if not self.doubts_start(caller, key := (group, topic, queue_id)):
+            self._close_start(caller, key)
+        elif offset > self._held_start(key):
+            return False
         if holds.is_work_queue(topic):
             return self._update_work_queue(caller, group, topic, queue_id, offset) or True
         self._state.offsets.update(group, topic, queue_id, offset)
@@ -409,7 +413,7 @@ class OffsetService:
         look_up = partial(self._committed, *key, zero_if_new=zero_if_new)
 
         def begun(failure: Failure | None) -> None:
-            done(look_up() if failure is None or is_backpressure(failure) else failure)
+            done(failure or look_up())
 
         def logged(failure: Failure | None) -> None:
             if failure is not None:
@@ -420,9 +424,8 @@ class OffsetService:
                     return
             if self.recreated and not is_held:
                 self.recreated.asked(group, topic, queue_id, caller)
-            if isinstance(result := look_up(), Failure) and zero_if_new and self._is_starting(caller, key):
-                offsets.begin(*key)  # a hold may come before its first commit, even under another leader
-                self._state.proposer.log_offsets(begun)
+            if isinstance(result := look_up(), Failure) and zero_if_new:
+                self._open_start(caller, key, begun)
             else:
                 done(result)
 
@@ -431,11 +434,37 @@ class OffsetService:
         else:
             logged(None)
 
-    def _is_starting(self, caller: Caller, key: QueueKey) -> bool:
-        """Return whether the log has yet to record that a group chooses its own start, and no redirect is due."""
+    def _open_start(self, caller: Caller, key: QueueKey, done: Done) -> None:
+        """Log that a consumer chooses its start. A hold may come before its first commit, even under another leader."""
         state = self._state
-        exists = state.groups.get_pending(key[0]) is not None and validate_queue(state, *key[1:]) is None
-        return exists and not state.offsets.has_begun(*key) and not self.recreated.is_lost(*key, caller)
+        if state.raft.older_members(OPEN_STARTS_SINCE) or validate_subscription(*key[:2]) is not None:
+            done(None)
+        elif ops := state.tables.open_starts.changes(key, caller.peer_text, is_open=True):
+            state.proposer.propose_ops(ops, done)
+        else:
+            state.proposer.after_in_flight(done)
+
+    def _close_start(self, caller: Caller, key: QueueKey) -> None:
+        if (starts := self._state.tables.open_starts).is_open(key, caller.peer_text):
+            self._state.proposer.propose_ops(starts.changes(key, caller.peer_text, is_open=False), ignore_result)
+
+    def doubts_start(self, caller: Caller, key: QueueKey) -> bool:
+        """Return whether a consumer may have chosen a start behind held messages."""
+        is_open = self._state.tables.open_starts.is_open(key, caller.peer_text)
+        return is_open and self._state.holds.may_hold(key[1]) and not self._clients.broadcasts(key[0])
+
+    def _held_start(self, key: QueueKey) -> int:
+        if (stored := self._state.offsets.query(*key)) is None:
+            return self._state.holds.reserve_start(*key)
+        return max(stored, self._queues.min_offset(*key[1:]))
+
+    def correct_start(self, caller: Caller, key: QueueKey, offset: int) -> int | None:
+        """On the leader, return where a pull must go back to. Only a pull that skips nothing ends the doubt."""
+        if self.doubts_start(caller, key):
+            if offset > (start := self._held_start(key)):
+                return start
+            self._close_start(caller, key)
+        return None
 
     def _committed(self, group: str, topic: str, queue_id: int, *, zero_if_new: bool) -> int | Failure:
         offset = self._state.offsets.query(group, topic, queue_id)

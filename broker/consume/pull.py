@@ -237,9 +237,11 @@ class PullService:
                 if not self._offsets.note_pull(caller, key, request.offset, used):
                     done(BUSY)
                     return None
-                pull.done = partial(self._tasks_served, caller, key, used, done)
             elif subscribers.is_new_filter(*key[:2], used) or subscribers.is_changing(*key):
                 filters = used
+            pull.done = partial(self._tasks_served, caller, key, request.offset, used, done)
+        if not self._raft.is_ready_leader and self._offsets.doubts_start(caller, key):  # filters force a check
+            filters = as_filters(request.expression_type, request.expression)
         commits = request.commit_offset >= 0 and self._raft.is_ready_leader
         if commits and not self._offsets.is_outdated(key, request.reset_id, request.commit_offset):
             self._offsets.update(caller, *key, request.commit_offset)
@@ -295,10 +297,16 @@ class PullService:
         )
 
     def _tasks_served(
-        self, caller: Caller, key: QueueKey, filters: Filters, done: Callback[PullResult], result: PullResult | Failure
+        self,
+        caller: Caller,
+        key: QueueKey,
+        start: int,
+        filters: Filters,
+        done: Callback[PullResult],
+        result: PullResult | Failure,
     ) -> None:
         if isinstance(result, PullResult) and result.status is not PullStatus.MOVED:
-            self._offsets.tasks.note_served(caller, key, result.next_offset, filters)
+            self._offsets.tasks.note_served(caller, key, (start, result.next_offset), filters)
         done(result)
 
     def resume(
@@ -343,7 +351,8 @@ class PullService:
             return False
         if request.wait_ms is not None:
             request.wait_ms = min(request.wait_ms, WAIT_MS_MAX)
-        position = Position(request.group, request.topic, request.queue_id, request.offset, filters)
+        key = request.group, request.topic, request.queue_id
+        position = Position(*key, request.offset, filters, self._offsets.tasks.last_served(pull.caller, key, filters))
         return self._leader_checks.start_if_due(pull.caller, position, partial(self._checked, pull))
 
     def _checked(self, pull: _Pull, move: Move | Failure | None) -> None:
@@ -371,6 +380,8 @@ class PullService:
             return None
         self._offsets.pulled[position[:3]] = position.offset
         filters = position.filters
+        if filters is not None and position.served is not None:
+            self._offsets.tasks.note_served(caller, position[:3], position.served, filters)
         if filters is not None and not self._offsets.note_pull(caller, position[:3], position.offset, filters):
             return BUSY
         results: list[PullResult | Failure] = []
@@ -506,6 +517,9 @@ class PullService:
             if reset is not None:
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", reset))
                 return
+        if self._raft.is_ready_leader and (start := offsets.correct_start(pull.caller, key, offset)) is not None:
+            pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", start))
+            return
         if offset == low and offsets.recreated:
             offsets.recreated.pulled_from_start(group, topic, queue_id, pull.caller)
         if offset > low and offsets.recreated and offsets.recreated.is_lost(group, topic, queue_id, pull.caller):

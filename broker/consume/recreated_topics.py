@@ -15,8 +15,6 @@ A consumer group is assumed to have an old offset in these cases:
 The first two cases are tracked in the Raft log, and the third only in memory. They take a group's word for all of its
 members, so a consumer that sends the id of its latest reset is also checked by that (`broker.state.resets.ResetIds`).
 
-A consumer that was left to choose its start before its topic became held is redirected in the same way.
-
 A follower that is cut off from the leader does not learn of the deletion. A consumer that reaches only that follower
 gets the old messages, and may later skip the same number of new messages.
 """
@@ -28,13 +26,11 @@ from typing import TYPE_CHECKING, Any, Final
 from broker.peer_versions import FORMER_OFFSETS_SINCE
 from broker.service import Caller
 from broker.state.offsets import LATEST_START
-from broker.state.topics import has_hold
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
     from broker.state.offsets import OffsetRow
-    from quorate.remoting.bodies import TopicConfig
 
 PULLED_MAX: Final = 10_000
 """Maximum number of (group, topic, queue id) keys remembered for groups that were pulling from a deleted topic."""
@@ -72,17 +68,6 @@ class RecreatedTopics:
         for name in names:
             if self._topics.get(name) is None:
                 self._deleted(name)
-            elif self._positioned and name in self._state.holds:
-                for key in self._offsets.begun_in(name):
-                    self._positioned.pop((key, ""), None)
-
-    def outdated_starts(self, config: TopicConfig) -> list[tuple[Any, ...]]:
-        """Return the operations that redirect the groups which are choosing their start, if `config` adds a hold."""
-        state, topic = self._state, config.topic_name
-        if not has_hold(config.attributes) or topic in state.holds or state.raft.older_members(FORMER_OFFSETS_SINCE):
-            return []
-        keys = [list(key) for key in self._offsets.begun_in(topic) if not self._clients.broadcasts(key[0])]
-        return [("offsets_former", keys)] if keys else []
 
     def _deleted(self, topic: str) -> None:
         for entry in [entry for entry in self._positioned if entry[0][1] == topic]:

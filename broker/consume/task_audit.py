@@ -102,9 +102,9 @@ class TaskAudit:
             for group in list(state.tables.claims.committed):
                 self._correct_retries(group)
                 await trio.lowlevel.checkpoint()
-            for topic in list(state.holds.topics):
+            for topic in list(state.holds.topics | self._table.unchecked):
                 try:
-                    if state.is_ready_leader and topic in state.holds:
+                    if state.is_ready_leader:
                         await self._examine(topic)
                 except OSError as error:
                     if not is_transient(error):
@@ -116,10 +116,11 @@ class TaskAudit:
     async def _examine(self, topic: str) -> None:
         state, holds = self._state, self._state.holds
         term, config = state.term, state.topics.get(topic)
-        await holds.run_steps(self._correct_offsets(topic))
-        if not holds.is_work_queue(topic):
-            return
-        if state.raft.older_members(TASK_READERS_SINCE) or not holds.are_subscribers_known(topic):
+        if topic in holds:
+            await holds.run_steps(self._correct_offsets(topic))
+        passed = self._table.unchecked.get(topic)
+        is_due = passed or (holds.is_work_queue(topic) and holds.are_subscribers_known(topic))
+        if not is_due or state.raft.older_members(TASK_READERS_SINCE):
             return
 
         async def log(*op: Any) -> bool:
@@ -129,12 +130,13 @@ class TaskAudit:
         if not self._table.has_begun(topic) and not await log("tasks_begin", topic):  # as after an upgrade
             return
         rows, count = [], 0
-        passed = await holds.run_steps(holds.passed(topic)) if self._table.is_filtered(topic) else None
+        if passed is None and self._table.is_filtered(topic):
+            passed = await holds.run_steps(holds.passed(topic))
         for queue_id, end in (passed or {}).items():
             start = max(self._table.checked_to(topic, queue_id), state.queues.min_offset(topic, queue_id))
             skipped, checked = await self._count_skipped(topic, queue_id, range(start, end))
             count += skipped
-            rows += [[queue_id, checked]] * (start < checked)
+            rows += [[queue_id, checked]] * (self._table.checked_to(topic, queue_id) < checked)
         if rows and await log("tasks_checked", topic, rows, count) and count:
             state.log.warning("a work queue drops tasks that match no group's filter", topic=topic, messages=count)
 

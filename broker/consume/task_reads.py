@@ -55,6 +55,8 @@ class TaskReads:
         """By queue and client address."""
         self._filters: dict[int, Filters] = {}
         """By hash, because a filter may be too long to keep for each read."""
+        self._served: dict[tuple[QueueKey, str, int], tuple[int, int]] = {}
+        """On a follower, the range of the latest pull by queue, client address and filter hash."""
         self._popped: dict[tuple[str, str], None] = {}
         """Each (group, topic) whose latest read was a pop. Members that pop commit no offsets."""
         state.on_leading.append(self._reads.clear)  # another leader may have served those connections since
@@ -83,8 +85,8 @@ class TaskReads:
         _put(self._filters, used := hash(str(filters)), filters, FILTERS_MAX)
         _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
         read = reads.get(caller.peer_text)
-        # What the cache or a follower has served shows only in the offset of a later pull.
-        has_gap = read is not None and offset > read.end and self.is_changing(key) and not caller.is_forwarded
+        # Except during a change, what the cache has served shows only in the offset of a later pull.
+        has_gap = read is not None and offset > read.end and self.is_changing(key)
         if read is None or read.filter_hash != used or offset < read.start or has_gap:
             read = _Read(used, offset, offset, max(read.end, read.former_end) if read else 0)
         read.end = max(read.end, offset)
@@ -92,10 +94,17 @@ class TaskReads:
         is_ahead = self.is_changing(key) and read.start > self._reached(key)
         return self._reached(key) if is_ahead and self._subscribers.is_deployed(*key[:2]) else None
 
-    def note_served(self, caller: Caller, key: QueueKey, end: int, filters: Filters) -> None:
-        read = self._reads.get(key, {}).get(caller.peer_text)
-        if read is not None and read.filter_hash == hash(str(filters)):
-            read.end = max(read.end, end)
+    def note_served(self, caller: Caller, key: QueueKey, served: tuple[int, int], filters: Filters) -> None:
+        """Record the (start, end) of a response. It extends only a range that it adjoins."""
+        read, used = self._reads.get(key, {}).get(caller.peer_text), hash(str(filters))
+        if not self._state.is_ready_leader:
+            _put(self._served, (key, caller.peer_text, used), served, QUEUES_MAX)
+        elif read is not None and read.filter_hash == used and served[0] <= read.end:
+            read.end = max(read.end, served[1])
+
+    def last_served(self, caller: Caller, key: QueueKey, filters: Filters | None) -> tuple[int, int] | None:
+        """Return what this follower reports to the leader with a connection's next pull."""
+        return self._served.get((key, caller.peer_text, hash(str(filters))))
 
     def _converts(self, old: TopicConfig | None, new: TopicConfig) -> bool:
         before, after = (each is not None and WORK_QUEUE.of(each.attributes or {}) == "true" for each in (old, new))
@@ -124,6 +133,15 @@ class TaskReads:
             if offset := state.offsets.unlogged(*key):  # it was held back or rejected, and follows the conversion
                 ops.append(("tasks_read", *key, state.offsets.query(*key) or 0, offset, None))
         return ops
+
+    def ending(self, config: TopicConfig) -> list[tuple[Any, ...]]:
+        """Return the operations that close a work queue's accounts, if `config` makes it another kind of topic."""
+        old = self._state.topics.get_pending(config.topic_name)
+        if old is None or not self._converts(config, old):
+            return []
+        self._flush_pops()
+        self._state.proposer.log_offsets()
+        return [("tasks_end", config.topic_name)]
 
     def skipping(self, key: QueueKey, offset: int, *, is_clone: bool = False) -> list[tuple[Any, ...]]:
         """Return the operations that record a move to `offset` over tasks which the group has not received.

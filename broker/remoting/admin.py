@@ -260,7 +260,7 @@ class AdminProcessor:
                 ops += [
                     ("topic_put", config),
                     *self._broker.offsets.tasks.beginning(config),
-                    *self._broker.offsets.recreated.outdated_starts(config),
+                    *self._broker.offsets.tasks.ending(config),
                 ]
             ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)
             is_new |= self._state.topics.is_pending(config.topic_name)

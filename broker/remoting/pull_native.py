@@ -304,6 +304,7 @@ class NativePulls:
         is_stable = group in state.groups.committed and not state.offsets.was_recreated(topic)
         is_stable = is_stable and not broker.rates.of(group) and not broker.offsets.tasks.is_changing(queue_key)
         is_stable = is_stable and broker.offsets.resets.get(*queue_key) is None  # the next pull ends a reset
+        is_stable = is_stable and not broker.offsets.doubts_start(conn, queue_key)
         if state.holds.is_work_queue(topic) and as_filters(None, request.expression):  # an upgrade delays logging it
             is_stable = is_stable and state.tables.task_readers.has_had_filter(group, topic)
         queue = self._queues.get(topic, queue_id)

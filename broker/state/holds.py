@@ -409,7 +409,8 @@ class Holds:
         """Return the offset from which filters may have skipped tasks that have not been counted."""
         readers = self._tables.task_readers
         is_filtered = self.is_work_queue(topic) and readers.is_filtered(topic)
-        return readers.checked_to(topic, queue_id) if is_filtered else NOTHING_NEEDED
+        is_audited = is_filtered or queue_id in readers.unchecked.get(topic, ())
+        return readers.checked_to(topic, queue_id) if is_audited else NOTHING_NEEDED
 
     def _received(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return `offset_of`, but 0 for an offset beyond the end of a held queue, which finishes no message."""

@@ -155,8 +155,8 @@ class OffsetTable:
     def has_begun(self, group: str, topic: str, queue_id: int) -> bool:
         """Return whether the consumer group has started on this queue, according to the committed state.
 
-        A group has started if it has an offset. Asking for one also counts if the topic was deleted and created
-        again, or if the group was left to choose it (see `begin`).
+        A group has started if it has an offset. If the topic was deleted and created again, asking for a starting
+        offset also counts (see `begin`).
         """
         return queue_id in self._committed.get(group, _NO_TOPICS).get(topic, ())
 
@@ -202,13 +202,6 @@ class OffsetTable:
     def uncommitted_in(self, topic: str) -> list[tuple[str, str, int]]:
         """Return the (group, topic, queue id) of a topic's offsets that have `uncommitted` updates."""
         return [key for key in chain(self._in_flight, self._delta) if key[1] == topic]
-
-    def begun_in(self, topic: str) -> list[tuple[str, str, int]]:
-        """Return the (group, topic, queue id) in which a group has asked for its start, and has no offset yet."""
-        rows = ((group, self.row_of(group, topic)) for group in self.readers_of(topic))
-        keys = {(group, topic, at) for group, row in rows if BEGUN in row.values() for at in row}
-        keys.update(self.uncommitted_in(topic))
-        return sorted(key for key in keys if key[2] != LATEST_START and self.is_unset(*key))
 
     def pending_rewinds(self) -> Iterator[tuple[str, str, int, int]]:
         """Yield the (group, topic, queue id, offset) of each uncommitted offset that is the first or a lower one."""

@@ -27,6 +27,7 @@ from broker.state.groups import GroupTable
 from broker.state.known_subscribers import GainedTopics, KnownRaftGroups, KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
+from broker.state.open_starts import OpenStarts
 from broker.state.origins import origin_of
 from broker.state.pop_batches import PopTable
 from broker.state.pop_leases import PopLeases
@@ -129,6 +130,7 @@ class ReplicatedTables:
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
         self.reset_ids = self.add("reset_ids", ResetIds())
+        self.open_starts = self.add("open_starts", OpenStarts())
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

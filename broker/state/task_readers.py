@@ -56,6 +56,8 @@ class TaskReaders:
         self._checked: dict[str, dict[int, int]] = {}
         self._backlogs: dict[str, dict[int, int]] = {}
         """By topic and queue id, the end of the messages that it had when it became a work queue."""
+        self.unchecked: dict[str, dict[int, int]] = {}
+        """By former work queue and queue id, how far all groups had come at its end, until `checked_to` is there."""
         self.deleted_ms: dict[str, int] = {}
         """By topic, when a group that has left its offsets there was last deleted."""
 
@@ -115,6 +117,7 @@ class TaskReaders:
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
         - ["tasks_begin", topic, [[queue id, end]]] starts the accounts. Only a conversion has the last argument, its
           backlog. How a group has got ahead of the slowest subscriber, or of its own offset, is unknown.
+        - ["tasks_end", topic] notes what is `unchecked` when a topic stops being a work queue.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
@@ -122,11 +125,13 @@ class TaskReaders:
             "pop_ordered_ack": Operation(apply=self._acknowledged),
             "tasks_checked": Operation(apply=self._advance),
             "tasks_begin": Operation(apply=self._begin),
+            "tasks_end": Operation(apply=self._end),
             "group_del": Operation(apply=self._group_deleted),
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
     def _begin(self, _term: int, topic: str, backlog: list[list[int]] | None = None) -> None:
+        self.unchecked.pop(topic, None)
         if backlog is not None:
             self._backlogs[topic] = {row[0]: row[1] for row in backlog}
         self._checked.setdefault(topic, {})
@@ -140,6 +145,18 @@ class TaskReaders:
                 self._credit((group, topic, queue_id), Credit(slowest, rows[group][queue_id], None, []))
         for group in sorted(rows):
             self._credit_windows(group, topic, None)
+
+    def _end(self, _term: int, topic: str) -> None:
+        rows = [
+            self._offsets.of_topic(each, topic) for each in filter(self._groups.get, self._offsets.groups_of(topic))
+        ]
+        if self.is_filtered(topic):
+            queue_ids = sorted(set().union(*rows))
+            self._keep_unchecked(topic, {at: min(row.get(at, 0) for row in rows) for at in queue_ids})
+
+    def _keep_unchecked(self, topic: str, ends: dict[int, int]) -> None:
+        if left := {at: end for at, end in ends.items() if self.checked_to(topic, at) < end}:
+            self.unchecked[topic] = left
 
     def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, is_deployed: bool, *ends: int) -> None:
         rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
@@ -181,6 +198,7 @@ class TaskReaders:
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)
+        self._keep_unchecked(topic, self.unchecked.pop(topic, {}))
         for queues in self._credits.get(topic, {}).values():
             for queue_id, kept in queues.items():
                 kept[:] = [row for row in kept if Credit(*row).end > self.checked_to(topic, queue_id)]
@@ -194,12 +212,12 @@ class TaskReaders:
             self._credits.get(topic, {}).pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
-        for table in (self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs):
+        for table in (self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked):
             table.pop(topic, None)
 
     def snapshot(self) -> list[Any]:
-        return deepcopy([self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs])
+        return deepcopy([self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked])
 
     def restore(self, snapshot: list[Any] | None) -> None:
-        tables = deepcopy(snapshot or [{}, {}, {}, {}, {}])
-        self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs = tables
+        tables = deepcopy(snapshot or [{}, {}, {}, {}, {}, {}])
+        self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked = tables

@@ -61,6 +61,7 @@ FILLS: dict[str, Any] = {
     "windows": lambda n: [["window", "G", "U", n, "writer", 1, {"end": 9, "unfinished": [1, 2]}]],
     "locks": lambda n: [["locks", [["G", "T", n, "client"]]]],
     "request_modes": lambda n: [["request_mode", "T", f"G{n}", 0]],
+    "open_starts": lambda n: [["start_open", ["G", "T", n], [""]]],
     "unseen_resets": lambda n: [["resets_unseen", [["G", "T", n]], 1]],
     "floors_and_pins": lambda n: [["compaction"], ["topic_floor", f"T{n // 20}", [[n, 5]], True, [[n, 1, bytes(20)]]]],
 }

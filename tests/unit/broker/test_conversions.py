@@ -366,3 +366,107 @@ async def test_a_later_pull_is_no_evidence_for_what_was_skipped_before_a_convers
     add_group(client, "G", 2)
     credits = rig.state.tables.task_readers.credits("G", "T", 0)
     assert next(each.filters for each in credits if each.start <= 1 < each.end) is None
+
+
+@pytest.mark.parametrize("how", ["no group", "no topic", "declared", "deleted", "other query", "lost redirect"])
+async def test_a_start_from_before_a_hold_is_corrected_whatever_comes_between(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        member = StockMember(mq, cluster.address("n0"), "one")
+        if how != "no topic":
+            await declare(mq, 1, {})
+            await mq.admin.call(member.address, RequestCode.PURGE_TOPIC, {"topic": "jobs"})
+        if how != "no group":
+            await mq.admin.create_group("g")
+        assert (await member.call(RequestCode.QUERY_CONSUMER_OFFSET)).code == ResponseCode.QUERY_NOT_FOUND
+        if how == "declared":
+            await mq.admin.create_group("g", topics=["jobs"])
+        elif how == "deleted":
+            await mq.admin.delete_group("g")
+        await mq.admin.create_topic("jobs", queues=1, attributes=HELD)
+        await send_tagged(mq, "mail")
+        if how == "other query":
+            await member.call(RequestCode.QUERY_CONSUMER_OFFSET)
+        start = int((await member.call(RequestCode.GET_MAX_OFFSET)).ext["offset"])
+        await member.subscribe("mail")
+        if how == "lost redirect":
+            await member.pull(start)
+        assert not await member.commit(start)
+        assert await member.pull(start) == ResponseCode.PULL_OFFSET_MOVED
+        await member.pull(start - 1)
+        assert member.got == [b"mail"]
+        assert await member.commit(start)
+
+
+async def pull_one(reader, offset, tags, wait_ms=0):
+    await reader.call(
+        RequestCode.PULL_MESSAGE, queueOffset=offset, maxMsgNums=1, sysFlag=6, subscription=tags, commitOffset=0,
+        suspendTimeoutMillis=wait_ms, subVersion=0,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("how", ["follower", "waiting pull"])
+async def test_the_gap_between_two_pulls_does_not_count_as_served(tmp_path, how):
+    async with whole_cluster(tmp_path, 3 if how == "follower" else 1) as (mq, _, cluster):
+        await declare(mq, 0, HELD, "g")
+        await send_tagged(mq, "mail", "video")
+        leader = await cluster.leader()
+        node = next((name for name in cluster.nodes if name != leader), leader)
+        reader, state = StockMember(mq, cluster.address(node), "one"), cluster.nodes[node].state
+        await wait_until(lambda: state.queues.max_offset("jobs", 0) == 2)
+        await pull_one(reader, 1, "mail")
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        await wait_until(lambda: state.holds.is_work_queue("jobs"))
+        async with trio.open_nursery() as nursery:
+            if how == "waiting pull":
+                nursery.start_soon(pull_one, reader, 2, "*", 3_000)
+                await wait_until(lambda: cluster.nodes[node].broker.offsets.pulled["g", "jobs", 0] == 2)
+            await pull_one(reader, 0, "*")
+        if how == "follower":
+            await pull_one(reader, 2, "*")
+        assert await reader.commit(2)
+        assert (await expired(mq))["g"]
+
+
+@pytest.mark.parametrize("attributes", [HELD, {}], ids=["held", "ordinary"])
+async def test_tasks_that_were_skipped_just_before_a_work_queue_ended_are_counted(tmp_path, attributes):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        member = await StockMember(mq, cluster.address("n0"), "one").subscribe("mail")
+        for offset in (0, 2):  # only the first video is a task
+            await send_tagged(mq, "video", "mail")
+            await member.pull(offset)
+            assert await member.commit(offset + 2)
+            await mq.admin.create_topic("jobs", attributes={"work.queue": False, **attributes})
+        assert await expired(mq) == {"g": 1}
+        assert cluster.nodes["n0"].state.holds.checked_to("jobs", 0) > 4
+
+
+async def test_adjoining_pulls_from_a_follower_count_as_served(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 2, HELD, "g")
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        node = min(cluster.nodes.keys() - {await cluster.leader()})
+        await wait_until(lambda: cluster.nodes[node].state.holds.is_work_queue("jobs"))
+        reader = StockMember(mq, cluster.address(node), "one")
+        for offset in range(3):
+            await pull_one(reader, offset, "*")
+        assert await reader.commit(2)
+        assert await expired(mq) == {"g": 0}
+
+
+async def test_each_member_that_was_left_to_choose_its_start_is_corrected_even_on_a_follower(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        leader = await cluster.leader()
+        follower = min(cluster.nodes.keys() - {leader})
+        one, two = [await StockMember(mq, cluster.address(each), each).subscribe("mail") for each in (leader, follower)]
+        for member in (one, two):
+            assert (await member.call(RequestCode.QUERY_CONSUMER_OFFSET)).code == ResponseCode.QUERY_NOT_FOUND
+        await mq.admin.create_topic("jobs", queues=1, attributes=HELD)
+        await one.pull(0)
+        await send_tagged(mq, "mail")
+        assert not await two.commit(1)
+        await wait_until(lambda: cluster.nodes[follower].state.queues.max_offset("jobs", 0) == 1)
+        assert await two.pull(1) == ResponseCode.PULL_OFFSET_MOVED
+        await two.pull(0)
+        assert two.got == [b"mail"]
+        assert await two.commit(1)

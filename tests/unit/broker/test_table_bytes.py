@@ -105,6 +105,8 @@ async def play(folder: Path) -> Node:
     log("tasks_read", "G1", "Kept", 0, 0, 9, None)
     log("tasks_checked", "Kept", [[0, 2]], 1)
     log("tasks_begin", "Kept", [[1, 2]])
+    log("tasks_end", "Kept")
+    log("start_open", ["G1", "Kept", 1], ["", "127.0.0.1:5000"])
     log("topic_purge_before", "Kept", START_MS)
     log("topic_purge", "Kept", 5_000)
     log("topic_put", TopicConfig(topic_name="Gone"))
