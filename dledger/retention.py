@@ -649,8 +649,9 @@ class Retention:
             await self._disk.refresh_usage()
             return self._stored_situation(peers)
         async with compactor.replacing:  # files that are being deleted would count for neither figure
+            holds = compactor.holds()  # a rewrite may be discarded during the reading
             await self._disk.refresh_usage()
-            now, holds = self._stored_situation(peers), compactor.holds()
+            now, holds = self._stored_situation(peers), max(holds, compactor.holds())
         start, end, step = now.first_position, now.visible[-1][0], self._segment_bytes
         visible = {end: 0}
 

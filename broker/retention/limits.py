@@ -276,7 +276,7 @@ class TopicRetention:
         if (owner := owner_of(topic)) is None:
             return []
         owners = [owner] if self._state.groups.get(owner) else []
-        return [*self._state.offsets.groups_of(topic), *owners] or [owner]
+        return [*self._state.holds.subscribers(topic), *owners] or [owner]
 
     # ------------------------------------------------------------------------------------------------- a topic's limits
 
@@ -394,7 +394,7 @@ class TopicRetention:
                 return True
         return self._hidings != before or not state.is_ready_leader
 
-    async def _hide_within(self, topics: Iterable[str], room: int, end: int) -> bool:
+    async def _hide_within(self, topics: list[str], room: int, end: int, *, letters_first: bool = True) -> bool:
         """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
         state, hider, hidings = self._state, self._hider, self._hidings
         limits: dict[QueueState, int] = {}
@@ -411,13 +411,15 @@ class TopicRetention:
             return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
         # A user who keeps purging must not suspend the limits of the others.
-        if self._hidings != hidings and self._outdated < OUTDATED_MAX:
+        if (self._hidings != hidings or state.holds.found_before < end) and self._outdated < OUTDATED_MAX:
             self._outdated += 1
             return False
-        frees_retries = any(
-            each.topic.startswith(DLQ_TOPIC_PREFIX) and to > each.min_offset for each, to in floors.items()
-        )
-        is_done = await self._raise(dict.fromkeys(each.topic for each in floors), wanted) and not frees_retries
+        raised = dict.fromkeys(queue.topic for queue, to in floors.items() if to > queue.min_offset)
+        if letters_first and (letters := [each for each in raised if each.startswith(DLQ_TOPIC_PREFIX)]):
+            # They may keep finished retries, which must go before any other message.
+            is_done = await self._raise(letters, wanted) and await self._hide_finished(is_short=True)
+            return await self._hide_within(topics, room, end, letters_first=False) and is_done
+        is_done = await self._raise(raised, wanted)
         return is_done and floors == limits and state.holds.found_before >= end and not self._is_deleting
 
     @property

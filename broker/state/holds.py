@@ -312,10 +312,17 @@ class Holds:
         is_work_queue = self.is_work_queue(topic) or WORK_QUEUE.of(self._pending_attributes(topic)) == "true"
         # A former work queue has hidden the originals of its retries.
         was_work_queue = topic in self.topics and self._tables.task_readers.has_begun(topic)
-        # The next group could not read a pinned message.
-        may_be_pinned = topic in self._queues.pins or any(each == topic for each, _queue_id in self.rising)
-        has_pins = may_be_pinned and topic in self.topics and list(self.subscribers(topic)) == [group]
-        return (is_work_queue or was_work_queue or has_pins) if exists else self.is_last_of_work_queue(group, topic)
+        if not exists:
+            return self.is_last_of_work_queue(group, topic)
+        return is_work_queue or was_work_queue or (self.may_hold(topic) and self._has_pins(group, topic))
+
+    def _has_pins(self, group: str, topic: str) -> bool:
+        """Return whether a floor passes a message that a group has in flight, so that no later group can read it."""
+        return any(
+            offset < self.rising.get((topic, queue_id), 0)
+            or offset <= max(self._queues.pinned(topic, queue_id), default=-1)
+            for queue_id, offset in self._tables.pop.first_in_flight(group, topic).items()
+        )
 
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""

@@ -42,10 +42,10 @@ class CancelledMessages:
     def __init__(self, state: BrokerState, timers: TimerService) -> None:
         self._state = state
         self._timers = timers
-        self._sampled_for = (0, 0)
-        """The term and the newest fence at the last sample. Until one changes, the next waits for `_sample_at`."""
+        self._sampled_for = (0, 0, 0)
+        """The term, newest fence and recalls at the last sample. Until one changes, the next waits for `_sample_at`."""
         self._sample_at = 0.0
-        self._is_unreadable = False
+        self._is_unreadable = self._is_repeated = False
         self._rotate_to = 0
         self._progress = (0, 0.0)
         """The offset that the rotation has reached, and the monotonic time at which that was first seen."""
@@ -61,7 +61,7 @@ class CancelledMessages:
             while await skip():
                 if clock.monotonic() >= until_s:
                     return "working"
-        return "working" if not await self._rotate(fence) else "failed" if self._is_unreadable else "done"
+        return await self._rotate(fence)
 
     def _units(self, topic: str, queue_id: int, offset: int) -> list[Unit]:
         return list(UNIT.iter_unpack(self._state.queues.units(topic, queue_id, offset, _STEP_UNITS)))
@@ -106,14 +106,13 @@ class CancelledMessages:
     async def _log(self, *operation: object) -> bool:
         return await is_committed(partial(self._state.proposer.propose_op, operation))
 
-    async def _rotate(self, fence: int) -> bool:
-        """Have the timer queue rotated if that is worthwhile. Return False while the rotation makes progress."""
+    async def _rotate(self, fence: int) -> Progress:
+        """Have the timer queue rotated if that is worthwhile."""
         state, clock = self._state, self._state.env.clock
-        now_s, begin, current = clock.monotonic(), state.timers.oldest_offset(state.queues), (state.term, fence)
-        if 0 < self._rotate_to <= begin and now_s < self._progress[1] + _STALLED_S:
-            self._rotate_to = 0
-            return True  # or one rotation after another would suspend the limits
+        now_s, begin = clock.monotonic(), state.timers.oldest_offset(state.queues)
+        current = state.term, fence, state.timers.recalled_count
         if begin >= self._rotate_to or state.term != self._sampled_for[0]:
+            self._is_repeated = bool(self._rotate_to) and now_s < self._progress[1] + _STALLED_S
             self._rotate_to = 0
         is_due = current != self._sampled_for or now_s >= self._sample_at
         if not self._rotate_to and is_due:
@@ -122,11 +121,13 @@ class CancelledMessages:
             pause_s = 0.0 if self._is_unreadable else PAUSE_PER_SCAN * (clock.monotonic() - now_s)
             self._sampled_for, self._sample_at = current, now_s + pause_s
         if begin >= self._rotate_to:
-            return True
+            return "failed" if self._is_unreadable else "done"
         self._timers.rotate(self._rotate_to)
         if begin != self._progress[0]:
             self._progress = begin, now_s
-        return now_s >= self._progress[1] + _STALLED_S
+        if now_s >= self._progress[1] + _STALLED_S:
+            return "done"
+        return "failed" if self._is_repeated else "working"  # one rotation after another must not suspend the limits
 
     async def _is_worthwhile(self, begin: int, fence: int) -> bool:
         """Estimate whether enough bytes of the timer queue are delivered or cancelled, and at least half a segment."""

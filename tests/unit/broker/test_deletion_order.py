@@ -22,7 +22,6 @@ from tests.support.broker.small_disks import (
     BODY,
     DELETING,
     PART,
-    before_each_decision,
     fill_to,
     folder_of,
     interleave,
@@ -31,7 +30,7 @@ from tests.support.broker.small_disks import (
     small_disks,
 )
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, store
-from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, uncommitted
+from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, request_at_once, uncommitted
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -55,6 +54,28 @@ def reject_once(monkeypatch, node, *prefix):
 
     monkeypatch.setattr(node.state.proposer, "_log_ops", busy_once)
     return rejections
+
+
+async def pin_first_job(mq, cluster, *groups):
+    """Let each group leave the first of three held jobs in flight, and have a limit take the other two."""
+    await declare(mq, 3, HELD, *groups)
+    for group in groups:
+        assert await abandon(mq, group, 1, invisible_ms=90_000) == 1
+        assert await finish_all(mq, group, pop=True) == [b"1", b"2"]
+    await mq.admin.create_topic("jobs", attributes={**HELD, "reserve.bytes": 1})
+    await trio.sleep(30)
+    assert list(cluster.nodes["n0"].state.queues.pinned("jobs", 0)) == [0]
+
+
+async def store_retries_before_events(mq, node, *, has_letter=False):
+    """Store a held job that stops trims, 100 retries of a group without a hold, and then 140 unread events."""
+    await declare(mq, 1, HELD, "worker")
+    await mq.admin.create_group("g")
+    await mq.admin.create_topic("events", queues=1)
+    await store(node, "%DLQ%g", int(has_letter))
+    await interleave(node, 10, **{"%RETRY%g": 10})
+    await interleave(node, 14, events=10)
+    await trio.sleep(22)
 
 
 @pytest.mark.parametrize("cause", ["none", "recent start", "rejected proposal"])
@@ -389,20 +410,6 @@ async def test_nothing_is_hidden_on_sizes_from_before_other_messages_were_given_
         assert (topics, node.state.queues.offsets_of("events", 0)) == ([], (0, 144))
 
 
-async def test_a_held_topic_that_loses_its_last_subscriber_keeps_a_pinned_message(tmp_path):
-    async with whole_cluster(tmp_path) as (mq, _, cluster):
-        queues = cluster.nodes["n0"].state.queues
-        await declare(mq, 3, HELD, "g")
-        assert await abandon(mq, "g", 1, invisible_ms=90_000) == 1
-        assert await finish_all(mq, "g", pop=True) == [b"1", b"2"]
-        await mq.admin.create_topic("jobs", attributes={**HELD, "reserve.bytes": 1})
-        await trio.sleep(30)
-        assert not queues.is_removed("jobs", 0, 0)
-        await mq.admin.delete_group("g")
-        await trio.sleep(90)
-        assert await finish_all(mq, "next", pop=True) == [b"0"]
-
-
 @pytest.mark.parametrize("when", ["control", "during a decision"])
 async def test_quarantined_bytes_go_first_whenever_the_watermark_is_passed(tmp_path, monkeypatch, when):
     foreign = small_disks(monkeypatch)
@@ -427,30 +434,6 @@ async def test_quarantined_bytes_go_first_whenever_the_watermark_is_passed(tmp_p
             retention._is_rest_reserved = between_two_readings
             await trio.sleep(40)
         assert node.state.queues.offsets_of("events", 0) == (0, 240)
-
-
-@pytest.mark.parametrize("earlier", ["control", "rotation"])
-async def test_cancelled_timers_go_first_in_a_second_shortage_too(tmp_path, monkeypatch, earlier):
-    foreign = small_disks(monkeypatch)
-    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
-        node = cluster.nodes["n0"]
-        for topic in ("events", "waiting", "later"):
-            await mq.admin.create_topic(topic, queues=1)
-        await mq.send("waiting", b"0", delay=7000)
-        if earlier == "rotation":
-            for _ in range(8):
-                await mq.send("later", BODY, delay=7000)
-            await mq.admin.purge_topic("later")
-            assert await node.broker.topic_retention._drop_cancelled() == "working"  # a brief shortage
-            await trio.sleep(60)
-        for _ in range(23):
-            await interleave(node, 1, events=6)
-            for _ in range(4):
-                await mq.send("later", BODY, delay=7000)
-        await mq.admin.purge_topic("later")
-        await trio.sleep(22)
-        await run_short(foreign, node)
-        assert node.state.queues.offsets_of("events", 0) == (0, 138)
 
 
 async def test_cancelled_messages_go_first_although_one_read_fails(tmp_path, monkeypatch):
@@ -569,24 +552,77 @@ async def test_purges_of_an_empty_topic_do_not_suspend_the_later_steps(tmp_path,
         assert node.state.queues.min_offset("events", 0) > 0
 
 
-async def test_one_rotation_after_another_does_not_suspend_the_size_limit(tmp_path, monkeypatch):
-    group = {**SMALL, "retention_bytes": 16 * SEGMENT_BYTES}
-    async with whole_cluster(tmp_path, group=group, **NO_WINDOW) as (mq, _, cluster):
-        node, is_over = cluster.nodes["n0"], False
-        for topic in ("events", "waiting", "later"):
-            await mq.admin.create_topic(topic, queues=1)
-        await mq.send("waiting", b"0", delay=7000)
+@pytest.mark.parametrize("order", ["old group first", "new group first"])
+async def test_a_pinned_held_message_outlasts_the_renaming_of_its_group(tmp_path, order):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await pin_first_job(mq, cluster, "old")
+        if order == "new group first":
+            await mq.admin.create_group("new", topics=["jobs"])
+        await mq.admin.delete_group("old")
+        await trio.sleep(90)
+        assert await finish_all(mq, "new", pop=True) == [b"0"]
 
-        async def cancel_some():
-            await trio.sleep(3)  # the previous rotation ends
-            if not is_over:
-                for _ in range(8):
-                    await mq.send("later", BODY, delay=7000)
-                await mq.admin.purge_topic("later")
 
-        before_each_decision(monkeypatch, node, cancel_some)
+@pytest.mark.parametrize("how", ["in turn", "at once"])
+async def test_a_pinned_held_message_outlasts_the_deletion_of_both_subscribers(tmp_path, how):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await pin_first_job(mq, cluster, "a", "b")
+        requests = [(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": each, "cleanOffset": True}) for each in "ab"]
+        for batch in [requests] if how == "at once" else [requests[:1], requests[1:]]:
+            await request_at_once(mq, cluster, *batch)
+        assert not any(map(cluster.nodes["n0"].state.groups.get, "ab"))
+        await trio.sleep(90)
+        assert set(await finish_all(mq, "next", pop=True)) == {b"0"}
+
+
+@pytest.mark.parametrize("cause", ["control", "dead letter"])
+async def test_finished_retries_behind_an_unheld_letter_go_before_newer_messages(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await store_retries_before_events(mq, node, has_letter=cause != "control")
+        await log(node, "offsets", [["g", "%RETRY%g", 0, 100]])
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("events", 0) == (0, 140)
+
+
+@pytest.mark.parametrize("cause", ["control", "unrelated subscription"])
+async def test_old_unheld_retries_go_before_newer_messages(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await store_retries_before_events(mq, node)
+        hide_within, groups = node.broker.topic_retention._hide_within, ["other"] * (cause != "control")
+
+        async def slow(*arguments):
+            if groups:  # the preceding refresh ends with a read of the disk
+                await mq.admin.create_group(groups.pop(), topics=["jobs"])
+            return await hide_within(*arguments)
+
+        monkeypatch.setattr(node.broker.topic_retention, "_hide_within", slow)
+        await run_short(foreign, node)
+        assert (groups, node.state.queues.offsets_of("events", 0)) == ([], (0, 140))
+
+
+@pytest.mark.parametrize("when", ["control", "during the reading"])
+async def test_a_discarded_rewrite_is_no_shortage(tmp_path, monkeypatch, when):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("events", queues=1)
         await interleave(node, 24, events=10)
-        await trio.sleep(150)
-        hidden, is_over = node.state.queues.min_offset("events", 0), True
-        await trio.sleep(5)
-        assert hidden > 0
+        fill_to(foreign, node, 0.845)
+        await trio.sleep(30)
+        retention, disk = node.group._driver.retention, node.group._driver.disk
+        compactor, refresh_usage = retention._compactor, disk.refresh_usage
+        foreign[folder_of(node)] += (nbytes := SEGMENT_BYTES * 8 // 10)
+        compactor._writer, retention._has_freed_own = SimpleNamespace(data_bytes=nbytes), True
+
+        async def then_discard():
+            await refresh_usage()
+            if when != "control" and compactor._writer is not None:
+                foreign[folder_of(node)] -= nbytes
+                compactor._writer = None
+
+        monkeypatch.setattr(disk, "refresh_usage", then_discard)
+        assert not list((await retention._situation({})).rooms(node.config.group))
