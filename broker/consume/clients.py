@@ -221,6 +221,23 @@ class ClientTable:
         connected = self.consumer_group(group)
         return connected is not None and connected.message_model == "BROADCASTING"
 
+    def asks_first(self, group: str) -> bool:
+        """Return whether the group has push consumers, which query an offset only to start from it."""
+        connected = self.consumer_group(group)
+        return (
+            connected is not None
+            and connected.consume_type == "CONSUME_PASSIVELY"
+            and connected.message_model == "CLUSTERING"
+        )
+
+    def is_member(self, group: str, caller: Caller) -> bool:
+        connected = self.consumer_group(group)
+        return connected is not None and caller in connected.members
+
+    def may_consume(self, group: str, caller: Caller) -> bool:
+        """Return False if the group has members, and `caller` is known not to be one."""
+        return self.consumer_group(group) is None or caller.is_forwarded or self.is_member(group, caller)
+
     def consumer_groups(self) -> Iterable[ConsumerGroup]:
         return self._consumers.values()
 

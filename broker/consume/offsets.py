@@ -36,6 +36,7 @@ from broker.shares import Reserve, user_of
 from broker.state.locks import Fence
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
+from broker.state.open_starts import ANYONE
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
 from broker.state.topics import owner_of
@@ -49,6 +50,8 @@ from quorate.remoting.names import validate_group, validate_subscription
 
 RESETS_MAX: Final = 100_000
 PULLED_MAX: Final = 200_000
+_RESET_PENDING: Final = Failure(ErrorCode.INVALID_ARGUMENT, "the group has not pulled since its reset: reset it again")
+_MAY_BE_STALE: Final = Failure(ErrorCode.INVALID_ARGUMENT, "the topic was recreated: reset the group's offset instead")
 
 _Result = TypeVar("_Result")
 
@@ -239,6 +242,24 @@ class OffsetService:
             self._state.proposer.propose_op(("resets_seen", [list(key)]), ignore_result)
         return reset
 
+    def moved_back(self, caller: Caller, key: QueueKey, offset: int, *, has_waited: bool) -> None:
+        """On the leader, treat the redirect of a stock push member as a reset, which ignores commits until it pulls.
+
+        Java 4.9 and Go go on committing their former offset for 10 s.
+        """
+        state, clients = self._state, self._clients
+        if (
+            not (clients.asks_first(key[0]) and clients.may_consume(key[0], caller))
+            or self.resets.get(*key) is not None
+        ):
+            return
+        self.update(caller, *key, offset)  # the member restarts from the stored offset
+        self.resets.put(*key, offset)
+        self.resets.redirect(key, caller.peer_text, offset, has_waited=has_waited)
+        if not state.raft.older_members(UNSEEN_RESETS_SINCE):
+            state.proposer.log_offsets()
+            state.proposer.propose_op(("resets_unseen", [list(key)]), ignore_result)
+
     def has_missed_reset(self, key: QueueKey, reset_id: int | None) -> bool:
         """Return whether a request is from before the queue's latest reset. Stock clients send no id."""
         if reset_id is None:
@@ -291,16 +312,19 @@ class OffsetService:
             self.resets.put(*key, start)
         return not self._subscribers.is_new_filter(*key[:2], filters)
 
-    def update(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> bool | Failure:
+    def update(
+        self, caller: Caller, group: str, topic: str, queue_id: int, offset: int, *, is_tool: bool = False
+    ) -> bool | Failure:
         """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
 
         Returns False and ignores the offset if the consumer has not yet seen an offset reset, or if the offset refers
         to a deleted topic of the same name or to retries that do not exist, or may be a start from before a hold.
+        A tool would report success, so it gets a failure in the first two cases, and its start is trusted.
         """
         if self.resets and self.resets.get(group, topic, queue_id) is not None:
-            return False
-        if self.recreated and self.recreated.is_stale(group, topic, queue_id, offset):
-            return False
+            return _RESET_PENDING if is_tool else False
+        if self.recreated and self.recreated.is_stale(group, topic, queue_id, offset, is_tool=is_tool):
+            return _MAY_BE_STALE if is_tool else False
         if offset < 0:  # the Node client sends -1 before its first message
             return True
         holds, end = self._state.holds, self._queues.max_offset(topic, queue_id)
@@ -314,7 +338,7 @@ class OffsetService:
             return BUSY
         if not self.doubts_start(caller, key := (group, topic, queue_id)):
             self._close_start(caller, key)
-        elif offset > self._held_start(key):
+        elif not is_tool and offset > self._held_start(key):
             return False
         if holds.is_work_queue(topic):
             return self._update_work_queue(caller, group, topic, queue_id, offset) or True
@@ -348,6 +372,7 @@ class OffsetService:
         *,
         reset_id: int | None = None,
         is_first: bool = False,
+        may_be_tool: bool = False,
         lock: tuple[str, Fence] | None = None,
     ) -> None:
         """Commit a consumer offset.
@@ -355,6 +380,7 @@ class OffsetService:
         `done` receives True once the offset is replicated, or False if the offset is outdated and was ignored. If
         `done` is None, the offset is kept in memory until the next periodic write of offsets to the log. An offset that
         `is_first` replaces no other. `lock` has the client id and the fence of a consumer that locks the queue.
+        A commit that `may_be_tool` counts as an operator's decision, unless a member sends it.
         """
         state, key = self._state, (group, topic, queue_id)
         is_gained = state.holds.has_other_raft_groups and topic in state.tables.gained.topics
@@ -377,7 +403,8 @@ class OffsetService:
             updated = self.update(caller, *key, start)
             outcome = updated if isinstance(updated, Failure) else False  # so the consumer asks for the stored offset
         else:
-            outcome = self.update(caller, group, topic, queue_id, offset)
+            is_tool = may_be_tool and not self._clients.is_member(group, caller)
+            outcome = self.update(caller, group, topic, queue_id, offset, is_tool=is_tool)
         if done is None:
             return
         if outcome is True and not state.offsets.has_unlogged(*key):
@@ -422,9 +449,10 @@ class OffsetService:
                 if unlogged is not None or not (is_backpressure(failure) and offsets.is_unset(*key)):
                     done(failure if unlogged is None else unlogged)
                     return
+            result = look_up()
             if self.recreated and not is_held:
-                self.recreated.asked(group, topic, queue_id, caller)
-            if isinstance(result := look_up(), Failure) and zero_if_new:
+                self.recreated.asked(key, caller, None if isinstance(result, Failure) else result, is_stock=zero_if_new)
+            if isinstance(result, Failure) and zero_if_new:
                 self._open_start(caller, key, begun)
             else:
                 done(result)
@@ -436,10 +464,15 @@ class OffsetService:
 
     def _open_start(self, caller: Caller, key: QueueKey, done: Done) -> None:
         """Log that a consumer chooses its start. A hold may come before its first commit, even under another leader."""
-        state = self._state
-        if state.raft.older_members(OPEN_STARTS_SINCE) or validate_subscription(*key[:2]) is not None:
+        state, is_push = self._state, self._clients.asks_first(key[0])
+        is_starting = self._clients.may_consume(key[0], caller) and (is_push or key not in self.pulled)
+        if (
+            not is_starting
+            or state.raft.older_members(OPEN_STARTS_SINCE)
+            or validate_subscription(*key[:2]) is not None
+        ):
             done(None)
-        elif ops := state.tables.open_starts.changes(key, caller.peer_text, is_open=True):
+        elif ops := state.tables.open_starts.changes(key, caller.peer_text, is_open=True, is_push=is_push):
             state.proposer.propose_ops(ops, done)
         else:
             state.proposer.after_in_flight(done)
@@ -450,8 +483,13 @@ class OffsetService:
 
     def doubts_start(self, caller: Caller, key: QueueKey) -> bool:
         """Return whether a consumer may have chosen a start behind held messages."""
-        is_open = self._state.tables.open_starts.is_open(key, caller.peer_text)
-        return is_open and self._state.holds.may_hold(key[1]) and not self._clients.broadcasts(key[0])
+        starts = self._state.tables.open_starts
+        if not (starts.is_open(key, caller.peer_text) and self._state.holds.may_hold(key[1])):
+            return False
+        if (connected := self._clients.consumer_group(key[0])) is None:
+            return starts.is_open(key, ANYONE)
+        # A program that assigns its queues has no subscription, and may keep its own offsets.
+        return connected.pulls(key[1]) and not self._clients.broadcasts(key[0])
 
     def _held_start(self, key: QueueKey) -> int:
         if (stored := self._state.offsets.query(*key)) is None:
@@ -463,6 +501,8 @@ class OffsetService:
         if self.doubts_start(caller, key):
             if offset > (start := self._held_start(key)):
                 return start
+            self._close_start(caller, key)
+        elif not self._state.tables.open_starts.is_open(key, ANYONE):  # only a push consumer is sure to commit
             self._close_start(caller, key)
         return None
 

@@ -520,12 +520,12 @@ class PullService:
         if self._raft.is_ready_leader and (start := offsets.correct_start(pull.caller, key, offset)) is not None:
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", start))
             return
-        if offset == low and offsets.recreated:
-            offsets.recreated.pulled_from_start(group, topic, queue_id, pull.caller)
+        if offsets.recreated:
+            offsets.recreated.note_pull(key, pull.caller, offset, low)
         if offset > low and offsets.recreated and offsets.recreated.is_lost(group, topic, queue_id, pull.caller):
             if self._raft.is_ready_leader:
                 offsets.recreated.move(group, topic, queue_id, pull.caller, low)
-                pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_OF_DELETED_TOPIC", low))
+                self._move_back(pull, "OFFSET_OF_DELETED_TOPIC", low, waited=waited)
             else:
                 # The leader may already have moved the consumer without this follower knowing it.
                 self._wait(pull, "OFFSET_OF_DELETED_TOPIC")
@@ -547,7 +547,7 @@ class PullService:
             # A follower may lag behind the commits, so it never moves a consumer back.
             self._wait(pull, "OFFSET_OVERFLOW_ONE" if high else "NO_MESSAGE_IN_QUEUE")
         elif high == 0:
-            pull.done(self._empty(pull, PullStatus.MOVED, "NO_MESSAGE_IN_QUEUE", 0))
+            self._move_back(pull, "NO_MESSAGE_IN_QUEUE", 0, waited=waited)
         elif (moved := self._state.tables.moves.translate(topic, queue_id, offset)) != offset:
             pull.done(self._empty(pull, PullStatus.RETRY, "NO_MATCHED_MESSAGE", max(moved, low)))
         elif offset < low and self._raft.has_trimmed_alone:  # the other members may have those messages
@@ -556,7 +556,14 @@ class PullService:
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_TOO_SMALL", low))
         else:
             resume = offsets.resume_offset(group, topic, queue_id, low, high)
-            pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_OVERFLOW_BADLY", resume))
+            self._move_back(pull, "OFFSET_OVERFLOW_BADLY", resume, waited=waited)
+
+    def _move_back(self, pull: _Pull, reason: str, offset: int, *, waited: bool) -> None:
+        request = pull.request
+        if request.reset_id is None and offset < request.offset:
+            key = request.group, request.topic, request.queue_id
+            self._offsets.moved_back(pull.caller, key, offset, has_waited=waited)
+        pull.done(self._empty(pull, PullStatus.MOVED, reason, offset))
 
     def _wait_for_turn(self, pull: _Pull) -> None:
         """Make the pull wait until its group's rate allows a message."""

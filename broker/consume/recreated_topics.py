@@ -2,7 +2,7 @@
 
 Such a consumer keeps pulling at its old offset, and would skip messages of the new queue. The broker therefore
 redirects it once to the start of the queue, and ignores its offset commits until then. A consumer that queries its
-offset after the recreation needs no redirect.
+offset after the recreation, and continues from the response, needs no redirect.
 
 A consumer group is assumed to have an old offset in these cases:
 
@@ -58,6 +58,8 @@ class RecreatedTopics:
 
         Each key is ((group, topic, queue id), owner), where the owner is the result of `_owner`.
         """
+        self._told: dict[Key, int] = {}
+        """The latest responses to queries that may only have measured the lag."""
         state.on_topics_changed.append(self._topics_changed)
         state.proposer.after_offsets = self._still_former
 
@@ -70,6 +72,7 @@ class RecreatedTopics:
                 self._deleted(name)
 
     def _deleted(self, topic: str) -> None:
+        self._told = {key: offset for key, offset in self._told.items() if key[1] != topic}
         for entry in [entry for entry in self._positioned if entry[0][1] == topic]:
             del self._positioned[entry]
         for key in [key for key in self._pull_offsets if key[1] == topic]:
@@ -113,17 +116,9 @@ class RecreatedTopics:
         `key` is (group, topic, queue id). The result is True only for groups of push consumers.
         """
         group, topic, _ = key
-        if not (self._offsets.was_recreated(topic) and self._asks_first(group)):
+        if not (self._offsets.was_recreated(topic) and self._clients.asks_first(group)):
             return False
         return self._offsets.is_former(*key) or not self._offsets.has_begun(*key)
-
-    def _asks_first(self, group: str) -> bool:
-        connected = self._clients.consumer_group(group)
-        return (
-            connected is not None
-            and connected.consume_type == "CONSUME_PASSIVELY"
-            and connected.message_model == "CLUSTERING"
-        )
 
     def is_lost(self, group: str, topic: str, queue_id: int, caller: Caller) -> bool:
         """Return whether the consumer's offset is left over from a deleted topic of the same name."""
@@ -135,22 +130,32 @@ class RecreatedTopics:
             self._positioned.clear()
         self._positioned[(group, topic, queue_id), self._owner(group, caller)] = None
 
-    def pulled_from_start(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
-        """Record that a broadcasting member has gone to the start of the queue by itself, and needs no redirect."""
-        if (group, topic, queue_id) in self._pulled and self._owner(group, caller):
-            self.mark_positioned(group, topic, queue_id, caller)
+    def note_pull(self, key: Key, caller: Caller, offset: int, low: int) -> None:
+        """Record that a consumer needs no redirect, if it has gone to a valid start by itself."""
+        if offset == low and key in self._pulled and self._owner(key[0], caller):
+            self.mark_positioned(*key, caller)
+        elif key in self._told and (offset <= low or offset == self._told[key]) and self._state.is_ready_leader:
+            self._started(key, caller)
 
-    def asked(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
-        """Record that `caller` has queried the group's offset in this queue.
+    def asked(self, key: Key, caller: Caller, offset: int | None, *, is_stock: bool) -> None:
+        """Record that `caller` has queried the group's offset in this queue, and is told `offset`.
 
-        The consumer continues from the offset in the response, which is valid even if the topic was deleted and
-        recreated. Queries from clients that are known not to be members of the group are ignored.
+        A push consumer continues from there. Any other stock client may only measure its lag, which a pull will show.
+        So may a forwarded one, but without an offset, no pull would show that it has chosen a new start.
         """
-        connected = self._clients.consumer_group(group)
-        if connected is None or caller in connected.members or caller.is_forwarded:
-            self.mark_positioned(group, topic, queue_id, caller)
-            if self._has_never_asked((group, topic, queue_id)) and self._exists(topic, queue_id):
-                self._offsets.begin(group, topic, queue_id)
+        if not is_stock or (self._clients.asks_first(key[0]) and (offset is None or not caller.is_forwarded)):
+            self._started(key, caller)
+        elif self._offsets.was_recreated(key[1]) or key in self._pulled:
+            if len(self._told) >= POSITIONED_MAX:
+                self._told.clear()
+            self._told[key] = offset or 0
+
+    def _started(self, key: Key, caller: Caller) -> None:
+        if self._clients.may_consume(key[0], caller):
+            self._told.pop(key, None)
+            self.mark_positioned(*key, caller)
+            if self._has_never_asked(key) and self._exists(*key[1:]):
+                self._offsets.begin(*key)
 
     def _exists(self, topic: str, queue_id: int) -> bool:
         config = self._state.topics.get(topic)
@@ -167,10 +172,12 @@ class RecreatedTopics:
             self._offsets.update(group, topic, queue_id, offset)
         self.mark_positioned(group, topic, queue_id, caller)
 
-    def is_stale(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
+    def is_stale(self, group: str, topic: str, queue_id: int, offset: int, *, is_tool: bool) -> bool:
         """Return whether the `offset` that a consumer commits belongs to a deleted topic of the same name.
 
-        In a recreated topic, any offset beyond the end of the queue counts as stale.
+        In a recreated topic, any offset beyond the end of the queue counts as stale. A tool may replace an offset that
+        the group has in the new topic, which leaves a running consumer's redirect due.
         """
         is_beyond = self._offsets.was_recreated(topic) and offset > self._state.queues.max_offset(topic, queue_id)
-        return is_beyond or self._is_former((group, topic, queue_id), "")
+        is_replaced = is_tool and not self._offsets.is_unset(group, topic, queue_id)
+        return is_beyond or (not is_replaced and self._is_former((group, topic, queue_id), ""))

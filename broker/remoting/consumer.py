@@ -31,7 +31,7 @@ from quorate.remoting.bodies import (
     encode_body,
     encode_names,
 )
-from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.codes import LanguageCode, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.windows import Window
@@ -121,7 +121,11 @@ class ConsumerProcessor:
 
         done = None if request.is_oneway else respond_with(self._loop, request, conn, encode, {})
         lock = (require(ext, "clientID", str), _fence_of(request)) if "lockSession" in ext else None
-        self._offsets.commit(conn, *queue, offset, done, reset_id=reset_id, is_first=is_first, lock=lock)
+        # Java's consumers commit one-way, and `mqadmin cloneGroupOffset` does not.
+        may_be_tool = request.language == LanguageCode.JAVA.name and not request.is_oneway
+        self._offsets.commit(
+            conn, *queue, offset, done, reset_id=reset_id, is_first=is_first, may_be_tool=may_be_tool, lock=lock
+        )
 
     def _reset_id_of(self, commit: Command) -> int | None:
         reset_id, sent_back_at = optional(commit.ext, "resetId", int, None), optional(commit.ext, "sentBackAt", int, 0)

@@ -15,7 +15,7 @@ from broker.state.table import LazyRows, Operation, PendingTable
 OPEN_STARTS_MAX: Final = 65_536
 ADDRESSES_MAX: Final = 4
 ANYONE: Final = ""
-"""Stands for every address until the first consumer has started, because one may reconnect."""
+"""Stands for every address from a push consumer's query until the first has started, because it may reconnect."""
 
 
 class OpenStarts:
@@ -28,11 +28,12 @@ class OpenStarts:
         row = self._rows.get_pending(key)
         return row is not None and (ANYONE in row or address in row)
 
-    def changes(self, key: QueueKey, address: str, *, is_open: bool) -> list[tuple[Any, ...]]:
+    def changes(self, key: QueueKey, address: str, *, is_open: bool, is_push: bool = False) -> list[tuple[Any, ...]]:
         """Return the operations that record whether the consumer at `address` is choosing its start."""
         old = self._rows.get_pending(key) or []
         others = [each for each in old if each not in (ANYONE, address)]
-        new = [ANYONE, *[*others, address][-ADDRESSES_MAX:]] if is_open else others
+        anyone = [ANYONE] if is_push or ANYONE in old else []
+        new = [*anyone, *[*others, address][-ADDRESSES_MAX:]] if is_open else others
         return [("start_open", list(key), new)] if set(new) != set(old) else []
 
     def operations(self) -> dict[str, Operation]:
