@@ -5,6 +5,7 @@ The same coroutines serve trio, asyncio and plain threads. In a plain thread the
 
 from __future__ import annotations
 
+import gc
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -37,6 +38,15 @@ def callers(frame: FrameType | None) -> list[FrameType]:
             frames.append(frame)
         frame = frame.f_back
     return frames
+
+
+def _suspended_frames(awaited: Any) -> list[FrameType]:
+    """Return the stack of a suspended coroutine, innermost first."""
+    for kind, link in ("cr", "cr_await"), ("ag", "ag_await"), ("gi", "gi_yieldfrom"):
+        if frame := getattr(awaited, f"{kind}_frame", None):
+            return [*_suspended_frames(getattr(awaited, link)), frame]
+    is_step = type(awaited).__name__.startswith(("async_generator_", "anext_awaitable", "coroutine_wrapper"))
+    return _suspended_frames(gc.get_referents(awaited)[0]) if is_step else []  # no attribute shows what it runs
 
 
 class Adapter(Generic[M]):
@@ -107,14 +117,12 @@ class Adapter(Generic[M]):
 
     def stack_of(self, task: Any) -> list[FrameType]:
         """Return the frames of a task and of its `caller_of`, innermost first."""
-        frames, awaited = [], self.coroutine_of(task)
         if task is self.current_task():
             frames = callers(_getframe(1))
             while frames and not frames[-1].f_code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR):
                 frames.pop()  # the event loop
         else:
-            while frame := getattr(awaited, "cr_frame", None):
-                frames, awaited = [frame, *frames], awaited.cr_await
+            frames = _suspended_frames(self.coroutine_of(task))
         return frames if (caller := self.caller_of(task)) is task else frames + self.stack_of(caller)
 
     def cancellations(self, task: Any) -> int:

@@ -13,6 +13,7 @@ import math
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
+from inspect import CO_GENERATOR
 from itertools import takewhile
 from sys import _getframe
 from types import CodeType, FrameType
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import trio
 
 from quorate._consume.core import Left
-from quorate.runtime.loop_tracer import GENERATOR, LOOP_STEPS, Watch, instruction, loop_head, span
+from quorate.runtime.loop_tracer import GENERATOR, LOOP_STEPS, Watch, instruction, is_wrapper, loop_head, span
 
 if TYPE_CHECKING:
     from quorate._consume.adapter import Adapter
@@ -75,8 +76,22 @@ def _is_plain(created: tuple[CodeType, int], code: CodeType, asked_at: int) -> b
     return created[0] is code and 0 < uses <= known and head[0].offset <= created[1] < asked_at
 
 
-def _is_wrapper(code: CodeType) -> bool:
-    return bool(code.co_flags & GENERATOR) or code.co_name in ("__next__", "__anext__")
+@lru_cache(maxsize=256)
+def _names(code: CodeType, at: int) -> set[str]:
+    """Return the global names and the attributes in a call, or in the head of a `for` statement."""
+    return {each.argval for each in _operands(code, at) if each.opcode in dis.hasname}
+
+
+@lru_cache(maxsize=256)
+def _is_one_step(code: CodeType, at: int) -> bool:
+    """Return whether a call is like `next(it)`."""
+    has_wrappers = any(each.opname.startswith("CALL") for each in _operands(code, at))
+    is_next = not _names(code, at).isdisjoint({"next", "anext", "__next__", "__anext__"})
+    return is_next and not has_wrappers and loop_head(code, at) is None
+
+
+def _is_delegating(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & CO_GENERATOR) and instruction(frame.f_code, frame.f_lasti) == "SEND"
 
 
 def _is_looping(frame: FrameType) -> bool:
@@ -108,7 +123,7 @@ def how_left() -> Left:
 def _is_only_taken(code: CodeType, created_at: int, asked_at: int, line: int) -> bool:
     """Return whether an expression that begins in `line` only takes messages, as `next(iter(inbox))` does."""
     begin, inside = span(code, asked_at)[0], _operands(code, asked_at)
-    names = {each.argval for each in inside if each.opcode in dis.hasname}
+    names = _names(code, asked_at)
     calls = sum(each.opname.startswith("CALL") for each in inside)
     return begin[0] == line and calls < len(names & _PASS_ON) and inside[0].offset <= created_at
 
@@ -136,6 +151,8 @@ class Loop(Generic[M]):
         self.watch: Watch | None = None
         self.call: int | None = None
         """The index of the watched frame whose call has asked. That call may be handling the message, as with `map`."""
+        self._receiver: int | None = None
+        """The index of the watched frame that gets the message, unless a wrapper or a task may keep it back."""
         self.task = adapter.current_task()
         """The task or thread that has asked last. The message belongs to it."""
         self._token: object = None
@@ -167,6 +184,8 @@ class Loop(Generic[M]):
         self._ticket, ticket.is_in_call = ticket, self._token is not None
         self._cancellations = adapter.cancellations(self.task)
         message = self.message = adapter.deliver(ticket)
+        if watch is not None and adapter.caller_of(adapter.current_task()) is not self.task:
+            self._receiver = None
         if self.is_dropped:  # as by `anext(aiter(inbox))`
             self.end("cancelled" if adapter.has_ended(self.task) else "done")
             self.leave()
@@ -179,6 +198,17 @@ class Loop(Generic[M]):
         if self.end_watch():
             self.end("unknown")
         self.watch = watch
+        first = sum(1 for _ in takewhile(_is_delegating, frames))
+        is_wrapped = any(is_wrapper(each.f_code) for each in frames[first:])
+        self._receiver = None if is_wrapped or any(map(_is_looping, frames[first + 1 :])) else first
+
+    def is_received(self) -> bool:
+        """Return whether the running task has surely got the message, and has seen no exception since."""
+        adapter, watch = self.adapter, self.watch
+        if watch is None or watch.has_raised or self._receiver is None:
+            return False
+        is_passed_on = self._receiver in watch.entered or _is_one_step(*self.asked)
+        return is_passed_on and adapter.caller_of(adapter.current_task()) is self.task
 
     def end_watch(self) -> bool:
         """Return whether the code that has the message may have failed."""
@@ -196,7 +226,7 @@ class Loop(Generic[M]):
         """Return whether a step for `task` may finish the message that another task or thread has asked for."""
         if self.watch is not None and self.call in self.watch.asking:
             return False
-        has_returned = _is_wrapper(self.asked[0]) and self.adapter.has_succeeded(self.task)
+        has_returned = is_wrapper(self.asked[0]) and self.adapter.has_succeeded(self.task)
         return self.task is task or not self.is_owned or has_returned
 
     def end_body(self) -> None:
@@ -224,10 +254,24 @@ class Loop(Generic[M]):
                 self.adapter.keep(self.task, ticket, how)
             else:
                 self.adapter.end_loop(self.task, ticket, how)
-            if how == "done" and any(map(_is_looping, frames := self.adapter.stack_of(self.task)[1:])):
-                # The message is on its way to an outer `for` statement.
-                abandon = partial(self.adapter.abandon, ticket, "unknown")
-                Watch(frames, id(ticket), abandon, partial(self._is_settled, ticket))
+            if self.is_received():  # a delegating generator may be closing
+                ticket.left_in = [each for each in ticket.left_in if not is_wrapper(each.f_code)]
+            if how == "done" and any(map(_is_looping, frames := self.adapter.stack_of(self.task))):
+                self._watch_outer_loops(ticket, frames)
+
+    def _watch_outer_loops(self, ticket: Ticket, frames: list[FrameType]) -> None:
+        """Follow a message that is on its way to an outer `for` statement."""
+        loops = [index for index, each in enumerate(frames) if _is_looping(each)]
+        if loops == [0] and frames[0].f_code is self.asked[0]:  # its own, which has run out
+            return
+        wrappers = {id(each) for each in frames[: loops[-1]] if is_wrapper(each.f_code)}
+
+        def entered(index: int) -> None:
+            if index == loops[-1]:  # the generators have passed it on, and need never return
+                ticket.left_in = [each for each in ticket.left_in if id(each) not in wrappers]
+
+        abandon = partial(self.adapter.abandon, ticket, "unknown")
+        Watch(frames, id(ticket), abandon, partial(self._is_settled, ticket)).on_entered = entered
 
 
 class InboxIterator(Generic[M]):
@@ -250,9 +294,9 @@ class InboxIterator(Generic[M]):
             self._plain = self._loops[asker] = Loop(adapter, asked)
             return self._plain.step()
         frames = adapter.stack_of(task)
-        users = [each for each in frames if not _is_wrapper(each.f_code)]
+        users = [each for each in frames if not is_wrapper(each.f_code)]
         # A task that runs nothing but one step, as for `wait_for` or `to_thread`, acts for the one before it.
-        function, is_loop = adapter.function_of(task), any(map(_is_looping, users))
+        function, is_loop = adapter.function_of(asker), any(map(_is_looping, users))
         task = self._task = asker if is_loop or function in users else self._task
         loop = self._loops.pop(asker, None) or self._take_over(task) or Loop(adapter, asked)
         loop.watch_step(frames, id(self))
@@ -285,7 +329,9 @@ class InboxIterator(Generic[M]):
     def _judge(self, loop: Loop[M], caller: FrameType, how: Left) -> Left:
         """Correct the verdict `how` for a loop that may not be a plain one."""
         (code, asked_at), at = loop.asked, caller.f_lasti
-        if caller.f_code is not code or (how == "done" and _may_be_closing(code, caller.f_lineno)):
+        if loop.is_received():
+            is_done = True
+        elif caller.f_code is not code or (how == "done" and _may_be_closing(code, caller.f_lineno)):
             is_done = False
         elif instruction(code, asked_at) not in LOOP_STEPS:
             is_done = self._created[0] is code and _is_only_taken(code, self._created[1], asked_at, caller.f_lineno)
@@ -294,6 +340,7 @@ class InboxIterator(Generic[M]):
         ):
             # A wrapper has ended the loop. Unlike `islice`, `map` and `zip` may not have passed the message on.
             is_done = any(caller.f_locals.get(name) is loop.message for name in _targets(code, asked_at))
+            is_done |= loop is self._plain and _names(code, asked_at).isdisjoint({"map", "zip", "filter"})
         else:
             return how
         return "done" if is_done else "unknown"

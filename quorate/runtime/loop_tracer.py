@@ -10,7 +10,7 @@ import dis
 import sys
 from collections.abc import Callable
 from functools import lru_cache
-from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from types import CodeType, FrameType
 from typing import Any
 
@@ -28,6 +28,10 @@ _this_thread = original("_thread", "_local")()  # greenlets share their thread's
 
 def instruction(code: CodeType, at: int) -> str:
     return dis.opname[code.co_code[at]]
+
+
+def is_wrapper(code: CodeType) -> bool:
+    return bool(code.co_flags & GENERATOR) or code.co_name in ("__next__", "__anext__")
 
 
 @lru_cache(maxsize=256)
@@ -63,6 +67,16 @@ def _is_in_statement(code: CodeType, asked_at: int, at: int, line: int) -> bool:
     return head <= at < (steps[head].argval or 0) or span(code, head)[0][0] <= line <= last_line
 
 
+@lru_cache(maxsize=1024)
+def _body(code: CodeType, asked_at: int) -> range:
+    """Return the offsets at which a `for` statement can begin a line only after it has got an item."""
+    if (head := loop_head(code, asked_at)) is None:
+        return range(0)
+    steps = [each for each in dis.get_instructions(code) if each.offset >= head]
+    end = steps[0].argval or next(each.offset for each in steps if each.opname == "END_ASYNC_FOR")
+    return range(next((each.offset for each in steps if each.opname.startswith("STORE")), end), end)
+
+
 class Watch:
     """Calls `on_failure` if an exception ends one of some frames, or leaves the statement that one is now executing.
 
@@ -76,6 +90,11 @@ class Watch:
         self.is_open, self.is_doubtful = True, False
         self.asking = set(range(len(frames)))
         """The indexes of the frames that are still in their statements."""
+        self.entered: set[int] = set()
+        """The indexes of the frames whose `for` statements have got an item."""
+        self.on_entered: Callable[[int], None] = self.entered.add
+        self.has_raised = False
+        """Whether a frame has seen an exception, which it may have caught."""
         tracer = getattr(_this_thread, "tracer", None)
         if tracer is None or not tracer.is_installed():
             tracer = _this_thread.tracer = _ThreadTracer(sys.gettrace(), {})
@@ -107,26 +126,32 @@ class _Statement:
     index: int
     at: int
     has_raised: bool = False
-    is_raising: bool = False
+    thrown_at: int | None = None
+    """The `yield` that has raised. After a clean-up, the frame seems to yield None there as it ends."""
 
     def has_failed(self, frame: FrameType, event: str, argument: Any) -> bool:
         code, at, asking = frame.f_code, frame.f_lasti, self.watch.asking
-        was_raising, self.is_raising = self.is_raising, False
+        is_at_yield = instruction(code, at) in ("YIELD_VALUE", "RESUME")
         if event == "exception":
             is_end = issubclass(argument[0], StopIteration | StopAsyncIteration)
             if is_end and (argument[2] is None or loop_head(code, at) is not None):  # of an `await` or a wrapper
                 return False
-            self.has_raised = self.is_raising = True
+            self.has_raised = self.watch.has_raised = True
+            self.thrown_at = at if is_at_yield else self.thrown_at
             (begin, end), asked = span(code, at), span(code, self.at)
             if loop_head(code, self.at) is not None:  # a one-line body or a comprehension cannot catch it
                 return self.index in asking and begin[0] <= asked[0][0]
             return not is_end and begin <= asked[0] and asked[1] <= end
         if event == "return":
-            if instruction(code, at) in ("YIELD_VALUE", "RESUME"):
-                return was_raising
+            if is_at_yield:
+                return at == self.thrown_at and argument is None
             asking.discard(self.index)
             return not instruction(code, at).startswith("RETURN")
-        if self.index not in asking or _is_in_statement(code, self.at, at, frame.f_lineno or 0):
+        if self.index not in asking:
+            return False
+        if at in _body(code, self.at):
+            self.watch.on_entered(self.index)
+        if _is_in_statement(code, self.at, at, frame.f_lineno or 0):
             return False
         asking.discard(self.index)
         return self.has_raised and (sys.exception() is not None or instruction(code, at) == "PUSH_EXC_INFO")
@@ -152,6 +177,17 @@ class _FrameTracer:
                 each.watch.close()
         frame.f_trace = self if statements else self.other
 
+    def for_callee(self, code: CodeType, at: int) -> _FrameTracer | None:
+        """Watch a function that an asking instruction calls, because `map` hides its StopIteration."""
+        if is_wrapper(code) or code.co_flags & CO_COROUTINE or code.co_name == "__del__":  # this class has one
+            return None
+        statements = {
+            key: _Statement(each.watch, -1, 0)
+            for key, each in self.statements.items()
+            if each.at == at and each.index in each.watch.asking
+        }
+        return _FrameTracer(None, statements) if statements else None
+
     def __del__(self) -> None:
         for each in self.statements.values():  # another tool may have replaced this
             each.watch.is_doubtful |= self.is_running and each.watch.is_open
@@ -169,6 +205,8 @@ class _ThreadTracer:
             current = sys.gettrace()
             result = self.other(frame, event, argument)
             sys.settrace(current)  # coverage.py installs itself again at each call
+        if local is None and (caller := frame.f_back) and isinstance(caller.f_trace, _FrameTracer):
+            local = caller.f_trace.for_callee(frame.f_code, caller.f_lasti)
         self.calls += 1
         if self.calls % 64 == 0:
             for watch in self.watches.copy():

@@ -125,7 +125,7 @@ TWO_WORKERS = """
 import gevent
 
 def take():
-    messages = iter(inbox)
+    messages = (each for each in inbox)
     return next(messages)
 
 def work():

@@ -3,7 +3,8 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from itertools import islice
 from operator import itemgetter
 
 import pytest
@@ -276,3 +277,188 @@ async def test_loops_under_wait_for_make_progress(wrap):
         assert [await asyncio.wait_for(take(messages), 10) for _ in range(3)] == [0, 1, 2]
 
     await with_asyncio_inbox(use)
+
+
+async def test_an_exception_that_passes_through_the_clean_up_of_a_context_manager_skips_nothing():
+    @contextmanager
+    def next_job(messages):
+        message = next(messages)
+        with nullcontext():
+            yield message
+
+    @asynccontextmanager
+    async def next_async_job(messages):
+        message = await anext(messages)
+        try:
+            yield message
+        finally:
+            await asyncio.sleep(0)
+
+    def use(inbox):
+        messages = iter(inbox)
+        for handle in (calls.fail, repr, calls.fail):
+            with suppress(OSError), next_job(messages) as message:
+                handle(message)
+
+    async def use_async(inbox):
+        messages = aiter(inbox)
+        for handle in (calls.fail, repr, calls.fail):
+            with suppress(OSError):
+                async with next_async_job(messages) as message:
+                    handle(message)
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    await with_asyncio_inbox(use_async)
+    assert calls == [0, 1, 0, 1]
+
+
+async def test_a_step_under_wait_for_does_not_finish_the_message_of_another_task():
+    async def work(messages, began):
+        async for _ in messages:
+            began.set()
+            await asyncio.Event().wait()
+
+    async def use(inbox):
+        messages, began = (each async for each in inbox), asyncio.Event()
+        worker = asyncio.create_task(work(messages, began))
+        await began.wait()
+        with suppress(TimeoutError):
+            calls.append((await asyncio.wait_for(anext(messages), 0.5)).queue_offset)
+        worker.cancel()
+        await asyncio.wait([worker])
+
+    calls = []
+    assert (await with_asyncio_inbox(use), calls) == ({0: 0}, [])
+
+
+async def test_a_failed_loop_over_a_class_that_returns_the_steps_of_new_iterators_skips_nothing():
+    async def use(inbox):
+        class Stream:
+            def __aiter__(self):
+                return self
+
+            def __anext__(self):
+                return anext(aiter(inbox))
+
+        for _ in range(2):
+            with suppress(OSError):
+                async for message in Stream():
+                    calls.fail(message)
+
+    calls = Calls()
+    await with_asyncio_inbox(use)
+    assert calls == [0, 0]
+
+
+@pytest.mark.parametrize("drain", [list, lambda results: [None for _ in results]], ids=["call", "loop"])
+async def test_a_mapped_handler_that_raises_stop_iteration_skips_nothing(drain):
+    def look_up(message):
+        calls.append(message.queue_offset)
+        return next(iter(()))
+
+    def use(inbox):
+        messages = iter(inbox)
+        for _ in range(2):
+            drain(map(look_up, messages))
+
+    calls = []
+    await with_blocking_inbox(use)
+    assert calls == [0, 0]
+
+
+async def test_a_failed_function_that_a_generator_has_called_under_wait_for_skips_nothing():
+    async def job(inbox):
+        calls.fail(await asyncio.wait_for(anext(aiter(inbox)), 10))
+
+    async def results(inbox):
+        for _ in range(2):
+            with suppress(OSError):
+                yield await job(inbox)
+
+    async def use(inbox):
+        assert [each async for each in results(inbox)] == []
+
+    calls = Calls()
+    await with_asyncio_inbox(use)
+    assert calls == [0, 0]
+
+
+def poll(inbox):
+    while True:
+        yield take_first(inbox)
+
+
+def delegate(inbox):
+    yield from inbox
+
+
+def step_once(inbox, wrap, handle):
+    messages = wrap(inbox)
+    message = next(messages)
+    handle(message)
+
+
+def loop_once(inbox, wrap, handle):
+    with suppress(OSError):
+        for message in wrap(inbox):
+            handle(message)
+            break
+
+
+def loop_once_over_variable(inbox, wrap, handle):
+    messages = wrap(inbox)
+    loop_once(messages, iter, handle)
+
+
+def rebind(inbox, _wrap, handle):
+    for message in islice(inbox, 1):
+        message = handle(message)
+
+
+def take_one_too_many(inbox, wrap, handle):
+    messages = wrap(inbox)
+    for message, _ in zip(messages, range(1), strict=False):
+        handle(message)
+
+
+@pytest.mark.parametrize(
+    ("job", "wrap"),
+    [
+        (step_once, iter),
+        (rebind, None),
+        *(
+            (job, wrap)
+            for job in (loop_once, loop_once_over_variable, take_one_too_many)
+            for wrap in (iter, poll, delegate)
+        ),
+    ],
+)
+async def test_jobs_with_their_own_iterators_repeat_only_what_they_have_not_handled(job, wrap):
+    def succeed(message):
+        calls.append(message.queue_offset)
+
+    def use(inbox):
+        for handle in (calls.fail, succeed, succeed):
+            with suppress(OSError):
+                job(inbox, wrap, handle)
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0, 1]
+
+
+async def test_a_dropped_iterator_finishes_an_awaited_message_but_not_one_that_was_read_ahead():
+    async def take(inbox):
+        messages = aiter(inbox)
+        return await asyncio.wait_for(anext(messages), 10)
+
+    async def read_ahead(inbox):
+        messages = aiter(inbox)
+        await asyncio.wait([asyncio.create_task(anext(messages))])
+
+    async def use(inbox):
+        await take(inbox)
+        await read_ahead(inbox)
+
+    assert await with_asyncio_inbox(use) == {0: 1}

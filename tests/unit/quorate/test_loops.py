@@ -39,7 +39,7 @@ class Numbers:
         return BlockingIterator(self)
 
     async def next(self, _timeout, _admit):
-        return SimpleNamespace(is_decided=False, is_in_call=False)
+        return SimpleNamespace(is_decided=False, left_in=(), is_in_call=False)
 
     def stack_of(self, _task):
         return list(takewhile(lambda each: not each.f_code.co_name.startswith("test_"), callers(sys._getframe(1))))
@@ -170,12 +170,12 @@ PROGRAMS = {
         for each in WRAPPERS[1:]
         for then in ("for m in it: bad(m)", "bad(next(it))")
     },
-    "it = islice(inbox, 4)\nfor m in it:\n    if m:\n        next(it)": "next next next failed",
-    "it = aiter(inbox)\nwith suppress(TypeError):\n    async for m in it: bad(m)\nawait anext(it)": "failed failed",
+    "it = islice(inbox, 4)\nfor m in it:\n    if m:\n        next(it)": "next next next done",
+    "it = aiter(inbox)\nwith suppress(TypeError):\n    async for m in it: bad(m)\nawait anext(it)": "failed done",
     "it = aiter(inbox)\nasync for m in it:\n    bad(await anext(it))": "next failed",
-    "it = iter(inbox)\nfor m in it:\n    next(it)\n    break": "next failed",
+    "it = iter(inbox)\nfor m in it:\n    next(it)\n    break": "next done",
     "it = enumerate(inbox)\nwith suppress(TypeError):\n    for m in it:\n        bad(m)\n        break\nnext(it)": (
-        "failed failed"
+        "failed done"
     ),
     "it = iter(inbox)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in generator(it): bad(m)": "failed failed",
     (
@@ -220,7 +220,7 @@ PROGRAMS = {
     "it = islice(inbox, 1)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in it: bad(m)": "failed",
     "for m in enumerate(generator(inbox)): break": "failed",
     "it = generator(inbox)\nfor _ in 1,2:\n  for m in (m for m in it): break": "next failed",
-    "it = generator(inbox)\nfor _ in 1,2:\n  for m in islice(it, 1): pass": "next failed",
+    "it = generator(inbox)\nfor _ in 1,2:\n  for m in islice(it, 1):\n    pass": "next done",
     (
         "async def one(it):\n  yield await anext(it)\nit = aiter(inbox)\nfor _ in 1,2:\n  async for m in one(it): pass"
     ): "next failed",
