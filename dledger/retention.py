@@ -645,8 +645,8 @@ class Retention:
     async def _situation(self, peers: dict[str, Shortage]) -> Situation:
         """Return the figures of this node's files. Above a limit, measure the visible messages too."""
         compactor = self._compactor
+        await self._disk.refresh_usage()
         if compactor is None or not compactor.live.may_compact or (self._headroom() > 0 and not peers):
-            await self._disk.refresh_usage()
             return self._stored_situation(peers)
         async with compactor.replacing:  # files that are being deleted would count for neither figure
             holds = compactor.holds()  # a rewrite may be discarded during the reading

@@ -410,17 +410,23 @@ class TopicRetention:
         async def wanted(topic: str) -> Floors:
             return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
-        # A user who keeps purging must not suspend the limits of the others.
-        if (self._hidings != hidings or state.holds.found_before < end) and self._outdated < OUTDATED_MAX:
-            self._outdated += 1
+        if (self._hidings != hidings or state.holds.found_before < end) and self._may_start_over():
             return False
         raised = dict.fromkeys(queue.topic for queue, to in floors.items() if to > queue.min_offset)
         if letters_first and (letters := [each for each in raised if each.startswith(DLQ_TOPIC_PREFIX)]):
             # They may keep finished retries, which must go before any other message.
             is_done = await self._raise(letters, wanted) and await self._hide_finished(is_short=True)
-            return await self._hide_within(topics, room, end, letters_first=False) and is_done
+            if not is_done and self._may_start_over():
+                return False
+            return await self._hide_within(topics, room, end, letters_first=False)
         is_done = await self._raise(raised, wanted)
         return is_done and floors == limits and state.holds.found_before >= end and not self._is_deleting
+
+    def _may_start_over(self) -> bool:
+        """Count an outdated measurement. A user who keeps purging must not suspend the limits of the others."""
+        may = self._outdated < OUTDATED_MAX
+        self._outdated += may
+        return may
 
     @property
     def _is_deleting(self) -> bool:

@@ -103,7 +103,8 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
     if not state.raft.older_members(TASK_READERS_SINCE):
-        ops[:0] = [("tasks_begin", each) for each in work_queues if not state.tables.task_readers.has_begun(each)]
+        upgraded = filter(state.holds.is_work_queue, work_queues)
+        ops[:0] = [("tasks_begin", each) for each in upgraded if not state.tables.task_readers.has_begun(each)]
     for topic in (retry_topic(name), dlq_topic(name)) if state.groups.get_pending(name) else ():
         is_held = topic in state.holds.claimed(name) or topic in state.holds
         if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):

@@ -42,6 +42,7 @@ class CancelledMessages:
     def __init__(self, state: BrokerState, timers: TimerService) -> None:
         self._state = state
         self._timers = timers
+        self._rng = state.env.rng("broker.cancelled")
         self._sampled_for = (0, 0, 0)
         """The term, newest fence and recalls at the last sample. Until one changes, the next waits for `_sample_at`."""
         self._sample_at = 0.0
@@ -139,6 +140,7 @@ class CancelledMessages:
             for position, size, due_ms in self._units(TIMER_TOPIC, 0, offset):
                 if (rest := rest + size) >= stride:
                     weight, rest = divmod(rest, stride)
+                    rest += self._rng.randint(-stride // 2, stride // 2)  # or regular sizes could evade every sample
                     total += weight
                     if (due_ms, position) <= delivered or (may_be_cancelled and await self._is_cancelled(position)):
                         garbage += weight

@@ -3,6 +3,8 @@
 import pytest
 import trio
 
+from broker.storage.records import UNIT
+from quorate.remoting.codes import TIMER_TOPIC
 from tests.support.broker.compaction import NO_WINDOW
 from tests.support.broker.small_disks import (
     BODY,
@@ -119,3 +121,28 @@ async def test_recalled_timers_go_first_soon_after_a_sample(tmp_path, monkeypatc
         await trio.sleep(pause_s)
         await run_short(foreign, node)
         assert node.state.queues.offsets_of("events", 0) == (0, 138)
+
+
+@pytest.mark.parametrize("phase", [2000, 0], ids=["control", "in step with the sample"])
+async def test_cancelled_timers_go_first_whatever_their_sizes(tmp_path, monkeypatch, phase):
+    foreign, stride = small_disks(monkeypatch), SEGMENT_BYTES // 16
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        for topic in ("events", "waiting", "later"):
+            await mq.admin.create_topic(topic, queues=1)
+        queues, total = node.state.queues, phase
+
+        async def send(topic, nbytes):
+            await mq.send(topic, BODY[:nbytes], delay=7000)
+            return UNIT.unpack(queues.units(TIMER_TOPIC, 0, queues.max_offset(TIMER_TOPIC, 0) - 1, 1))[1]
+
+        total += (overhead := await send("waiting", 1))
+        for _ in range(23):
+            await store(node, "events", 6, nbytes=PART)
+            for _ in range(6):  # each pair takes one stride, and about 85 % of it will be cancelled
+                total += await send("later", stride - total % stride - overhead - 150)
+                total += await send("waiting", 200)
+        await mq.admin.purge_topic("later")
+        await trio.sleep(22)
+        await run_short(foreign, node)
+        assert queues.offsets_of("events", 0) == (0, 138)

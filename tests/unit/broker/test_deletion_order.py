@@ -30,7 +30,7 @@ from tests.support.broker.small_disks import (
     small_disks,
 )
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, store
-from tests.support.client.jobs import HELD, WORK, abandon, declare, finish_all, request_at_once, uncommitted
+from tests.support.client.jobs import HELD, WORK, abandon, declare, expire, finish_all, request_at_once, uncommitted
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -626,3 +626,57 @@ async def test_a_discarded_rewrite_is_no_shortage(tmp_path, monkeypatch, when):
 
         monkeypatch.setattr(disk, "refresh_usage", then_discard)
         assert not list((await retention._situation({})).rooms(node.config.group))
+
+
+@pytest.mark.parametrize("share", [0.89, 0.70], ids=["control", "dip"])
+async def test_garbage_does_not_count_as_visible_after_a_dip_in_disk_usage(tmp_path, monkeypatch, share):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mix_with_finished_retries(mq, node, {})
+        retention = node.broker.topic_retention
+
+        async def while_another_program_replaces_a_file():
+            del retention.hide_finished
+            progress = await retention.hide_finished()
+            fill_to(foreign, node, share)
+            await node.group._driver.disk.refresh_usage()  # the monitor's periodic reading
+            fill_to(foreign, node, 0.89)
+            return progress
+
+        retention.hide_finished = while_another_program_replaces_a_file
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 144)
+
+
+@pytest.mark.parametrize("cause", ["control", "rejected proposal"])
+async def test_newer_messages_wait_for_the_letter_that_keeps_finished_retries(tmp_path, monkeypatch, cause):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await store_retries_before_events(mq, node, has_letter=True)
+        await log(node, "offsets", [["g", "%RETRY%g", 0, 100]])
+        rejections = [] if cause == "control" else reject_once(monkeypatch, node, "topic_floor", "%DLQ%g")
+        await run_short(foreign, node)
+        assert (rejections, node.state.queues.offsets_of("events", 0)) == ([], (0, 140))
+
+
+@pytest.mark.parametrize("history", ["control", "a deleted group had a pin"])
+async def test_a_held_topic_takes_no_retries_back_from_a_group_without_pins(tmp_path, history):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        if history == "control":
+            await declare(mq, 0, HELD)
+        else:
+            await pin_first_job(mq, cluster, "old")
+            await mq.admin.delete_group("old")
+            await trio.sleep(90)
+            assert await finish_all(mq, "billing", pop=True) == [b"0"]
+            await trio.sleep(30)
+        for group in ("billing", "trial"):
+            await mq.admin.create_group(group, topics=["jobs"])
+        await mq.send("jobs", "3")
+        assert await finish_all(mq, "billing", pop=True) == [b"3"]
+        await expire(mq, cluster, "trial", 1)
+        await mq.admin.delete_group("trial")
+        await trio.sleep(30)
+        assert await finish_all(mq, "billing", pop=True) == []
