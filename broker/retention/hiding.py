@@ -62,8 +62,11 @@ class Hider:
                 await trio.lowlevel.checkpoint()
         return floors
 
-    async def unneeded(self, topic: str, floors: Floors) -> Floors:
-        """Lower `floors` to the first message of each queue that waits for a holder. Raises OSError."""
+    async def unneeded(self, topic: str, floors: Floors, assumed: Floors | None = None) -> Floors:
+        """Lower `floors` to the first message of each queue that waits for a holder. Raises OSError.
+
+        The dead letters below the `assumed` floors keep no retries.
+        """
         state, holds = self._state, self._state.holds
         needed = (
             await holds.run_steps(holds.first_needed(topic, can_pin=state.tables.pins.is_enabled)) if floors else None
@@ -71,13 +74,13 @@ class Hider:
         if needed is None:
             return {}
         return {
-            queue: min(offset, needed.get(queue.queue_id, (offset,))[0], self._first_undelivered(queue))
+            queue: min(offset, needed.get(queue.queue_id, (offset,))[0], self._first_undelivered(queue, assumed or {}))
             for queue, offset in floors.items()
             if not queue.gone
             and (queue.queue_id in needed or topic not in holds)  # otherwise the queue is newer than the search
         }
 
-    def _first_undelivered(self, queue: QueueState) -> int:
+    def _first_undelivered(self, queue: QueueState, assumed: Floors) -> int:
         """Return the first offset that is needed as a delayed message, a half message, a retry or a dead letter."""
         state, topic, queue_id, holds = self._state, queue.topic, queue.queue_id, self._state.holds
         if topic == SCHEDULE_TOPIC:
@@ -90,7 +93,8 @@ class Hider:
         if owner is None:
             return self.letters.resent_to(queue) if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
         position = holds.found_before
-        if topic == retry_topic(owner) and (letter := state.queues.first_position(dlq_topic(owner), 0, 0)) is not None:
+        letters = state.queues.get(dlq_topic(owner), 0) if topic == retry_topic(owner) else None
+        if letters and (letter := state.queues.first_position(letters.topic, 0, assumed.get(letters, 0))) is not None:
             position = min(position, letter)  # a resent dead letter is recognized by its copy in this topic
         groups = () if hold is None else {owner if hold.group is None else hold.group, *holds.subscribers(topic)}
         offsets = (holds.offset_of(group, topic, queue_id) for group in groups)
@@ -134,9 +138,11 @@ class Hider:
             return []
         return [floor_operation(topic, rows, is_purge=is_finished and is_raised, pins=pins)]
 
-    async def reachable(self, topic: str, position: int) -> tuple[Floors, list[tuple[int, int]]]:
+    async def reachable(
+        self, topic: str, position: int, assumed: Floors | None = None
+    ) -> tuple[Floors, list[tuple[int, int]]]:
         """Return how far a topic's floors can rise before `position`, and the (position, size) of the new pins."""
-        floors = await self.unneeded(topic, await self.before(topic, position))
+        floors = await self.unneeded(topic, await self.before(topic, position), assumed)
         queues = {queue.queue_id: queue for queue in floors}
         for _name, _topic, rows, _is_finished, *pins in await self.operations(topic, floors, is_finished=False):
             new = (unit for at, offset, unit in chain(*pins) if at in queues and offset >= queues[at].min_offset)
@@ -172,10 +178,13 @@ class Hider:
         popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
         popped += [(pop.queue_id, pop.offset) for pop in chain(*state.holds.popping.values()) if pop.topic == topic]
         popped += [(key[2], offset) for key, offset in state.holds.ordered_pops() if key[1] == topic]
+        # Only the start of these pops is known, and a purge may have hidden that alone.
+        pins_of, low_of = partial(state.queues.pinned, topic), partial(state.queues.min_offset, topic)
+        popped = [(at, start if start in pins_of(at) else max(start, low_of(at))) for at, start in popped]
         for key, batch in batches:
             if key.start < floors.get(key.queue_id, 0):
                 popped += [(key.queue_id, offset) for offset in offsets_of(key.start, batch.bits)]
-        return (each for each in popped if each not in pinned and each[1] >= state.queues.min_offset(topic, each[0]))
+        return (each for each in popped if each not in pinned and each[1] >= low_of(each[0]))
 
     def _lowered(self, operation: Operation, limits: Iterable[tuple[int, int]]) -> Operation:
         """Return a floor operation that hides nothing from the (queue id, offset) pairs in `limits` on."""

@@ -311,10 +311,14 @@ class TopicRetention:
             if now_ms is not None and (old := await self._older_than(topic, now_ms - round(hours * 3_600_000))):
                 self._checked_at[topic], floors = state.env.clock.monotonic(), old
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
-        starts = [queue.min_offset for queue in ends]
+
+        def starts() -> list[int]:
+            return [state.queues.trimmed_to, *(state.queues.floor(topic, queue.queue_id) for queue in ends)]
+
+        before = starts()
         if (excess := await visible.bytes_within(state.queues, {}, ends) - limit) > 0:
             over = await visible.oldest(state.queues, ends, excess, state.committed_position)
-            if starts == [queue.min_offset for queue in ends]:
+            if starts() == before:
                 floors = {queue: max(to, floors.get(queue, 0)) for queue, to in over.items()}
         return floors
 
@@ -399,8 +403,8 @@ class TopicRetention:
         state, hider, hidings = self._state, self._hider, self._hidings
         limits: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
-        for topic in topics:
-            reachable, pinned = await hider.reachable(topic, end)
+        for topic in sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)):
+            reachable, pinned = await hider.reachable(topic, end, limits if letters_first else None)
             limits |= reachable
             staying += pinned
         if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, end])) - room) <= 0:

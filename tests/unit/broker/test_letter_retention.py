@@ -169,3 +169,19 @@ async def test_a_restarting_scan_of_letters_does_not_suspend_the_disk_limit(tmp_
         for _ in range(2):
             await run_short(foreign, node, 60)
         assert node.state.queues.min_offset("%DLQ%g", 0) > 0
+
+
+@pytest.mark.parametrize("held_jobs", [0, 1], ids=["control", "behind a held job"])
+async def test_newer_letters_stay_if_the_first_frees_enough_finished_retries(tmp_path, monkeypatch, held_jobs):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, held_jobs, HELD, "worker")
+        await mq.admin.create_group("g")
+        await store(node, "%DLQ%g", 1)
+        await interleave(node, 10, **{"%RETRY%g": 10})
+        await interleave(node, 14, **{"%DLQ%g": 10})
+        await log(node, "offsets", [["g", "%RETRY%g", 0, 100]])
+        await trio.sleep(22)
+        await run_short(foreign, node)
+        assert node.state.queues.offsets_of("%DLQ%g", 0) == (1, 141)

@@ -5,14 +5,16 @@ import trio
 from msgspec.structs import replace
 
 from broker.cluster.subscriptions import POLL_S
+from broker.pop.batcher import PopBatcher
 from broker.service import ignore_result
 from broker.state.deletions import delete_group, delete_topic, why_kept
 from broker.state.topics import HALF_TOPIC
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import RemotingError
 from tests.support.broker.trims import SMALL, fill_segments, log, store
-from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, reject, send_retry
+from tests.support.client.jobs import HELD, WORK, abandon, declare, expire, finish_all, reject, send_retry
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
 
 
 def stage(state, *operation):
@@ -212,3 +214,37 @@ async def test_a_limit_spares_a_held_topic_that_is_losing_its_last_subscriber(tm
         await log(node, "offsets", [["g", "jobs", 0, 2]])
         await hide_behind(node, monkeypatch, "jobs", lambda state: delete_group(state, "g", ignore_result, clean=True))
         assert node.state.queues.offsets_of("jobs", 0) == (0, 2)
+
+
+@pytest.mark.parametrize("is_purged", [False, True], ids=["control", "first message purged"])
+async def test_a_limit_spares_the_rest_of_an_uncommitted_pop(tmp_path, monkeypatch, is_purged):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        retention, queues = node.broker.topic_retention, node.state.queues
+        await declare(mq, 0, {}, "g")
+        await mq.send("jobs", "old")
+        before_ms = node.state.staging.last_store_ms + 1
+        await trio.sleep(2)
+        for number in range(4):
+            await mq.send("jobs", str(number))
+        pops, log_pop, hide = [], PopBatcher.log, retention._hider.hide
+
+        async def while_the_pop_is_uncommitted(operations, **options):
+            if operations and pops:
+                arguments, keywords = pops.pop()
+                log_pop(*arguments, **keywords)
+            return await hide(operations, **options)
+
+        monkeypatch.setattr(retention._hider, "hide", while_the_pop_is_uncommitted)
+        async with retention._hiding, trio.open_nursery() as nursery:
+            await mq.admin.create_topic("jobs", attributes={"reserve.bytes": 1})
+            with monkeypatch.context() as patch:  # stands for a pop whose entry commits later than the purge's
+                patch.setattr(PopBatcher, "log", lambda *arguments, **keywords: pops.append((arguments, keywords)))
+                nursery.start_soon(abandon, mq, "g", 5, 60_000)
+                await wait_until(lambda: pops)
+            if is_purged:
+                assert await mq.admin.purge_topic("jobs", before=before_ms) == 1
+            await retention._scan()
+            assert not pops
+            nursery.cancel_scope.cancel()
+        assert {*range(*queues.offsets_of("jobs", 0)), *queues.pinned("jobs", 0)} >= {1, 2, 3, 4}
