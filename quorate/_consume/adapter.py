@@ -232,9 +232,9 @@ class Adapter(Generic[M]):
     def leave_loops(self, *, task: object = None, only_bodies: bool = False) -> None:
         """Keep this task from waiting for its own loops, when it asks for another message or exits the block."""
         task = task or self.current_task()
-        self.subscription.abandon_kept(task)
+        self.subscription.abandon_kept(caller := self.caller_of(task))
         for loop in self.subscription.loops.copy().values():
-            if loop.task is task:
+            if loop.task in (task, caller):
                 (loop.end_body if only_bodies else loop.leave)()
         if task is not None and not only_bodies:
             self.confirm_left(task)
@@ -247,7 +247,7 @@ class Adapter(Generic[M]):
 
     def keep(self, task: object, ticket: Ticket, how: Left) -> None:
         """Abandon a message once its task asks for another, or that task's function ends."""
-        if (function := self.function_of(task)) is None:
+        if (function := self.function_of(task := self.caller_of(task))) is None:
             self.abandon(ticket, how)
         elif not ticket.is_decided:
             ticket.how_left = how
@@ -269,5 +269,5 @@ class Adapter(Generic[M]):
         elif not ticket.is_decided:
             frames, function = self.stack_of(task), self.function_of(caller := self.caller_of(task))
             ticket.left_in = frames[: frames.index(function) + 1] if function and function in frames else ()
-            ticket.how_left = "done"
+            ticket.how_left, ticket.has_left = "done", partial(self.has_left, task=caller)
             self._left.setdefault(caller, []).append(ticket)

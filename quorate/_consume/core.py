@@ -37,6 +37,11 @@ def insert_in_order(waiting: deque[MessageExt], message: MessageExt) -> None:
         waiting.insert(place, message)
 
 
+def has_returned(frame: FrameType) -> bool:
+    """A frame that has ended keeps its last instruction."""
+    return opname[frame.f_code.co_code[frame.f_lasti]] in ("RETURN_VALUE", "RETURN_CONST")
+
+
 class Lane:
     """Messages that start in the order of their offsets."""
 
@@ -70,6 +75,7 @@ class Ticket:
         "failed_in_batch",
         "following",
         "handling",
+        "has_left",
         "how_left",
         "is_decided",
         "is_in_call",
@@ -115,6 +121,8 @@ class Ticket:
         """How the loop or the handler ended that has left the message unfinished."""
         self.left_in: Sequence[FrameType] = ()
         """The functions that have taken the message out of its loop, and may yet fail at it."""
+        self.has_left: Callable[[FrameType], bool] | None = None
+        """Tells whether their task has left the outermost of them."""
         self.handling: Interceptor[Handling] | None = None
         self.key: object = None
         """The result of the `order_by` function of `run_handler`."""
@@ -122,10 +130,8 @@ class Ticket:
 
     @property
     def is_handled(self) -> bool:
-        """Whether neither its loop nor its task can have failed. A frame that has ended keeps its last instruction."""
-        return self.how_left == "done" and all(
-            opname[each.f_code.co_code[each.f_lasti]] in ("RETURN_VALUE", "RETURN_CONST") for each in self.left_in
-        )
+        """Whether neither its loop nor its task can have failed."""
+        return self.how_left == "done" and all(map(has_returned, self.left_in))
 
     def claim(self, now: float, grace_s: float = 0.0) -> bool:
         """Return whether the message starts now, at most `grace_s` after a stop. Any thread may call this, once.
@@ -144,7 +150,7 @@ class Ticket:
 
     def close(self) -> bool:
         """Take the message from user code, and return False if that has already happened."""
-        self.is_decided, self.left_in = True, ()
+        self.is_decided, self.left_in, self.has_left = True, (), None
         if self.handling is not None:
             self.handling.end()
         is_open = self.returned is None and not self.keeps_lane and self in self.source.dispatcher.tickets

@@ -36,6 +36,7 @@ _LOOP_BEGINS = frozenset({"GET_AITER", "GET_ITER"})
 _BUILT_IN = frozenset({"iter", "aiter", "enumerate", "zip", "map", "filter", "islice", "range"})
 _GLOBALS = frozenset({"LOAD_GLOBAL", "LOAD_NAME"})
 _LOOP_IS_LEFT = frozenset({"POP_TOP", "POP_ITER"})
+_UNPACKS = frozenset({"UNPACK_SEQUENCE", "UNPACK_EX", "LIST_EXTEND", "SET_UPDATE", "CALL_FUNCTION_EX", "BINARY_OP"})
 _PASS_ON = frozenset({"iter", "next", "__iter__", "__next__", "islice", "enumerate", "list", "tuple", "extend"})
 """Functions that return every message that they take, and run no user code."""
 
@@ -122,8 +123,10 @@ def how_left() -> Left:
 @lru_cache(maxsize=256)
 def _is_only_taken(code: CodeType, created_at: int, asked_at: int, line: int) -> bool:
     """Return whether an expression that begins in `line` only takes messages, as `next(iter(inbox))` does."""
-    begin, inside = span(code, asked_at)[0], _operands(code, asked_at)
-    names = _names(code, asked_at)
+    begin = span(code, asked_at)[0]
+    if instruction(code, asked_at) in _UNPACKS:  # it passes everything on, so its operand decides
+        asked_at = next(at for at in range(asked_at - 2, -1, -2) if instruction(code, at) not in ("CACHE", "PUSH_NULL"))
+    inside, names = _operands(code, asked_at), _names(code, asked_at)
     calls = sum(each.opname.startswith("CALL") for each in inside)
     return begin[0] == line and calls < len(names & _PASS_ON) and inside[0].offset <= created_at
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from quorate._consume.core import Dispatcher, Lane, Ticket
+from quorate._consume.core import Dispatcher, Lane, Ticket, has_returned
 from quorate._consume.keyed_member import KeyedMember
 from quorate._consume.message import DEAD_LETTER, Settled
 from quorate._consume.pop_member import PopMember
@@ -353,11 +353,21 @@ class Subscription:
                 self.abandoned.append(ticket)
 
     def _sweep_loops(self) -> bool:
+        """Clean up after tasks that have ended. Return whether any still has an ordered loop, or its last message."""
         self.abandon_kept()
         for loop in self.loops.copy().values():
             if loop.adapter.has_ended(loop.task):
                 loop.leave()
-        return bool(self.loops)
+        # The loops come first, because another thread records its last message before it ends its loop.
+        is_in_use = bool(self.loops) or any(not each.is_decided for each in self.kept.copy())
+        for ticket in self._running():
+            if ticket.how_left == "done" and ticket.has_left and (frames := ticket.left_in):
+                if not ticket.has_left(frames[-1]):
+                    is_in_use |= self.is_ordered
+                elif not has_returned(frames[-1]):
+                    ticket.how_left = "unknown"
+                    self.abandoned.append(ticket)
+        return is_in_use
 
     async def _wait_for_loops(self) -> None:
         while self._sweep_loops():
@@ -394,7 +404,7 @@ class Subscription:
                 await self._cancel_calls()
                 await self.end_loops()
             finally:  # also after Ctrl-C
-                if self.loops and self._nursery is not None:
+                if self._sweep_loops() and self._nursery is not None:
                     text = "a loop is still running, and keeps its queues and the connections until it ends"
                     self.client.log.warning(text, group=self.group)
                     self._nursery.start_soon(leave)

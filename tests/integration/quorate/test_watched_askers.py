@@ -462,3 +462,61 @@ async def test_a_dropped_iterator_finishes_an_awaited_message_but_not_one_that_w
         await read_ahead(inbox)
 
     assert await with_asyncio_inbox(use) == {0: 1}
+
+
+async def test_unpacking_a_slice_repeats_only_a_failed_message():
+    def job(inbox, handle):
+        (message,) = islice(inbox, 1)
+        handle(message)
+
+    def use(inbox):
+        with suppress(OSError):
+            job(inbox, calls.fail)
+        for _ in range(3):
+            job(inbox, lambda message: calls.append(message.queue_offset))
+
+    calls = Calls()
+    await with_blocking_inbox(use)
+    assert calls == [0, 0, 1, 2]
+
+
+async def test_a_block_keeps_the_queue_of_a_message_that_a_pool_job_has_taken():
+    began, moved = threading.Event(), threading.Event()
+
+    def job(inbox):
+        next(iter(inbox))
+        began.set()
+        return moved.wait(1)
+
+    def program():
+        with blocking.connect(cluster.namesrv) as mq, ThreadPoolExecutor(1) as pool:
+            with mq.subscribe("t", **ORDERLY) as inbox:
+                overlapped = pool.submit(job, inbox)
+                began.wait()
+            with mq.subscribe("t", **ORDERLY) as inbox:
+                next(iter(inbox))
+                moved.set()
+            assert not overlapped.result()
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_thread(program)
+
+
+@pytest.mark.parametrize("wrap", [lambda inbox: inbox, aiter], ids=["inbox", "iterator"])
+async def test_a_block_under_wait_for_does_not_wait_for_its_own_message(wrap):
+    async def take(mq):
+        async with mq.subscribe("t", **ORDERLY) as inbox:
+            kept.append(wrap(inbox))
+            async for _ in kept[-1]:
+                break
+
+    async def program():
+        async with aio.connect(cluster.namesrv) as mq:
+            for _ in range(2):
+                await asyncio.wait_for(take(mq), 10)
+
+    kept = []
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_asyncio(program)

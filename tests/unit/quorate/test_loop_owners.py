@@ -194,3 +194,51 @@ async def test_a_waiting_task_gets_the_message_of_one_that_has_failed_behind_the
         async with mq.subscribe("events", **BY_KEY) as inbox, trio.open_nursery() as nursery:
             messages = Wrapper(inbox)
             nursery.start_soon(fail)
+
+
+ORDERS = {
+    "key": BY_KEY,
+    "orderly": BY_KEY | {"order_by": None, "orderly": True},
+    "pop": BY_KEY | {"order_by": None, "orderly": True, "pop": True},
+}
+
+
+@pytest.mark.parametrize(
+    ("order", "take", "seconds"),
+    [
+        *((order, take_by_return, 10) for order in ORDERS),
+        ("key", take_by_return, 45),
+        ("key", take_from_variable, 10),
+        ("key", lambda inbox: take_by_return(relay(inbox)), 10),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Async generator:ResourceWarning")
+async def test_a_block_keeps_the_queue_of_a_message_that_another_task_has_taken(tmp_path, order, take, seconds):
+    seen = Seen()
+
+    async def work(inbox):
+        await seen.handle(await take(inbox), seconds)
+
+    async with whole_cluster(tmp_path) as (mq, _, _), trio.open_nursery() as nursery:
+        await send_events(mq, "a", 2)
+        async with mq.subscribe("events", **ORDERS[order]) as inbox:
+            nursery.start_soon(work, inbox)
+            await wait_until(lambda: seen.calls)
+        async with mq.subscribe("events", **ORDERS[order]) as inbox:
+            await seen.handle(await take_by_return(inbox))
+    assert seen.overlaps == 0
+
+
+@pytest.mark.parametrize("order", ORDERS)
+async def test_a_message_comes_again_if_its_task_fails_after_the_loop(tmp_path, order):
+    async def fail():
+        raise OSError(await take_by_return(inbox))
+
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 2)
+        async with mq.subscribe("events", **ORDERS[order]) as inbox:
+            with pytest.raises(ExceptionGroup):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(fail)
+            with trio.fail_after(20):
+                assert (await take_by_return(inbox)).body == b"a0"

@@ -160,6 +160,15 @@ PROGRAMS = {
     "enumerate(list(map(bad, islice(inbox, 1))))": "failed",
     "it = iter(inbox)\nfor _ in 1,2:\n  with suppress(TypeError):\n    for m in islice(it, 2): bad(m)": "failed failed",
     "[].extend(islice(inbox, 2))": "next done",
+    **{
+        form.format(source): expected
+        for form in ("m, = {}", "m, *_ = (\n{}\n)", "[*{}]", "id(*{})", "ms = []\nms += {}")
+        for source, expected in {
+            "islice(inbox, 1)": "done",
+            "map(bad, islice(inbox, 1))": "failed",
+            "islice(map(bad, inbox), 1)": "failed",
+        }.items()
+    },
     "next(iter(inbox))": "done",
     "id(next(\n    iter(inbox),\n    None,\n))": "done",
     "list(islice(inbox, 2))": "next done",
