@@ -14,7 +14,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
 from inspect import CO_GENERATOR
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from sys import _getframe
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
@@ -84,11 +84,27 @@ def _names(code: CodeType, at: int) -> set[str]:
 
 
 @lru_cache(maxsize=256)
-def _is_one_step(code: CodeType, at: int) -> bool:
-    """Return whether a call is like `next(it)`."""
+def _is_one_step(created: tuple[CodeType, int], code: CodeType, at: int) -> bool:
+    """Return whether a call is like `next(it)`. A default hides that a wrapper like `zip` has dropped the message."""
+    has_default = "next" in _names(code, at) and code.co_code[at + 1] != 1
+    if has_default and not (created[0] is code and _is_unwrapped(code, created[1], at)):
+        return False
     has_wrappers = any(each.opname.startswith("CALL") for each in _operands(code, at))
     is_next = not _names(code, at).isdisjoint({"next", "anext", "__next__", "__anext__"})
     return is_next and not has_wrappers and loop_head(code, at) is None
+
+
+def _is_unwrapped(code: CodeType, created_at: int, at: int) -> bool:
+    """Return whether a call's first argument is a variable that is assigned once, as in `it = iter(inbox)`."""
+    name = next((each.argrepr.split(", ")[0] for each in _operands(code, at) if "FAST" in each.opname), None)
+    steps = list(dis.get_instructions(code))
+    stores = [
+        before.offset
+        for before, each in pairwise(steps)
+        if name in each.argrepr.split(", ")[: each.opname.count("STORE")]
+    ]
+    call = next(each.offset for each in steps if each.offset >= created_at and each.opname != "PRECALL")
+    return stores == [call] and not _names(code, created_at).isdisjoint(_PASS_ON)
 
 
 def _is_delegating(frame: FrameType) -> bool:
@@ -142,8 +158,8 @@ def _targets(code: CodeType, asked_at: int) -> list[str]:
 class Loop(Generic[M]):
     """The state of an iterator. A pending step refers only to this, so that it does not keep the iterator alive."""
 
-    def __init__(self, adapter: Adapter[M], asked: tuple[CodeType, int]) -> None:
-        self.adapter = adapter
+    def __init__(self, adapter: Adapter[M], created: tuple[CodeType, int], asked: tuple[CodeType, int]) -> None:
+        self.adapter, self._created = adapter, created
         self.asked = asked
         """The instruction that has asked last."""
         self._ticket: Ticket | None = None
@@ -210,7 +226,7 @@ class Loop(Generic[M]):
         adapter, watch = self.adapter, self.watch
         if watch is None or watch.has_raised or self._receiver is None:
             return False
-        is_passed_on = self._receiver in watch.entered or _is_one_step(*self.asked)
+        is_passed_on = self._receiver in watch.entered or _is_one_step(self._created, *self.asked)
         return is_passed_on and adapter.caller_of(adapter.current_task()) is self.task
 
     def end_watch(self) -> bool:
@@ -294,14 +310,14 @@ class InboxIterator(Generic[M]):
         task = adapter.current_task()
         asker = adapter.caller_of(task)
         if not self._loops and _is_plain(self._created, *asked):
-            self._plain = self._loops[asker] = Loop(adapter, asked)
+            self._plain = self._loops[asker] = Loop(adapter, self._created, asked)
             return self._plain.step()
         frames = adapter.stack_of(task)
         users = [each for each in frames if not is_wrapper(each.f_code)]
         # A task that runs nothing but one step, as for `wait_for` or `to_thread`, acts for the one before it.
         function, is_loop = adapter.function_of(asker), any(map(_is_looping, users))
         task = self._task = asker if is_loop or function in users else self._task
-        loop = self._loops.pop(asker, None) or self._take_over(task) or Loop(adapter, asked)
+        loop = self._loops.pop(asker, None) or self._take_over(task) or Loop(adapter, self._created, asked)
         loop.watch_step(frames, id(self))
         loop.call = frames.index(users[0]) if users and not is_loop else None
         loop.asked, loop.task, loop.is_owned = asked, task, is_loop or (loop.is_owned and loop.task is task)

@@ -4,7 +4,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from itertools import islice
+from itertools import islice, takewhile
 from operator import itemgetter
 
 import pytest
@@ -520,3 +520,45 @@ async def test_a_block_under_wait_for_does_not_wait_for_its_own_message(wrap):
     async with fake_cluster(make_env()) as cluster:
         fill(cluster, 3, queues=1)
         await run_in_asyncio(program)
+
+
+def step_while_there_is_time(inbox, handled):
+    messages = takewhile(lambda _: not handled, inbox)
+    while True:
+        if (message := next(messages, None)) is None:
+            return
+        handled.append(message)
+
+
+def step_through_slots(inbox, handled):
+    messages = iter(inbox)
+    messages = zip(messages, range(1), strict=False)
+    while True:
+        if (pair := next(messages, None)) is None:
+            return
+        handled.append(pair[0])
+
+
+def step_until_stop_iteration(inbox, handled):
+    messages = takewhile(lambda _: not handled, inbox)
+    with suppress(StopIteration):
+        while True:
+            handled.append(next(messages))
+
+
+def step_with_default(inbox, handled):
+    messages = iter(inbox)
+    handled.append(next(messages, None))
+
+
+@pytest.mark.parametrize(
+    "job", [step_while_there_is_time, step_through_slots, step_until_stop_iteration, step_with_default]
+)
+async def test_a_message_that_a_wrapper_drops_as_it_ends_comes_again(job):
+    def use(inbox):
+        job(inbox, handled)
+        handled.append(take_first(inbox))
+
+    handled = []
+    await with_blocking_inbox(use)
+    assert [each.queue_offset for each in handled] == [0, 1]

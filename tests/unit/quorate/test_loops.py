@@ -169,6 +169,9 @@ PROGRAMS = {
             "islice(map(bad, inbox), 1)": "failed",
         }.items()
     },
+    "it = iter(inbox)\nnext(it, None)": "done",
+    "it = zip(inbox, ())\nnext(it, None)": "failed",
+    "next(zip(inbox, ()), None)": "failed",
     "next(iter(inbox))": "done",
     "id(next(\n    iter(inbox),\n    None,\n))": "done",
     "list(islice(inbox, 2))": "next done",
