@@ -179,7 +179,7 @@ class LogAges:
         gap_ms, earlier_ms = own_ms - (newest_ms or own_ms), 0
         with suppress(OSError, struct.error):
             at_ms, saved_ms = _START_GAP.unpack(files.read_bytes(path))
-            earlier_ms = saved_ms if abs(own_ms - at_ms) < DOUBT_SECONDS * 1000 else 0
+            earlier_ms = max(0, saved_ms + min(0, own_ms - at_ms)) if own_ms - at_ms < DOUBT_SECONDS * 1000 else 0
             gap_ms = gap_ms if at_ms else max(gap_ms, saved_ms)
         if gap_ms > max(JUMP_MS, earlier_ms):
             with suppress(OSError):  # a node with a full disk must start too

@@ -180,11 +180,11 @@ class Hider:
         popped += [(key[2], offset) for key, offset in state.holds.ordered_pops() if key[1] == topic]
         # Only the start of these pops is known, and a purge may have hidden that alone.
         pins_of, low_of = partial(state.queues.pinned, topic), partial(state.queues.min_offset, topic)
-        popped = [(at, start if start in pins_of(at) else max(start, low_of(at))) for at, start in popped]
+        yield from ((at, max(start, low_of(at))) for at, start in popped if start not in pins_of(at))
         for key, batch in batches:
             if key.start < floors.get(key.queue_id, 0):
-                popped += [(key.queue_id, offset) for offset in offsets_of(key.start, batch.bits)]
-        return (each for each in popped if each not in pinned and each[1] >= low_of(each[0]))
+                taken = ((key.queue_id, offset) for offset in offsets_of(key.start, batch.bits))
+                yield from (each for each in taken if each not in pinned and each[1] >= low_of(each[0]))
 
     def _lowered(self, operation: Operation, limits: Iterable[tuple[int, int]]) -> Operation:
         """Return a floor operation that hides nothing from the (queue id, offset) pairs in `limits` on."""

@@ -402,9 +402,12 @@ class TopicRetention:
         """Raise floors until `room` bytes are visible before `end`. Return whether `topics` have no more to hide."""
         state, hider, hidings = self._state, self._hider, self._hidings
         limits: dict[QueueState, int] = {}
+        assumed: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
         for topic in sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)):
-            reachable, pinned = await hider.reachable(topic, end, limits if letters_first else None)
+            reachable, pinned = await hider.reachable(topic, end, assumed)
+            if letters_first and not pinned and topic not in state.queues.pins:  # a pinned letter keeps its retries
+                assumed |= reachable
             limits |= reachable
             staying += pinned
         if not state.is_ready_leader or (nbytes := sum(await self.live_bytes([0, end])) - room) <= 0:
@@ -414,7 +417,7 @@ class TopicRetention:
         async def wanted(topic: str) -> Floors:
             return {queue: floors[queue] for queue in hider.ends(topic) if queue in floors}
 
-        if (self._hidings != hidings or state.holds.found_before < end) and self._may_start_over():
+        if (self._hidings != hidings or state.holds.found_before < end or self._is_deleting) and self._may_start_over():
             return False
         raised = dict.fromkeys(queue.topic for queue, to in floors.items() if to > queue.min_offset)
         if letters_first and (letters := [each for each in raised if each.startswith(DLQ_TOPIC_PREFIX)]):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from dledger.errors import Overloaded
 from dledger.store.format import RETAINED_FOLDER
 from dledger.store.incoming import INCOMING_FOLDER, IncomingLog
 from dledger.store.log_store import LogStore
@@ -104,3 +105,16 @@ def before_each_decision(monkeypatch, node, act):
         return await hide_finished()
 
     monkeypatch.setattr(node.broker.topic_retention, "hide_finished", after_acting)
+
+
+def reject_once(monkeypatch, node, *prefix):
+    """Reject the next entry with an operation that starts with `prefix`. The returned list is empty afterwards."""
+    rejections, log_ops = [Overloaded("busy")], node.state.proposer._log_ops
+
+    def busy_once(ops, done):
+        if rejections and any(op[: len(prefix)] == prefix for op in ops):
+            raise rejections.pop()
+        log_ops(ops, done)
+
+    monkeypatch.setattr(node.state.proposer, "_log_ops", busy_once)
+    return rejections

@@ -11,12 +11,15 @@ from msgspec.structs import replace
 
 from broker.retention import visible
 from broker.state.topics import one_queue_topic
+from dledger.ages import LogAges
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
 from dledger.group import RaftGroup
+from dledger.limits import HOUR_MS
 from dledger.retention import Retention
 from dledger.store.quarantine import QUARANTINE_FOLDER
 from quorate.remoting.codes import RequestCode
+from quorate.runtime.logs import get_logger
 from tests.support.broker.compaction import KEPT, NO_WINDOW
 from tests.support.broker.small_disks import (
     BODY,
@@ -26,12 +29,14 @@ from tests.support.broker.small_disks import (
     folder_of,
     interleave,
     leader_and_follower,
+    reject_once,
     run_short,
     small_disks,
 )
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments, log, store
 from tests.support.client.jobs import HELD, WORK, abandon, declare, expire, finish_all, request_at_once, uncommitted
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import test_env as env_in
 from tests.support.env import wait_until
 
 
@@ -41,19 +46,6 @@ async def mix_with_finished_retries(mq, node, attributes):
     await interleave(node, 24, **{"jobs": 6, "%RETRY%g": 4})
     await log(node, "offsets", [["g", "%RETRY%g", 0, 96]])
     await trio.sleep(22)
-
-
-def reject_once(monkeypatch, node, *prefix):
-    """Reject the next entry with an operation that starts with `prefix`. The returned list is empty afterwards."""
-    rejections, log_ops = [Overloaded("busy")], node.state.proposer._log_ops
-
-    def busy_once(ops, done):
-        if rejections and any(op[: len(prefix)] == prefix for op in ops):
-            raise rejections.pop()
-        log_ops(ops, done)
-
-    monkeypatch.setattr(node.state.proposer, "_log_ops", busy_once)
-    return rejections
 
 
 async def pin_first_job(mq, cluster, *groups):
@@ -680,3 +672,55 @@ async def test_a_held_topic_takes_no_retries_back_from_a_group_without_pins(tmp_
         await mq.admin.delete_group("trial")
         await trio.sleep(30)
         assert await finish_all(mq, "billing", pop=True) == []
+
+
+@pytest.mark.parametrize("when", ["before", "after", "uncommitted"])
+async def test_deleting_the_oldest_topic_during_a_decision_costs_no_newer_message(tmp_path, monkeypatch, when):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        await declare(mq, 1, HELD, "worker")  # it stops trims
+        for topic in ("junk", "events"):
+            await mq.admin.create_topic(topic, queues=1)
+        node = cluster.nodes[await cluster.leader()]
+        await interleave(node, 10, junk=10)
+        await interleave(node, 14, events=10)
+        await trio.sleep(22)
+        hide, reached, resume = node.broker.topic_retention.hide, trio.Event(), trio.Event()
+
+        async def slow(room):  # while it waits for the lock, or refreshes the holds
+            reached.set()
+            await resume.wait()
+            return await hide(room)
+
+        monkeypatch.setattr(node.broker.topic_retention, "hide", slow)
+        await run_short(foreign, node, 0)
+        await wait_until(reached.is_set)
+        if when == "uncommitted":
+            async with uncommitted(mq, cluster, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "junk"}, is_lost=False):
+                resume.set()
+                await trio.sleep(0.1)
+                assert node.state.topics.is_being_deleted("junk")
+        else:
+            if when == "after":
+                resume.set()
+                await trio.sleep(1)
+            await mq.admin.delete_topic("junk")
+            resume.set()
+        await trio.sleep(20)
+        assert node.state.queues.offsets_of("events", 0) == (0, 140)
+
+
+@pytest.mark.parametrize("corrected_hours", [0, 2], ids=["control", "partly corrected"])
+async def test_a_restart_with_a_partly_corrected_clock_does_not_end_the_hour_of_doubt(tmp_path, corrected_hours):
+    files, true_ms, retention_ms = env_in(tmp_path).files, 1_800_000_000_000, 72 * HOUR_MS
+    wrong_ms = true_ms + 7 * 24 * HOUR_MS
+
+    def expires_after_start(wall_ms, newest_ms):
+        """Return whether a message that was stored at `true_ms` expires."""
+        ages = LogAges(SimpleNamespace(wall_ms=lambda: wall_ms, monotonic=lambda: 1000.0), get_logger("test"))
+        ages.started(newest_ms, files, str(tmp_path))
+        now_ms = ages.now_ms() - ages.lag_ms(retention_ms)
+        return ages.are_certain(newest_ms, retention_ms) and true_ms < now_ms - retention_ms
+
+    assert not expires_after_start(wrong_ms, true_ms)
+    assert not expires_after_start(wrong_ms + 30_000 - corrected_hours * HOUR_MS, wrong_ms)

@@ -185,3 +185,25 @@ async def test_newer_letters_stay_if_the_first_frees_enough_finished_retries(tmp
         await trio.sleep(22)
         await run_short(foreign, node)
         assert node.state.queues.offsets_of("%DLQ%g", 0) == (1, 141)
+
+
+@pytest.mark.parametrize("later_letters", [0, 1], ids=["control", "a later letter"])
+async def test_a_pinned_dead_letter_does_not_suspend_the_disk_limit(tmp_path, monkeypatch, later_letters):
+    foreign = small_disks(monkeypatch)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        queues = node.state.queues
+        for group in ("g", "reader"):
+            await mq.admin.create_group(group)
+        await mq.admin.create_topic("events", queues=1)
+        await store(node, "%DLQ%g", 2)
+        await log(node, "pop", [["reader", "%DLQ%g", 0, 1, 0, mq.clock.wall_ms(), 3_600_000, 1]])
+        await interleave(node, 10, **{"%RETRY%g": 10})
+        await interleave(node, 9, events=10)
+        await store(node, "%DLQ%g", later_letters)
+        await interleave(node, 5, events=10)
+        await trio.sleep(22)
+        await run_short(foreign, node)
+        assert list(queues.pinned("%DLQ%g", 0)) == [0]
+        await run_short(foreign, node, 90)
+        assert node.group._driver.disk.usage.share < 0.87

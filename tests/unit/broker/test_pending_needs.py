@@ -216,17 +216,19 @@ async def test_a_limit_spares_a_held_topic_that_is_losing_its_last_subscriber(tm
         assert node.state.queues.offsets_of("jobs", 0) == (0, 2)
 
 
-@pytest.mark.parametrize("is_purged", [False, True], ids=["control", "first message purged"])
-async def test_a_limit_spares_the_rest_of_an_uncommitted_pop(tmp_path, monkeypatch, is_purged):
+@pytest.mark.parametrize("first", ["visible", "purged", "pinned"])
+async def test_a_limit_spares_the_rest_of_an_uncommitted_pop(tmp_path, monkeypatch, first):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         node = cluster.nodes["n0"]
         retention, queues = node.broker.topic_retention, node.state.queues
-        await declare(mq, 0, {}, "g")
+        await declare(mq, 0, {}, "g", "other")
         await mq.send("jobs", "old")
         before_ms = node.state.staging.last_store_ms + 1
         await trio.sleep(2)
         for number in range(4):
             await mq.send("jobs", str(number))
+        if first == "pinned":
+            assert await abandon(mq, "other", 1, 60_000) == 1
         pops, log_pop, hide = [], PopBatcher.log, retention._hider.hide
 
         async def while_the_pop_is_uncommitted(operations, **options):
@@ -242,7 +244,7 @@ async def test_a_limit_spares_the_rest_of_an_uncommitted_pop(tmp_path, monkeypat
                 patch.setattr(PopBatcher, "log", lambda *arguments, **keywords: pops.append((arguments, keywords)))
                 nursery.start_soon(abandon, mq, "g", 5, 60_000)
                 await wait_until(lambda: pops)
-            if is_purged:
+            if first == "purged":
                 assert await mq.admin.purge_topic("jobs", before=before_ms) == 1
             await retention._scan()
             assert not pops
