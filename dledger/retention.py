@@ -62,6 +62,7 @@ STUCK_SECONDS = 30.0
 PRESSURE_DECIDE_SECONDS = 2.0
 """The shorter interval between retention checks that applies while the disk is nearly full."""
 POSTPONE_SECONDS = 30.0
+"""How long decisions wait for finished messages to be hidden, or for sizes that stay valid."""
 REFUSAL_SECONDS = 3 * PRESSURE_DECIDE_SECONDS
 """How long after a follower's last request for space the leader rejects client messages, if it may not delete."""
 ALONE_LEADS_AFTER_SECONDS = 30.0

@@ -5,7 +5,6 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from itertools import islice
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE, TASK_READERS_SINCE
+from broker.retention import visible
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
@@ -36,10 +36,8 @@ ROLLBACK_S: Final = 35.0
 
 def offset_at(state: BrokerState, topic: str, queue_id: int, position: int) -> int:
     """Return the offset of a queue's first message from a log position on, or its end. Raises UnitsLost."""
-    low, high = state.queues.offsets_of(topic, queue_id)
-    return bisect_left(
-        range(high), position, low, key=lambda at: int.from_bytes(state.queues.units(topic, queue_id, at, 1)[:8])
-    )
+    queue = state.queues.get(topic, queue_id)
+    return 0 if queue is None else visible.offset_at(state.queues, queue, position)
 
 
 def limited_start(state: BrokerState, group: str, topic: str, queue_id: int, wanted: int) -> int:

@@ -66,8 +66,8 @@ async def disturb_at(folder, topics, disturbance, point):
 @pytest.mark.parametrize(
     ("first", "disturbance", "runs"),
     [
-        (0, "subscription", 4),
-        (1, "rejected floor", 2),
+        (0, "subscription", 11),
+        (0, "rejected floor", 1),
         *(pytest.param(first, each, 12, marks=pytest.mark.slow) for first in range(3) for each in DISTURBANCES),
     ],
 )
