@@ -304,7 +304,7 @@ class Dispatcher:
         """The tickets in flight, oldest first."""
         self.ready: deque[Lane] = deque()
         self.stopped_at = math.inf
-        self.has_slept: Callable[[], bool] = lambda: False
+        self.has_slept: Callable[[], bool] = bool  # always False, and unlike a lambda it can be pickled
         """Whether locks may have expired in a suspension of the machine, which the monotonic clock does not count."""
         self._on_ready = on_ready
         self._on_pause = on_pause
