@@ -104,7 +104,7 @@ class ResentLetters:
         if is_popped or is_unread or RESERVE_TIME.of(state.topics.attributes_of(topic)) > 0:
             return 0
         offsets = (state.holds.offset_of(each, topic, queue.queue_id) or 0 for each in readers)
-        return min([self.resent_to(queue), state.holds.polled_to(topic, queue.queue_id), *offsets])
+        return min([self.resent_to(queue), state.holds.stored_since_poll(topic, queue.queue_id), *offsets])
 
     async def _is_resent(self, letter: Record) -> bool:
         """Return whether `quorate dlq resend` has copied a dead letter to its group's retry topic."""

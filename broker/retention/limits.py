@@ -380,7 +380,7 @@ class TopicRetention:
     def _awaits_poll(self) -> Steps[bool]:
         """Find whether the next poll of the other Raft groups may turn tasks in old segments into garbage."""
         state, holds = self._state, self._state.holds
-        for topic in [] if holds.is_poll_failing else list(filter(holds.is_work_queue, holds.topics)):
+        for topic in list(filter(holds.is_work_queue, holds.topics)):
             for queue_id in state.queues.queues_of(topic):
                 position = state.queues.first_position(topic, queue_id, holds.polled_to(topic, queue_id))
                 if position is not None and position < state.raft.trim_limit():

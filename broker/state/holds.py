@@ -99,7 +99,7 @@ class Holds:
         self.polled_at = 0
         """Like `KnownRaftGroups.polled_at`, but of this node's own last poll, which it may not have logged."""
         self.is_poll_failing = False
-        """Whether the last poll was incomplete, so that waiting for the next one is unlikely to help."""
+        """Whether the last poll was incomplete, which reports then name as the reason for a hold."""
         self.unpolled_from: int | None = None
         """Where the last complete poll began, until this leader has heard from all other Raft groups that are up."""
         self.configured = set(tables.config.other_groups)
@@ -435,7 +435,11 @@ class Holds:
 
         Any group that is no subscriber here may be one of them, so no offset that the broker chooses for it is higher.
         """
-        if topic not in self.topics or not (self.has_other_raft_groups and self._tables.config.namesrv):
+        return self.stored_since_poll(topic, queue_id) if topic in self.topics else NOTHING_NEEDED
+
+    def stored_since_poll(self, topic: str, queue_id: int) -> int:
+        """Return the offset of a queue's first message since the last complete poll, if there are other Raft groups."""
+        if not (self.has_other_raft_groups and self._tables.config.namesrv):
             return NOTHING_NEEDED
         position = max(self.polled_at, self._tables.raft_groups.polled_at)
         try:  # 0 shows that a lone trim may have taken some

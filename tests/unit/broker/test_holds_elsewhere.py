@@ -303,7 +303,8 @@ async def test_a_topics_limit_waits_for_the_next_poll(tmp_path, phase_s):
         await after_scans(lambda: first.nodes["n0"].state.queues.offsets_of("jobs", 0) == (2, 2))
 
 
-async def test_unread_messages_wait_for_the_poll_that_frees_finished_tasks(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_failed", [False, True], ids=["healthy", "after a failed poll"])
+async def test_unread_messages_wait_for_the_poll_that_frees_finished_tasks(tmp_path, monkeypatch, has_failed):
     foreign = small_disks(monkeypatch)
     async with (
         whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, namesrv, first),
@@ -319,6 +320,9 @@ async def test_unread_messages_wait_for_the_poll_that_frees_finished_tasks(tmp_p
         await wait_until(lambda: node.state.holds.polled_to("jobs", 0) == 1, limit=2 * POLL_S)
         await interleave(node, 24, events=6, jobs=4)
         await log(node, "offsets", [["g", "jobs", 0, 97]])
+        with monkeypatch.context() as patch:
+            patch.setattr(SubscriptionExchange, "_learn_from", unreachable)
+            await wait_until(lambda: node.state.holds.is_poll_failing == has_failed, limit=2 * POLL_S)
         await run_short(foreign, node)
         assert node.state.queues.offsets_of("events", 0) == (0, 144)
         assert node.group.statistics().disk_usage <= 0.85
@@ -518,7 +522,8 @@ async def test_a_subscription_that_a_third_raft_group_relays_starts_no_later(tmp
         assert await finish_all(mq, "g") == [b"later"]
 
 
-async def test_a_resent_letter_stays_for_a_reader_that_is_known_only_from_a_poll(tmp_path):
+@pytest.mark.parametrize("is_polled", [True, False], ids=["known from a poll", "unknown"])
+async def test_a_resent_letter_stays_for_a_reader_in_another_raft_group(tmp_path, monkeypatch, is_polled):
     async with whole_cluster(tmp_path, group=SMALL) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv):
         await mq.admin.create_topic("jobs", queues=1, attributes=HELD, raft_groups=["broker-a"])
         await mq.admin.create_topic("%DLQ%g", queues=1)
@@ -528,9 +533,13 @@ async def test_a_resent_letter_stays_for_a_reader_that_is_known_only_from_a_poll
         await trio.sleep(4 * POLL_S)
         restart = await take_down(first)
         assert await finish_all(mq, "audit", "%DLQ%g") == []
+        if not is_polled:
+            monkeypatch.setattr(SubscriptionExchange, "_learn_from", unreachable)
         await restart()
         await mq.send("jobs", "new")
         await reject(mq, "g")
         assert await mq.admin.resend_dead_letters("g") == 1
         await pass_traffic(first.nodes["n0"])
+        monkeypatch.undo()
+        await trio.sleep(2 * POLL_S)
         assert await finish_all(mq, "audit", "%DLQ%g") == [b"new"]
