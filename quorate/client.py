@@ -392,6 +392,7 @@ class Client:
         - `start` applies only to queues in which the group has no stored offset. "latest" (or "last") starts with new
           messages, "earliest" (or "first") with the oldest retained one, and a datetime or Unix time in milliseconds
           with the first message stored from then on. If you send right after joining, wait for `inbox.assigned` first.
+          In a held topic or work queue, a new group starts at the first held message, whatever `start` says.
         - `order_by="key"` delivers the messages with the same `order_key` one at a time and in order, in the whole
           group. A failed message is retried before any later one with its key, while other keys go on.
         - `orderly` delivers one message per queue at a time, while holding the broker's lock on the queue.

@@ -1,4 +1,4 @@
-"""The programs of docs/guides/python.md and docs/reference/python-api.md that need a whole cluster.
+"""The programs of the Python guides and docs/reference/python-api.md that need a whole cluster.
 
 `tests/integration/quorate/test_snippets.py` has the others. These share one cluster and its topics, so they must
 not run at the same time (`--dist loadfile`).
@@ -15,13 +15,13 @@ import pytest
 
 import quorate.blocking
 from quorate.testing import Cluster
+from tests.support.procedures.guides import PYTHON_GUIDES
 from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
-PAGE, REFERENCE = (
-    (ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("guides/python.md", "reference/python-api.md")
-)
+PAGE = "".join((ROOT / name).read_text(encoding="utf-8") for name in PYTHON_GUIDES)
+REFERENCE = (ROOT / "docs" / "reference" / "python-api.md").read_text(encoding="utf-8")
 PROGRAMS = re.findall(r"```python\n# ([\w.]+)(.*?)```", PAGE + REFERENCE, re.DOTALL)
 COMMANDS = re.findall(r"^quorate (?!up)(.*?)(?:  .*)?$", PAGE, re.MULTILINE)
 

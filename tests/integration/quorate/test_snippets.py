@@ -20,6 +20,7 @@ import quorate
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
 from tests.support.env import HANG_S
 from tests.support.env import test_env as make_env
+from tests.support.procedures.guides import PYTHON_GUIDES
 from tests.support.trees import ROOT
 
 ADDRESS = "127.0.0.1:9876"
@@ -39,7 +40,7 @@ IN_A_MODULE_OR_README = [
     for page in ("README.md", "quorate/__init__.py", "quorate/aio.py", "quorate/blocking.py")
     for number, program in enumerate(programs(page))
 ]
-PAGES = ("README.md", "docs/guides/python.md", "docs/reference/python-api.md")
+PAGES = ("README.md", *PYTHON_GUIDES, "docs/reference/python-api.md")
 PAGE = {name_of(program): program for page in PAGES[1:] for program in programs(page)}
 
 

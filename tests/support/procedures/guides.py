@@ -9,6 +9,9 @@ from attrs import frozen
 
 from tests.support.trees import ROOT
 
+PYTHON_GUIDES = tuple(f"docs/guides/{name}.md" for name in ("python", "order-by-key", "python-jobs", "python-patterns"))
+"""The guides whose Python programs the tests run."""
+
 _BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.DOTALL | re.MULTILINE)
 _STEP = re.compile(r"^\d+\. .*\n(?:(?: +.*)?\n)*", re.MULTILINE)
 
