@@ -367,6 +367,6 @@ def promise_of(flush: str, nodes: int) -> str:
     machines = f" and the loss of {lost} machine{'' if lost == 1 else 's'}" if lost else ""
     return (
         f'flush = "async": acknowledged messages are in the page cache of {quorum} of {nodes} nodes, and survive '
-        f"process crashes{machines}; a power failure of all nodes may lose the last {ASYNC_FLUSH_MS / 1000:g} s, or "
-        "more on a busy disk"
+        f"process crashes{machines}; a power failure of a majority may lose the last {ASYNC_FLUSH_MS / 1000:g} s, "
+        "or more on a busy disk"
     )

@@ -170,6 +170,7 @@ def test_the_durability_of_a_configuration_is_reported() -> None:
     found = list(check_config(CONFIG))
     assert "page cache of 2 of 3 nodes" in found[0].text
     assert "stable storage on 2 of 3" in promise_of("sync", 3)
+    assert "a power failure of a majority may lose" in promise_of("async", 3)
     alone = evolve(CONFIG, groups=(evolve(CONFIG.groups[0], nodes=CONFIG.groups[0].nodes[:1]),))
     assert "losing it loses all data" in [finding.text.partition(": ")[2] for finding in check_config(alone)]
 
