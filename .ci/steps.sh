@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that .ci/run and .ci/full share. Source this file from the root of the repository.
+# Functions that .ci/run, .ci/full and .ci/benchmarks share. Source this file from the root of the repository.
 
 exec </dev/null
 export CI=true PYTHONUNBUFFERED=1 NO_COLOR=1
@@ -9,6 +9,9 @@ unset PYTHONDONTWRITEBYTECODE
 logs=.cache/ci
 mkdir -p "$logs"
 names=()
+left_out=()
+# A script lists its parts here, and defines a function part_NAME for each.
+parts=()
 # A step that runs longer than this counts as hung. It is several times what the longest step needs on a busy machine.
 step_limit_seconds=1800
 # If set, a step fails when pytest skips a test.
@@ -116,6 +119,11 @@ step_in_background() {
     { output="$(run_step "$1" nice -n 19 "${@:2}")" && echo "$output"; } &
 }
 
+# sized_step SIZE NAME COMMAND...: as `step`, unless the size is 0.
+sized_step() {
+    if [ "$1" = 0 ]; then left_out+=("$2"); else step "${@:2}"; fi
+}
+
 # Print one line for each step, as Markdown. Fails unless every step has reported success.
 summary() {
     local name result failed=0
@@ -132,4 +140,56 @@ sum_up() {
     wait
     echo "== summary after $SECONDS s"
     if summary; then echo "== all green"; else echo "== NOT green" && return 1; fi
+}
+
+# Set `chosen` to the parts that the arguments name, or to all. Exits after --list, and if a name is unknown.
+choose_parts() {
+    local part
+    if [ "${1:-}" = --list ]; then
+        printf '%s\n' "${parts[@]}"
+        exit 0
+    fi
+    chosen=("$@")
+    [ $# -gt 0 ] || chosen=("${parts[@]}")
+    for part in "${chosen[@]}"; do
+        declare -F "part_$part" >/dev/null && continue
+        echo "There is no part named '$part'. The parts are: ${parts[*]}." >&2
+        exit 2
+    done
+}
+
+run_parts() {
+    local part
+    need_uv && need_programs gcc:build-essential || exit 1
+    step "install" uv sync --frozen --group docs
+    for part in "${chosen[@]}"; do
+        # A part fails only if it cannot install its programs. A step without a result counts as failed.
+        "part_$part" || register "programs for $part"
+    done
+}
+
+# report TITLE COMMIT: print the summary and the benchmarks' output, as Markdown.
+report() {
+    local name
+    echo "# $1 of $(date -u +%Y-%m-%d), commit $2"
+    printf '\n%s\n\n' "Parts: ${chosen[*]}. $(nproc) cores, $(uname -sr), $(uv run --frozen python --version)."
+    summary
+    for name in "${left_out[@]}"; do echo "- $name: left out, because its size is 0"; done
+    for name in "${names[@]}"; do
+        [[ $name != benchmark* ]] || printf '\n## %s\n\n~~~\n%s\n~~~\n' "$name" "$(cat "$(files_of "$name").log")"
+    done
+}
+
+# run_and_report TITLE: run the chosen parts of a long run, and write its report.
+run_and_report() {
+    local commit file name step_limit_seconds=14400
+    commit="$(git rev-parse --short=12 HEAD 2>/dev/null || echo unknown)"
+    [ -z "$(git status --porcelain --untracked-files=no 2>/dev/null)" ] || commit="$commit-changed"
+    mkdir -p .cache/reports
+    run_parts
+    file=".cache/reports/$(date -u +%Y-%m-%dT%H%M%S)-$commit.md"
+    report "$1" "$commit" >"$file"
+    echo "== report: $file"
+    for name in "${left_out[@]}"; do echo "== left out, because its size is 0: $name"; done
+    sum_up
 }

@@ -11,9 +11,29 @@ permissions:
   contents: read
 
 jobs:
-  gate:
+  parts:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    outputs:
+      gate: ${{ steps.list.outputs.run }}
+      full: ${{ steps.list.outputs.full }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          for script in run full; do
+            echo "$script=$(bash ".ci/$script" --list | jq --raw-input . | jq --slurp --compact-output .)"
+          done >>"$GITHUB_OUTPUT"
+
+  gate:
+    needs: parts
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.gate) }}
+    env:
+      PART: ${{ matrix.part }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -22,38 +42,27 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - run: bash .ci/run
+      - run: bash .ci/run "$PART"
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: gate
+          name: gate-${{ matrix.part }}
           path: |
             .cache/ci
             .cache/fuzz/findings
           include-hidden-files: true
 
-  parts:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-24.04
-    outputs:
-      names: ${{ steps.list.outputs.names }}
-    steps:
-      - uses: actions/checkout@v4
-      - id: list
-        run: echo "names=$(bash .ci/full --list | jq --raw-input . | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
-
   full:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     needs: parts
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(needs.parts.outputs.names) }}
+        part: ${{ fromJSON(needs.parts.outputs.full) }}
     env:
       PART: ${{ matrix.part }}
-      # A hosted runner guarantees 14 GB of disk, and the long run stores its log three times.
-      QUORATE_FULL_GIB: "2"
     steps:
       - uses: actions/checkout@v4
         with:

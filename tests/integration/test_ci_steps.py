@@ -49,7 +49,8 @@ def test_an_unknown_part_of_the_full_run_is_rejected() -> None:
     assert "'clutser'" in ran.stderr and "The parts are: cluster " in ran.stderr
 
 
-def test_every_part_of_the_full_run_is_documented() -> None:
-    parts = bash(".ci/full", "--list").stdout.split()
+@pytest.mark.parametrize("script", [".ci/run", ".ci/full", ".ci/benchmarks"])
+def test_every_part_is_documented(script: str) -> None:
+    parts = bash(script, "--list").stdout.split()
     page = (ROOT / "docs" / "CONTRIBUTING.md").read_text(encoding="utf-8")
     assert parts and [part for part in parts if f"`{part}`" not in page] == []

@@ -162,11 +162,9 @@ def api_page(page: str) -> str:
     for heading, names in public_api.SECTIONS.items():
         rows = [api_row(name, with_parameters=heading in ("The client", "Receiving")) for name in names]
         page = with_table(page, heading, [["name", "members"], *rows])
-    taken = {name for names in public_api.SECTIONS.values() for name in names}
-    others = [resolve_name(name) for name in public_api.CLIENT if name not in taken]
-    errors = [each for each in others if issubclass(each, Exception)]
+    errors = map(resolve_name, public_api.ERRORS)
     page = with_table(page, "Errors", [["name", "description", "base classes"], *map(error_row, errors)])
-    values = ", ".join(f"`{each.__name__}`" for each in others if each not in errors)
+    values = ", ".join(f"`{name.rpartition('.')[2]}`" for name in public_api.VALUES)
     return re.sub(r"(?m)(?<=^## Values\n\n).*", f"{values}.", page)
 
 

@@ -32,7 +32,10 @@ SECTIONS = {
     }.items()
 }
 """The dotted names under each heading of the page. The rest of `CLIENT` are values and errors."""
-PUBLIC = sorted({*CLIENT, *(name for names in SECTIONS.values() for name in names)})
+_IN_SECTIONS = {name for names in SECTIONS.values() for name in names}
+ERRORS = [name for name in CLIENT if name not in _IN_SECTIONS and issubclass(resolve_name(name), Exception)]
+VALUES = [name for name in CLIENT if name not in _IN_SECTIONS and name not in ERRORS]
+PUBLIC = sorted({*CLIENT, *_IN_SECTIONS})
 CONSTRUCTED = {
     *("Admin", "Credentials", "Message", "MessageQueue", "OpenTelemetryHooks", "PullConsumer", "Sql"),
     *("GroupConfig", "RaftGroup", "AddLearner", "Promote", "Remove"),
