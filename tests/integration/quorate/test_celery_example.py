@@ -37,3 +37,12 @@ def test_an_order_gets_its_receipt(quorate_cluster, tmp_path, monkeypatch):
         file.write('app.conf.broker_transport_options = {"global_keyprefix": "staging"}\n')
     (warning,) = run_order().stderr.splitlines()
     assert warning.startswith("Quorate ignores the broker option global_keyprefix")
+
+
+def test_the_lines_in_the_readme_send_a_task(quorate_cluster):
+    (lines,) = (each for each in Passage((ROOT / "README.md").read_text()).blocks("python") if "celery" in each)
+    lines = lines.replace("quorate://127.0.0.1:9876", url_of(quorate_cluster.namesrv, "readme"))
+    count = "print(app.connection().default_channel.queue_declare('celery', passive=True).message_count)"
+    command = [sys.executable, "-c", f"{lines}app.send_task('add')\n{count}"]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S)
+    assert (ran.stdout, ran.stderr) == ("1\n", "")

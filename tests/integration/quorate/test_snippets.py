@@ -39,6 +39,7 @@ IN_A_MODULE_OR_README = [
     pytest.param(program, id=f"{page}-{number}")
     for page in ("README.md", "quorate/__init__.py", "quorate/aio.py", "quorate/blocking.py")
     for number, program in enumerate(programs(page))
+    if "celery" not in program  # test_celery_example.py runs that one
 ]
 PAGES = ("README.md", *PYTHON_GUIDES, "docs/reference/python-api.md")
 PAGE = {name_of(program): program for page in PAGES[1:] for program in programs(page)}

@@ -38,12 +38,11 @@ def test_samples_are_json() -> None:
 
 
 def test_readme_names_only_subcommands_that_exist() -> None:
-    named = set(re.findall(r"quorate (\w+)", README))
-    words = {verb for verb in named if f"`quorate {verb}" in README or f"run quorate {verb}" in README}
+    words = set(re.findall(r"(?m)(?:^|`|-dev )quorate (\w+)", README))
     assert {"up", "kill", "produce", "consume"} <= words <= set(VERBS)
 
 
 def test_readme_opens_with_the_two_commands() -> None:
     opening = README[:400]
-    assert "pip install uv && uv run quorate up" in opening
+    assert "pip install uv && uv run --no-dev quorate up" in opening
     assert "uv run pytest" in opening
