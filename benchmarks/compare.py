@@ -39,6 +39,12 @@ def _parser() -> argparse.ArgumentParser:
         help=f"comma-separated loads: {', '.join(systems.LOADS)}. With --paired: {', '.join(paired.COMPARISONS)}",
     )
     parser.add_argument("--systems", help=f"without --paired, any of {', '.join(systems.SYSTEMS)}")
+    parser.add_argument(
+        "--stolen-max",
+        type=float,
+        default=systems.STOLEN_PERCENT_MAX,
+        help="without --paired, leave out a round in which the hypervisor withheld over this percentage of CPU time",
+    )
     parser.add_argument("--baseline", type=Path, help="compare with the Quorate of this checkout")
     parser.add_argument(
         "--sync-delays",
@@ -84,6 +90,7 @@ def _run_systems(
         data=data,
         ours_options=options.up_option,
         baseline=options.baseline,
+        stolen_percent_max=100 if options.quick else options.stolen_max,
     )
     comparison.run()
     found = comparison.document()

@@ -90,6 +90,9 @@ LOADS = {
     "kills": Load("3 leader kills", _KILL_FIGURES),
 }
 _WARM_UP = {_JAVA: ("4x256", "threads", "1000"), _CHEAP: ("cheap-4x8",)}
+_LEVEL_WITHIN, _LEVEL_TRIES = 1.1, 12
+"""A warm-up goes on until the rate has grown by less than this factor, in at most this many further measurements."""
+STOLEN_PERCENT_MAX = 2.0
 
 
 class UnequalScheduling(Exception):
@@ -167,6 +170,7 @@ class Comparison:
     :param warm_seconds: length of each system's warm-up
     :param data: directory for the clusters' data, which the caller deletes
     :param baseline: the checkout of the system `BASELINE`
+    :param stolen_percent_max: a round does not count if the hypervisor has withheld more of the CPU time
     """
 
     loads: Sequence[str]
@@ -177,6 +181,7 @@ class Comparison:
     data: Path
     ours_options: Sequence[str] = ()
     baseline: Path | None = None
+    stolen_percent_max: float = STOLEN_PERCENT_MAX
     results: dict[tuple[str, str], list[Figures]] = field(factory=lambda: defaultdict(list))
     """The figures of each round, by load and system."""
     notes: list[str] = field(factory=list)
@@ -227,6 +232,14 @@ class Comparison:
             log_progress(f"{system.name} warms up with {load}")
             with suppress(LoadFailed):  # a cold JVM may finish nothing in a short warm-up
                 self._measure(load, system, self.warm_seconds / len(usual))
+        before = 0.0
+        for _ in range(_LEVEL_TRIES):
+            with suppress(LoadFailed):
+                rate = self._measure(usual[0], system, self.warm_seconds / 6)[RATE.field]
+                if 0 < rate < before * _LEVEL_WITHIN:
+                    return
+                before = rate
+        self.notes.append(f"{SYSTEMS[system.name]} was still getting faster after its warm-up; raise --warm")
 
     def _start(self, name: str, drivers: Mapping[str, Driver], running: ExitStack) -> _System:
         if name in (*_NATS_MODES, "kafka"):
@@ -258,13 +271,20 @@ class Comparison:
         return _System(name, drivers, "rocketmq", cluster.namesrv, lambda: cluster.broker_pids, cluster)
 
     def _record(self, load: str, system: _System) -> None:
+        began, stolen = time.monotonic(), kernel.stolen_seconds()
         try:
             found = self._measure(load, system, self.seconds)
         except (LoadFailed, TimeoutError, wire.WireError) as error:
             self.notes.append(f"{SYSTEMS[system.name]}, {LOADS[load].title}: {error}")
             log_progress(self.notes[-1])
             return
-        self.results[load, system.name].append(found)
+        percent = 100 * (kernel.stolen_seconds() - stolen) / (time.monotonic() - began) / (os.cpu_count() or 1)
+        if percent > self.stolen_percent_max:
+            reason = f"the hypervisor withheld {percent:.1f} % of the CPU time"
+            self.notes.append(f"{SYSTEMS[system.name]}, {LOADS[load].title}: a round is left out, because {reason}")
+            log_progress(self.notes[-1])
+            return
+        self.results[load, system.name].append({**found, "stolen_percent": percent})
         if found.get("errors"):
             self.notes.append(f"{SYSTEMS[system.name]}, {LOADS[load].title}: errors {found['errors']}")
         figures = (f"{found[figure.field]:,.{figure.digits}f} {figure.unit}" for figure in LOADS[load].figures)
@@ -326,8 +346,18 @@ class Comparison:
         }
 
 
+def _ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    if not ours or not min(theirs, default=0):
+        return ""
+    median = statistics.median(ours) / statistics.median(theirs)
+    return f"{median:.2f} ({min(ours) / max(theirs):.2f} to {max(ours) / min(theirs):.2f})"
+
+
 def table(found: Mapping[str, Any]) -> str:
-    """Format the medians as a Markdown table. The last column divides the first system's by the second's."""
+    """Format the medians as a Markdown table.
+
+    The last column divides the first system's by the second's, and has the range of that ratio between any two rounds.
+    """
     names = found["systems"]
     heads = ["load", "figure", *(SYSTEMS[name] for name in names)]
     heads += [" / ".join(heads[2:4])] if len(names) > 1 else []
@@ -337,7 +367,7 @@ def table(found: Mapping[str, Any]) -> str:
         cells = ["" if row["title"] == previous else row["title"], row["unit"]]
         cells += ["" if median is None else f"{median:,.{row['digits']}f}" for median in medians]
         if len(names) > 1:
-            cells.append(f"{medians[0] / medians[1]:.2f}" if medians[0] is not None and medians[1] else "")
+            cells.append(_ratio(*(row["values"].get(name, ()) for name in names[:2])))
         lines.append(cells)
         previous = row["title"]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)

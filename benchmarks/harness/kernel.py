@@ -66,6 +66,11 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return total
 
 
+def stolen_seconds() -> float:
+    """Return the CPU time that the hypervisor has withheld from all cores together since the machine started."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
+
+
 def unique_megabytes(pid: int) -> float:
     """Return the unique set size of a process, which is the memory that it shares with no other process."""
     text = Path(f"/proc/{pid}/smaps_rollup").read_text()

@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("go") is None, reason="Go is not installed"),
 ]
 
-COMPARE = [sys.executable, "-m", "benchmarks.compare", "--systems=nats,quorate", "--warm=0.3"]
+COMPARE = [sys.executable, "-m", "benchmarks.compare", "--systems=nats,quorate", "--warm=0.3", "--stolen-max=100"]
 
 
 def test_both_systems_take_every_cheap_load_in_scheduler_groups_of_their_own(tmp_path: Path) -> None:
