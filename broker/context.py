@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, wraps
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import trio
 from attrs import evolve
@@ -50,6 +50,7 @@ from broker.produce.service import SendService
 from broker.retention.expired import ExpiredMessages
 from broker.retention.limits import TopicRetention
 from broker.settings import OVERRIDES_FILE, BrokerSettings, read_overrides
+from broker.state.deletions import remaining_holds
 from broker.state.machine import BrokerState
 from broker.state.topics import one_queue_topic
 from broker.stats import BrokerStats
@@ -71,6 +72,7 @@ from quorate.runtime.boundaries import Boundaries, leaves, mark_fail_stop
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from dledger.group import RaftGroup, Role
+    from quorate.remoting.bodies import TopicConfig
     from quorate.runtime.env import Env
     from quorate.runtime.logs import Logger
     from quorate.runtime.tls.net import NodeSecurity
@@ -185,13 +187,24 @@ class BrokerContext:
             self.jobs,
             self.subscribers,
         )
-        self.subscriptions = SubscriptionExchange(state, self.offsets.has_start, self.subscribers.subscribe)
+        self.subscriptions = SubscriptionExchange(
+            state, self.offsets.has_start, self.subscribers.subscribe, self.topic_operations
+        )
         self.windows = WindowService(state, self.offsets)
         host, stats = self.config.advertised[0], self.stats
         self.pulls = PullService(
             state, loop, settings, groups, self.offsets, self.long_poll, self.rates, self.forwarder, stats, access, host
         )
         self.group_drain = GroupDrain(state, self.clients)
+
+    def topic_operations(self, config: TopicConfig) -> list[tuple[Any, ...]]:
+        """Return the operations that give a topic a valid configuration, with those that its attributes require."""
+        name, tasks, ops = config.topic_name, self.offsets.tasks, []
+        if config != self.state.topics.get_pending(name):
+            self.task_audit.prepare_hold(config)
+            ops += remaining_holds(self.state, name, config)
+            ops += [("topic_put", config), *tasks.beginning(config), *tasks.ending(config)]
+        return ops + self.topic_retention.enabling_operations(config, is_changed=bool(ops))
 
     def _build_producing(self, decode_reply: Callable[[bytes], ReplyPush], push_check_back: PushCheckBack) -> None:
         state, loop, clients, access = self.state, self.loop, self.clients, self.access

@@ -3,14 +3,19 @@
 Until all of them have responded once for a held topic, that topic keeps all of its messages
 (`Holds.are_subscribers_known`). It then keeps those that were stored since the last poll (`Holds.polled_to`).
 In an ordinary topic with a history, the members choose the start, and a poll limits it (`OffsetTable.latest_start`).
+
+A send, a dead letter or a stock tool can create a topic that another Raft group holds. So a topic that is created
+without attributes inherits them in the next poll, and keeps its messages until then (`Holds.maybe_held`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import trio
 
 from broker.peer_versions import (
@@ -45,7 +50,7 @@ JUST_DELETED_S: Final = 60.0
 """For this long, a deleted group is not learned again, because it is deleted from each Raft group in turn."""
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
-"""The number of claimed topics that one poll asks about."""
+"""The number of claimed topics, and of new ones, that one poll asks about."""
 POLLERS_MAX: Final = 1_000
 """With this many known Raft groups, further ones are learned only from the name servers. So are longer names."""
 POLLER_CHARS_MAX: Final = 255
@@ -69,16 +74,25 @@ class SubscribedList(Body):
     is_draining: bool = False
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
+    attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
+    """The attributes of those of the request's `new` topics that have any."""
 
 
 class SubscriptionExchange:
     """Lists this Raft group's subscriptions, and learns those of the others.
 
     `has_start(topic)` returns whether this Raft group can tell where another one's subscriber starts, and
-    `adopt(group, topic)` buffers the offsets of that start.
+    `adopt(group, topic)` buffers the offsets of that start. `topic_operations(config)` returns what stores a topic.
     """
 
-    def __init__(self, state: BrokerState, has_start: Callable[[str], bool], adopt: Callable[[str, str], None]) -> None:
+    def __init__(
+        self,
+        state: BrokerState,
+        has_start: Callable[[str], bool],
+        adopt: Callable[[str, str], None],
+        topic_operations: Callable[[TopicConfig], list[tuple[Any, ...]]],
+    ) -> None:
+        self._topic_operations = topic_operations
         self._state = state
         self._has_start = has_start
         self._adopt = adopt
@@ -153,6 +167,16 @@ class SubscriptionExchange:
         holds = self._state.holds
         return [each for each in topics if not (holds.topics if each == ANY_TOPIC else holds.may_hold(each))]
 
+    def listing(self, claimed: str | None, new: str | None) -> SubscribedList:
+        """Return a listing without its groups. The arguments are the names of the topics that the poller asks about."""
+        topics = self._state.topics
+        claims, names = ((each or "").split(maxsplit=CLAIMS_PER_POLL)[:CLAIMS_PER_POLL] for each in (claimed, new))
+        configs = filter(None, map(topics.get_pending, names))
+        attributes = {each.topic_name: each.attributes for each in configs if each.attributes}
+        return SubscribedList(
+            version=self.version, unheld=self.unheld(claims), is_draining=topics.is_draining, attributes=attributes
+        )
+
     def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
         """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
         state, (leader, _, serial) = self._state, since[:200].rpartition(" ")
@@ -176,14 +200,17 @@ class SubscriptionExchange:
             self._poll_all()
 
     def _gaining(self, config: TopicConfig) -> list[tuple[Any, ...]]:
-        """Return the operations that tell later leaders of an empty topic, if it may have subscribers elsewhere."""
+        """Return the operations that tell later leaders of an empty topic, if other Raft groups may have it."""
         state, queues = self._state, self._state.queues
         may_have_others = state.holds.has_other_raft_groups or state.holds.are_others_listed is None
         if not (state.config.namesrv and may_have_others) or state.raft.older_members(GAINED_TOPICS_SINCE):
             return []
         topic = config.topic_name
         is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
-        return [("topic_gained", topic)] if self._is_subscribable(topic) and not is_used else []
+        if not self._is_subscribable(topic):
+            return []
+        inherits = state.topics.get_pending(topic) is None and not config.attributes
+        return [("topic_gained", topic)] * (not is_used) + [("topic_inherits", topic)] * inherits
 
     def _began_leading(self) -> None:
         state = self._state
@@ -219,6 +246,7 @@ class SubscriptionExchange:
         new, position, stored = self._new.copy(), state.committed_position, state.tables.put_messages
         claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
         unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
+        heirs = {name: state.topics.get(name) for name in nsmallest(CLAIMS_PER_POLL, state.tables.inheriting.topics)}
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -236,7 +264,7 @@ class SubscriptionExchange:
             state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
         for name in sorted(up):
             try:
-                is_complete &= await self._learn_from(registration, brokers[name], versions, unheld)
+                is_complete &= await self._learn_from(registration, brokers[name], versions, unheld, heirs)
             except RemotingError as error:
                 state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                 is_complete = False
@@ -253,6 +281,10 @@ class SubscriptionExchange:
             if is_useful and await self._log_if_upgraded([("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
         await self._end_claims(unheld if is_complete else set(), term)
+        if is_complete and (asked := [name for name, old in heirs.items() if state.topics.get_pending(name) is old]):
+            await self._log_if_upgraded([("attributes_known", asked)])
+        if is_complete and state.tables.inheriting.topics:
+            self._wake_up.notify()
         names = list(unknown)
         for at in range(0, len(names), TOPICS_PER_ENTRY):
             same = [
@@ -279,9 +311,14 @@ class SubscriptionExchange:
                 await is_committed(partial(state.proposer.propose_op, ("claims_end", group, ended)))
 
     async def _learn_from(
-        self, registration: Registration, broker: BrokerData, versions: dict[str, str], unheld: set[str]
+        self,
+        registration: Registration,
+        broker: BrokerData,
+        versions: dict[str, str],
+        unheld: set[str],
+        heirs: Iterable[str],
     ) -> bool:
-        """Store the subscriptions of one Raft group, and remove the topics that it may hold from `unheld`.
+        """Store one Raft group's subscriptions and its attributes of `heirs`, and take what it may hold from `unheld`.
 
         Returns False if some subscriptions are missing. Raises RemotingError.
         """
@@ -292,6 +329,7 @@ class SubscriptionExchange:
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
+            ext["new"] = "" if after else " ".join(heirs)
             ext["poller"] = "" if state.topics.is_draining else state.config.broker_name
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
@@ -308,11 +346,23 @@ class SubscriptionExchange:
                 state.holds.configured.discard(name)
             elif name not in state.tables.raft_groups.names:
                 await self._log_if_upgraded([("raft_group_put", name)])
+            for topic, attributes in listing.attributes.items():
+                is_complete &= await self._inherit(topic, attributes)
             for each in listing.groups:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
         return is_complete
+
+    async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
+        """Give a new topic attributes, unless it has got some meanwhile. Return False if that fails."""
+        state, config = self._state, self._state.topics.get_pending(topic)
+        if config is None or config.attributes or topic not in state.tables.inheriting.topics:
+            return True
+        if not state.is_ready_leader:
+            return False
+        config = msgspec.structs.replace(config, attributes=attributes)
+        return await self._log_if_upgraded([*self._topic_operations(config), ("attributes_known", [topic])])
 
     def forget(self, name: str, done: Done) -> None:
         """Stop waiting for another Raft group, which is drained or gone for good."""

@@ -223,7 +223,7 @@ class RetryMigration:
         return as_sent(record, name.encode(), 0)
 
     def _for_next_group(self, group: str, topic: str, data: bytes, needed: dict[str, TopicConfig]) -> Reappend | None:
-        """Return a copy of a deleted group's retry, addressed to its work queue, or None if the retry is dropped."""
+        """Return a copy of a deleted group's retry, addressed to its held topic, or None if the retry is dropped."""
         state, record, origin = self._state, decode_record(data), normal_topic(group, topic)
         if topic == retry_topic(group):
             named = properties_dict(record.properties).get(b"RETRY_TOPIC")

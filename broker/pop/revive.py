@@ -120,7 +120,7 @@ class PopReviver:
         if state.topics.get_pending(key.topic) is None or state.topics.is_being_deleted(key.topic):
             return None
         record = decode_record(data)
-        pairs = pairs_of_retry(record, state.holds.topics)
+        pairs = pairs_of_retry(record)
         pairs.setdefault(b"1ST_POP_TIME", b"%d" % key.pop_ms)
         batch = self._table.get(key)
         is_attempt = batch is None or batch.invisible_ms != RELEASED_MS

@@ -349,7 +349,7 @@ class SendBackService:
         """
         group, delay_ms = request.group, request.delay_ms
         topic = (dlq_topic(group) if dead else retry_topic(group)).encode()
-        pairs = pairs_of_retry(record, self._state.holds.topics)
+        pairs = pairs_of_retry(record)
         origin = {
             b"RETRY_TOPIC": normal_topic(group, record.topic.decode()).encode(),
             b"ORIGIN_MESSAGE_ID": offset_msg_id(record.store_host, record.physical_offset).encode(),

@@ -10,11 +10,10 @@ client writes the usual spelling, which removes the mark.
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import Final
 
 from broker.storage.records import Record, int_or_zero, join_properties, properties_dict
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import PROPERTIES_LIMIT_BYTES, PROPERTY_ERROR_TEXT, PROPERTY_ERROR_TYPE
 
 ERROR_TYPE: Final = PROPERTY_ERROR_TYPE.encode()
@@ -23,7 +22,6 @@ _LEVEL: Final = b"DELAY"
 _TIMERS: Final = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
 _DUE: Final = b"TIMER_OUT_MS"
 _SPENT_TRANSACTION: Final = b"TRUE"
-_GROUP_TOPICS: Final = (RETRY_TOPIC_PREFIX.encode(), DLQ_TOPIC_PREFIX.encode())
 
 
 def with_spent_delay(properties: bytes, *, is_retry: bool) -> bytes:
@@ -81,15 +79,14 @@ def without_error(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
     return {name: value for name, value in pairs.items() if name not in (ERROR_TYPE, ERROR_TEXT)}
 
 
-def pairs_of_retry(record: Record, held: Container[str]) -> dict[bytes, bytes]:
+def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
     """Return the properties for redelivering the message `record`, which a consumer failed to process.
 
-    RETRY_TOPIC, the property that names a retried message's original topic, is kept only if `record` is in a retry or
-    dead-letter topic. In any other topic, the property is left over from an earlier delivery. So it is in a `held`
-    dead-letter topic, whose retries must not depend on what happens to the original topic.
+    RETRY_TOPIC, the property that names a retried message's original topic, is kept only if `record` is in a retry
+    topic. Elsewhere, the property is left over from an earlier delivery. The retry of a dead letter thus belongs to the
+    dead-letter topic, and does not depend on what happens to the original one.
     """
     pairs = without_error(properties_dict(record.properties))
-    is_held_letter = record.topic.startswith(DLQ_TOPIC_PREFIX.encode()) and record.topic.decode() in held
-    if is_held_letter or not record.topic.startswith(_GROUP_TOPICS):
+    if not record.topic.startswith(RETRY_TOPIC_PREFIX.encode()):
         pairs.pop(b"RETRY_TOPIC", None)
     return pairs

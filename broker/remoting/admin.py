@@ -17,7 +17,7 @@ from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
 from broker.service import Failure
-from broker.state.deletions import delete_group, delete_topic, group_of, remaining_holds, why_kept
+from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import FirstSendConfig, is_system_topic
@@ -254,15 +254,7 @@ class AdminProcessor:
                 problem = self._broker.subscribers.resize(old, config)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
-            if config != old:
-                self._broker.task_audit.prepare_hold(config)
-                ops += remaining_holds(self._state, config.topic_name, config)
-                ops += [
-                    ("topic_put", config),
-                    *self._broker.offsets.tasks.beginning(config),
-                    *self._broker.offsets.tasks.ending(config),
-                ]
-            ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)
+            ops += self._broker.topic_operations(config)
             is_new |= self._state.topics.is_pending(config.topic_name)
         return self._propose_all(request, conn, ops, routed=bool(ops) or is_new)
 

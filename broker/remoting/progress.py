@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from broker.cluster.subscriptions import CLAIMS_PER_POLL, SubscribedList
 from broker.consume.groups import group_not_found
 from broker.consume.lag import consumed_topics, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
@@ -262,9 +261,7 @@ class ProgressProcessor:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
         exchange = self._broker.subscriptions
         exchange.note_poller(request.ext.get("poller") or "")
-        unheld = exchange.unheld((request.ext.get("claimed") or "").split(maxsplit=CLAIMS_PER_POLL)[:CLAIMS_PER_POLL])
-        body = SubscribedList(version=exchange.version, unheld=unheld, is_draining=self._state.topics.is_draining)
-        listing = Listing(request, body, "groups")
+        listing = Listing(request, exchange.listing(request.ext.get("claimed"), request.ext.get("new")), "groups")
         steps = exchange.add_changed(listing, request.ext.get("since") or "", listing.append)
         return self._long.respond_with(request, conn, listing, steps)
 

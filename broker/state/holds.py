@@ -3,8 +3,9 @@
 A consumer group *subscribes* to a topic if it exists and has offsets in it (`broker.consume.subscribers`). A message
 is *unfinished* for the group from the group's offset on, and while it is in flight. In-flight messages are always
 needed. In a *held* topic, so are all unfinished ones, the subscribers' retries and dead letters, and whatever was
-stored since the last poll of the other Raft groups, which may have further subscribers. Delayed
-messages are needed until they are delivered, and half messages while their transaction is open.
+stored since the last poll of the other Raft groups, which may have further subscribers. So are all
+messages of a new topic that one of them may hold. Delayed messages are needed until they are delivered, and half
+messages while their transaction is open.
 """
 
 from __future__ import annotations
@@ -294,7 +295,7 @@ class Holds:
         return topic in self.topics or (topic == retry_topic(group) and self.is_holder(group))
 
     def departed(self, topic: str) -> list[str]:
-        """Return the deleted groups whose unfinished messages a work queue keeps, for as long as it is held.
+        """Return the deleted groups whose unfinished messages a topic keeps, for as long as it is held.
 
         Like `subscribers`, this follows the committed state, so that a group is always in one of the two.
         """
@@ -302,7 +303,7 @@ class Holds:
         return [group for group in groups if self._tables.groups.get(group) is None]
 
     def departed_retries(self, topic: str) -> Iterator[tuple[str, str]]:
-        """Yield each (group, retry topic) in which the `departed` groups may have left messages of a work queue."""
+        """Yield each (group, retry topic) in which the `departed` groups may have left messages of a held topic."""
         for group in self.departed(topic):
             yield from zip(repeat(group), (retry_topic(group), *retry_topics_of(self._tables, group, topic)))
 
@@ -430,6 +431,11 @@ class Holds:
     def has_other_raft_groups(self) -> bool:
         return bool(self._tables.raft_groups.names or self.configured or self.are_others_listed)
 
+    @property
+    def maybe_held(self) -> Collection[str]:
+        """The new topics that may have a hold in another Raft group, which they would inherit."""
+        return self._tables.inheriting.topics if self.has_other_raft_groups else ()
+
     def polled_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which a held topic keeps messages for subscribers that only other Raft groups know.
 
@@ -484,6 +490,8 @@ class Holds:
                 first[at] = min(offset, polled, self.checked_to(topic, at)), None if is_unknown else group
                 yield from repeat(None, polled != NOTHING_NEEDED)
             return first
+        if topic in self.maybe_held:
+            return dict.fromkeys(self._queues.queues_of(topic), (0, None))
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
@@ -583,7 +591,7 @@ class Holds:
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
         for (group, topic, queue_id), offset in self.ordered_pops():
             yield from add(topic, {queue_id: (offset, group)}, is_held=False)
-        for topic in sorted(self.long_lived):
+        for topic in sorted(self.long_lived.union(self.maybe_held)):
             yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
         # The due times of trimmed timer messages are unknown, so only the logged start shows which were delivered.
         waiting = self._undelivered(tables.timers.begin[0])

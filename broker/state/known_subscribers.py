@@ -35,17 +35,18 @@ class KnownSubscribers:
         self.topics = set(snapshot or ())
 
 
-class GainedTopics:
-    """Holds the existing topics that have been empty since the last complete poll, and may be read elsewhere."""
+class UnpolledTopics:
+    """Holds existing topics about which the other Raft groups have yet to be asked."""
 
-    def __init__(self) -> None:
+    def __init__(self, added: str, polled: str) -> None:
         self.topics: set[str] = set()
+        self._added, self._polled = added, polled
 
     def operations(self) -> dict[str, Operation]:
-        """["topic_gained", name] follows a "topic_put", and adds its topic."""
+        """[`added`, name] follows a "topic_put", and adds its topic. [`polled`, names] removes topics."""
         return {
-            "topic_gained": Operation(apply=lambda _term, name: self.topics.add(name)),
-            "subscribers_known": Operation(apply=lambda _term, topics: self.topics.difference_update(topics)),
+            self._added: Operation(apply=lambda _term, name: self.topics.add(name)),
+            self._polled: Operation(apply=lambda _term, topics: self.topics.difference_update(topics)),
             "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.topics.discard(name)),
         }
 

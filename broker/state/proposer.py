@@ -162,8 +162,7 @@ class Proposer:
     def _log_ops(self, ops: Sequence[tuple[Any, ...]], done: Done) -> None:
         if not self._raft.is_ready_leader:
             raise NotLeader(self._raft.leader_id)
-        ops = [*ops, *(each for op in ops if op[0] == "topic_put" for each in self.after_topic(op[1]))]
-        plain = [self._tables.to_log(op) for op in with_retry_queues(ops, self._topics)]
+        plain = [self._tables.to_log(op) for op in with_retry_queues(self._with_new_topics(ops), self._topics)]
         tail = cbor2.dumps(plain)
         # The log may reject the open batch when this seals it. Nothing of the new entry is staged yet.
         start = self._raft.position_for(len(tail))
@@ -174,6 +173,9 @@ class Proposer:
             self._tables.stage(staged, plain)
         self._propose(staged, (), tail)
 
+    def _with_new_topics(self, ops: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        return [*ops, *(each for op in ops if op[0] == "topic_put" for each in self.after_topic(op[1]))]
+
     def propose_drafts(self, drafts: Sequence[Draft], ops: Sequence[tuple[Any, ...]], done: Done) -> None:
         """Propose one log entry that holds both messages and the metadata changes `ops` (see `propose_ops`).
 
@@ -183,7 +185,7 @@ class Proposer:
             self.propose_ops(ops, done)
             return
         total_bytes = sum([len(record) for _key, record in drafts])
-        plain = [self._tables.to_log(op) for op in ops]
+        plain = [self._tables.to_log(op) for op in self._with_new_topics(ops)]
         tail = cbor2.dumps(plain) if plain else b""
         start = self._raft.position_for(total_bytes + len(tail))
         staged = Staged(start)

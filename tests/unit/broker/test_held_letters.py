@@ -11,7 +11,7 @@ from quorate._admin.drain import DrainAdmin
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
 from tests.support.broker.trims import SHORT, fill_segments, log, pass_traffic
-from tests.support.client.jobs import HELD, WORK, declare, expire, finish_all, receive, reject, send_tagged
+from tests.support.client.jobs import HELD, WORK, declare, expire, fill, finish_all, receive, reject, send_tagged
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -165,3 +165,17 @@ async def test_deleting_resent_letters_while_they_are_being_hidden_hides_no_late
         await reject(mq, "g")
         await pass_traffic(node)
         assert len(await mq.admin.dead_letters("g")) == 1
+
+
+@pytest.mark.parametrize("change", ["delete_group", "purge_topic", "delete_topic"])
+async def test_the_retry_of_a_dead_letter_belongs_to_a_work_queue_that_is_declared_later(tmp_path, change):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await fill(mq, 1)
+        await reject(mq, "g")
+        async with mq.subscribe("%DLQ%g", group="old", start="first") as inbox:
+            await (await receive(inbox)).nak(delay=30)
+        await mq.admin.create_topic("%DLQ%g", attributes=WORK)
+        await trio.sleep(25)  # the original is hidden
+        await getattr(mq.admin, change)("old" if change == "delete_group" else "jobs")
+        await trio.sleep(30)
+        assert await finish_all(mq, "new" if change == "delete_group" else "old", "%DLQ%g") == [b"0"]

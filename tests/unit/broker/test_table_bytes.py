@@ -99,6 +99,8 @@ async def play(folder: Path) -> Node:
     log("window", "G2", "Kept", 3, "writer", 4, window)
     log("subscribers_known", ["Kept"])
     log("topic_gained", "Kept")
+    log("topic_inherits", "Kept")
+    log("attributes_known", ["Gone"])
     log("raft_group_put", "broker-b")
     log("raft_group_del", "broker-c")
     log("task_filter", "G1", "Kept", [["TAG", "t"]], True, 1)

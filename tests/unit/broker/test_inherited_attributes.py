@@ -1,0 +1,78 @@
+"""A topic that a Raft group gains without attributes takes those that it has in the others."""
+
+import pytest
+import trio
+
+import quorate
+from broker.cluster.subscriptions import CLAIMS_PER_POLL, POLL_S
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.jobs import HELD, WORK, finish_all, receive
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
+
+
+async def update_topic(mq, cluster, topic):
+    """Create a topic in one Raft group, as `mqadmin updateTopic -b` does."""
+    fields = {"topic": topic, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+    await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+
+
+@pytest.mark.parametrize(
+    ("attributes", "trimmed"), [(WORK, "during the outage"), (HELD, "after it"), (WORK, "never")], ids=str
+)
+async def test_a_task_is_kept_if_its_send_creates_the_topic_during_an_outage(tmp_path, attributes, trimmed):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv, group=SHORT) as b:
+        await mq.admin.create_topic("jobs", queues=1, attributes=attributes, raft_groups=["broker-a"])
+        if trimmed != "never":  # otherwise the group starts at the end, unless the topic is held
+            await mq.admin.create_group("g", topics=["jobs"])
+        await trio.sleep(3 * POLL_S)
+        await a.kill("n0")
+        await trio.sleep(5)
+        async with quorate.connect(namesrv, env=a.env) as producer:
+            assert (await producer.send("jobs", "task")).broker_name == "broker-b"
+        if trimmed == "during the outage":
+            await pass_traffic(b.nodes["n0"])
+        await a.start("n0")
+        await wait_until(lambda: "jobs" in b.nodes["n0"].state.holds, limit=6 * POLL_S)
+        if trimmed == "after it":
+            await pass_traffic(b.nodes["n0"])
+        assert await finish_all(mq, "g") == [b"task"]
+
+
+@pytest.mark.parametrize("pop", [False, True])
+async def test_a_dead_letter_topic_is_a_work_queue_in_an_added_raft_group_too(tmp_path, pop):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("%DLQ%g", queues=1, attributes=WORK)
+        await mq.admin.create_group("audit", topics=["%DLQ%g"])
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as b:
+            await mq.admin.create_topic("jobs", queues=1, raft_groups=["broker-b"])
+            await mq.admin.create_group("g", max_reconsume_times=0)
+            await mq.send("jobs", "x")
+            async with mq.subscribe("jobs", group="g", start="first", pop=pop) as inbox:
+                await (await receive(inbox)).nak(delay=1)
+            await trio.sleep(3 * POLL_S)
+            await pass_traffic(b.nodes["n0"])
+            assert await finish_all(mq, "audit", "%DLQ%g") == [b"x"]
+
+
+async def test_more_topics_than_one_poll_covers_inherit_and_ordinary_ones_are_released(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        state = b.nodes["n0"].state
+        await mq.admin.create_topic("z", attributes={**HELD, "reserve.time": 999}, raft_groups=["broker-a"])
+        async with trio.open_nursery() as nursery:
+            for name in (*(f"t{number}" for number in range(CLAIMS_PER_POLL)), "z"):
+                nursery.start_soon(update_topic, mq, b, name)
+        await wait_until(lambda: not state.holds.maybe_held, limit=3 * POLL_S)
+        assert state.topics.attributes_of("z") == {"hold.unread": "true", "reserve.time": "999"}
+        assert list(state.holds.topics) == ["z"]
+
+
+async def test_a_hold_that_is_removed_in_one_raft_group_after_the_other_stays_removed(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "-hold.unread"}
+        for cluster in (a, b):
+            await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+            await trio.sleep(3 * POLL_S)
+            assert "jobs" not in cluster.nodes["n0"].state.holds
