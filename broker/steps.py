@@ -64,9 +64,9 @@ class Stepper:
         self._paused = FairQueue(clock, SLICE_S)
         self._rows = Shares()
 
-    def start(self, caller: Caller, steps: Steps[T | Failure], done: Callback[T], rows: int) -> None:
+    def start(self, caller: Caller | None, steps: Steps[T | Failure], done: Callback[T], rows: int) -> None:
         """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
-        self._advance(_Work(steps, done, caller, caller.principal, rows + PART_ROWS))
+        self._advance(_Work(steps, done, caller, None if caller is None else caller.principal, rows + PART_ROWS))
 
     def one_step(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the first items, until the caller has spent a time slice on them. A filter can make any item costly."""

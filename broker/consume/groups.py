@@ -14,7 +14,7 @@ from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
 from broker.consume.subscribers import Subscribers
 from broker.peer_versions import LOCK_FENCES_SINCE, WINDOWS_SINCE
-from broker.service import OUTCOME_UNKNOWN, Callback, Caller, ErrorCode, Failure
+from broker.service import OUTCOME_UNKNOWN, Callback, Caller, ErrorCode, Failure, ignore_result
 from broker.settings import BrokerSettings
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
@@ -154,7 +154,7 @@ class GroupService:
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         results = []
-        for part, pause in in_parts(consumers, PART_CALLS):
+        for part, pause in in_parts(consumers, PART_CALLS // 4):  # each may create a group and a retry topic
             yield from pause
             if caller.is_closed:
                 break
@@ -218,11 +218,17 @@ class GroupService:
             # Otherwise a waiting pop would take messages for a client that is about to exit.
             self._pop_waits.end_of(consumer_group, caller)
             # Queue behind the client's earlier lock requests, which wait for leader confirmation.
-            principal, unlock = caller.principal, self._state.locks.unlock_all
-            turns = self._state.turns
-            self._state.raft.read_index(
-                lambda _: turns.take(principal, lambda _: unlock(consumer_group, client_id, fence))
-            )
+            principal, unlock = caller.principal, partial(self._unlock_all, caller, consumer_group, client_id, fence)
+            self._state.raft.read_index(lambda _: self._state.turns.take(principal, lambda _: unlock()))
+
+    def _unlock_all(self, caller: Caller, group: str, client_id: str, fence: Fence) -> None:
+        """Release all locks of a client that leaves its consumer group. Has an effect only on the leader.
+
+        The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
+        client can omit a queue from it.
+        """
+        if queues := self._state.locks.queues_of(group, client_id):
+            self._state.steps.start(caller, self._release(group, client_id, queues, fence), ignore_result, len(queues))
 
     def may_notify(self, group: ConsumerGroup) -> bool:
         """Return whether the group's members share its queues, and the settings allow telling them to rebalance."""
@@ -316,6 +322,11 @@ class GroupService:
         """Release the client's own locks on these queues."""
         if (failure := _validate_locks(group, client_id, queues)) is not None:
             return failure
+        return (yield from self._release(group, client_id, queues, fence))
+
+    def _release(
+        self, group: str, client_id: str, queues: Sequence[MessageQueue], fence: Fence
+    ) -> Steps[Failure | None]:
         state, term, began = self._state, self._state.term, self._state.env.clock.monotonic()
         for part, pause in in_parts(queues):
             yield from pause

@@ -396,7 +396,7 @@ class OffsetService:
         elif lock is not None and not state.locks.is_current(key, *lock):
             outcome = False  # a later holder may have repeated only some of the messages before this offset
         elif self.is_outdated(key, reset_id, offset) or (
-            is_first and (state.offsets.query(*key), state.offsets.uncommitted(*key)) != (None, None)
+            is_first and (not state.offsets.is_unset(*key) or state.offsets.began_in_parts(group, topic))
         ):
             outcome = False
         elif is_first and (start := limited_start(state, *key, offset)) < offset:
@@ -510,8 +510,9 @@ class OffsetService:
         offset = self._state.offsets.query(group, topic, queue_id)
         if offset is not None and offset >= 0:
             return offset
-        if self._state.holds.may_hold(topic) or self._state.holds.is_held_for(group, topic):
-            return self._state.holds.reserve_start(group, topic, queue_id)
+        holds = self._state.holds
+        if holds.may_hold(topic) or holds.is_held_for(group, topic) or self._state.offsets.began_in_parts(group, topic):
+            return holds.reserve_start(group, topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")
         if is_new_queue(self._state, topic, queue_id):

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE
 from broker.service import Caller
-from broker.state.offsets import LATEST_START
+from broker.state.offsets import IN_PARTS, LATEST_START
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
@@ -106,7 +106,7 @@ class RecreatedTopics:
         """Return the operations that keep a redirect due, although a subscription or a clone stores these offsets."""
         if not self or self._state.raft.older_members(FORMER_OFFSETS_SINCE):
             return []
-        rows = [row for row in rows if row[2] != LATEST_START]
+        rows = [row for row in rows if row[2] not in (LATEST_START, IN_PARTS)]
         keys = [row[:3] for row in rows if self._is_former(tuple(row[:3]), "") and not self._clients.broadcasts(row[0])]
         return [("offsets_former", keys)] if keys else []
 

@@ -5,20 +5,20 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.peer_versions import FORMER_OFFSETS_SINCE, TASK_READERS_SINCE
-from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
-from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
+from broker.peer_versions import FORMER_OFFSETS_SINCE, LATEST_STARTS_SINCE, TASK_READERS_SINCE
+from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure, ignore_result
+from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.task_readers import Filters
 from broker.state.topics import is_subscribable
-from broker.steps import Steps, in_parts
+from broker.steps import PART_ROWS, Steps, in_parts
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
 
 if TYPE_CHECKING:
@@ -44,24 +44,44 @@ def limited_start(state: BrokerState, group: str, topic: str, queue_id: int, wan
         return state.queues.min_offset(topic, queue_id)  # any later start might skip messages
 
 
+def _begin_in_parts(state: BrokerState, group: str, topic: str) -> bool:
+    """Buffer the row that keeps a partly logged subscription from skipping messages, if all members can read it."""
+    is_readable = not state.raft.older_members(LATEST_STARTS_SINCE)
+    if is_readable and not state.offsets.began_in_parts(group, topic):
+        state.offsets.begin(group, topic, IN_PARTS)
+    return is_readable
+
+
 def log_starts(
-    state: BrokerState, group: str, topic: str, count: int, starts_of: Callable[[Iterable[int]], dict[int, int]]
+    state: BrokerState,
+    group: str,
+    topic: str,
+    count: int,
+    starts_of: Callable[[Iterable[int]], dict[int, int]],
+    *,
+    has_begun: bool = False,
 ) -> Steps[Failure | None]:
-    """Log a group's first offsets in a topic's first `count` queues. `starts_of` chooses those of some queues."""
+    """Log a group's first offsets in a topic's first `count` queues. `starts_of` chooses those of some queues.
+
+    Its choice may depend on whether the group is new, so all are chosen before any is logged, unless it `has_begun`.
+    """
     term, offsets, had_group = state.term, state.offsets, state.groups.get_pending(group) is not None
     starts: dict[int, int] = {}
     deleted_at, was_held = state.tables.fences.get_pending(topic), state.holds.may_hold(topic)
-    for part, pause in (parts := in_parts(range(count))):
+    parts = in_parts(range(count))
+    for part, pause in () if has_begun else parts:
         yield from pause
         starts |= starts_of(part)
     # If the leader changes between two parts, the other queues are read from their start. So the zeros come last.
-    for part, pause in in_parts(sorted(starts, key=lambda queue_id: not starts[queue_id])):
+    for part, pause in parts if has_begun else in_parts(sorted(starts, key=lambda queue_id: not starts[queue_id])):
         yield from pause
         is_gone = state.topics.get_pending(topic) is None or (had_group and state.groups.get_pending(group) is None)
         is_gone |= state.tables.fences.get_pending(topic) != deleted_at
         if len(parts) > 1 and (is_gone or not state.is_ready_leader or state.term != term):
             return OUTCOME_UNKNOWN
-        if state.holds.may_hold(topic) and not was_held:
+        if pause:
+            _begin_in_parts(state, group, topic)
+        if has_begun or (state.holds.may_hold(topic) and not was_held):
             starts |= starts_of(part)
         for key in ((group, topic, queue_id) for queue_id in part):
             if offsets.is_unset(*key) and state.tables.pop.next_offset(key) is None:
@@ -227,39 +247,63 @@ class Subscribers:
             self._clients.changes += 1  # a cached pull would continue with a former filter unnoticed
             state.proposer.propose_op(("task_filter", *key, filters, bool(self.reported(*key)), *ends), logged)
 
-    def resize(self, old: TopicConfig, new: TopicConfig) -> str | None:
-        """Give each subscriber an offset in the queues that are about to be opened or closed, or return why not.
+    def resize(self, changes: Iterable[tuple[TopicConfig, TopicConfig]]) -> bool | Failure:
+        """Give each subscriber an offset in the queues that each (old, new) configuration is about to open or close.
 
         Without one, a client may start at the end of an added queue, and an unreadable one counts as closed before
-        the group came.
+        the group came. This buffers at most one part, and returns whether that was the last.
         """
-        state, offsets, topic = self._state, self._state.offsets, new.topic_name
+        state, room = self._state, PART_ROWS
+        for old, new in changes:
+            topic, count, missing = new.topic_name, 0, []
+            for group, queue_ids in self._without_offsets(old, new):
+                missing.append((group, queue_ids))
+                if (count := count + len(queue_ids)) >= DELTA_LIMIT:
+                    is_closing = new.read_queue_nums < old.read_queue_nums
+                    step = "close fewer at a time, or purge it" if is_closing else "add fewer at a time"
+                    problem = f"too many groups have yet to read these queues of {topic}: {step}"
+                    return Failure(ErrorCode.INVALID_ARGUMENT, problem)
+            keys = ((group, topic, each) for group, queue_ids in missing for each in queue_ids)
+            for key in islice((key for key in keys if state.offsets.is_unset(*key)), room):
+                state.offsets.update(*key, state.queues.min_offset(*key[1:]))
+                room -= 1
+            if not room:
+                return False
+            if count:
+                state.proposer.log_offsets()
+        return True
+
+    def _without_offsets(self, old: TopicConfig, new: TopicConfig) -> Iterator[tuple[str, Sequence[int]]]:
+        """Yield each subscriber with the queues that `resize` concerns, and in which it has no committed offset."""
+        state, topic = self._state, new.topic_name
         before, after = (max(each.read_queue_nums, each.write_queue_nums) for each in (old, new))
-        changed = range(min(old.read_queue_nums, new.read_queue_nums), max(before, after))
-        opened = after if is_subscribable(state.config, topic) else 0
-        lows = {each: state.queues.min_offset(topic, each) for each in changed}
-        lows = {each: low for each, low in lows.items() if each < opened or low < state.holds.pending_end(topic, each)}
-        keys = ((group, topic, each) for group in (offsets.groups_of(topic) if lows else ()) for each in lows)
-        missing = (key for key in keys if offsets.is_unset(*key))
-        if len(rows := list(islice(missing, DELTA_LIMIT))) == DELTA_LIMIT:
-            step = (
-                "close fewer at a time, or purge it"
-                if new.read_queue_nums < old.read_queue_nums
-                else "add fewer at a time"
-            )
-            return f"too many groups have yet to read these queues of {topic}: {step}"
-        for key in rows:
-            offsets.update(*key, lows[key[2]])
-        if lows:
-            state.proposer.log_offsets()
-        return None
+        first = min(old.read_queue_nums, new.read_queue_nums)
+        opened = range(first, after if is_subscribable(state.config, topic) else 0)
+        others = range(max(first, opened.stop), max(before, after))
+        queues = state.queues.pending.get(topic.encode(), {}) if others else {}
+        filled = [at for at, queue in queues.items() if at in others and queue.min_offset < queue.next_offset]
+        for group in state.offsets.groups_of(topic) if opened or filled else ():
+            offset_of = state.offsets.row_of(group, topic).get
+            yield group, [each for each in chain(opened, filled) if offset_of(each, BEGUN) < 0]
 
     def subscribe(self, group: str, topic: str) -> None:
-        """Buffer the offsets of a new subscription, at the first messages, or those that it lacks in closed queues."""
-        if count := self.count_new(group, topic):
-            for queue_id, start in self._starts(group, topic, range(count)).items():
-                self._state.offsets.update(group, topic, queue_id, start)
-        if count or self._state.offsets.has_offsets(group, topic):
+        """Buffer the offsets of a new subscription, at the first messages, or those that it lacks in closed queues.
+
+        In a wide topic, one part subscribes the group at once, and the others follow in steps.
+        """
+        state, count = self._state, self.count_new(group, topic)
+        if count and not state.offsets.has_unlogged(group, topic, IN_PARTS):
+            first: Iterable[int] = range(count)
+            if is_divided := count > PART_ROWS and _begin_in_parts(state, group, topic):
+                # Later parts of a work queue cannot leave out the tasks that other groups have just finished.
+                used = (each for each in state.queues.queues_of(topic) if each < count)
+                first = dict.fromkeys(islice(chain(used, first), PART_ROWS))
+            for queue_id, start in self._starts(group, topic, first).items():
+                state.offsets.update(group, topic, queue_id, start)
+            if is_divided:
+                rest = log_starts(state, group, topic, count, partial(self._starts, group, topic), has_begun=True)
+                state.steps.start(None, rest, ignore_result, 0)
+        if count or state.offsets.has_offsets(group, topic):
             self._start_closed(group, topic)
 
     def count_new(self, group: str, topic: str) -> int:

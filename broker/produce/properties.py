@@ -25,6 +25,8 @@ class PropertyCompleter:
         ).encode()
         """The bytes that end the properties of every stored message."""
         self._facts = state.facts
+        self._keyless: tuple[bytes, bytes, Facts] | None = None
+        """The last properties without a UNIQ_KEY: as they were sent, completed up to the key, and their `Facts`."""
         ids = state.env.ids
         self._unique_keys = UniqKeyGenerator(state.store_host[:-4], ids.pid, ids.salt(4))
         self._wall_ms = state.env.clock.wall_ms
@@ -40,11 +42,17 @@ class PropertyCompleter:
         unique = properties[key_start:key_end]
         if properties[:key_start] == before_key and properties[key_end:] == after_key and unique.isalnum():
             return properties, unique, facts
+        if self._keyless is not None and properties == self._keyless[0]:
+            unique = self.new_key()
+            return self._keyless[1] + unique + b"\x02", unique, self._keyless[2]
         found = self._facts.keyed(properties)
         if found is not None:
             return properties, *found
-        properties, unique, rest = self.complete(properties)
-        return properties, unique, self._facts.of(rest)
+        completed, unique, rest = self.complete(properties)
+        facts = self._facts.of(rest)
+        if len(completed) > len(rest):
+            self._keyless = properties, completed[: -len(unique) - 1], facts
+        return completed, unique, facts
 
     def new_key(self) -> bytes:
         """Generate a UNIQ_KEY."""

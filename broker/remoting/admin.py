@@ -5,9 +5,10 @@ Requests that change a replicated table are routed to the leader, which responds
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import repeat, starmap
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -15,12 +16,13 @@ from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
 from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
-from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
-from broker.service import Failure
+from broker.remoting.responses import Client, failure_response, respond_in_steps, respond_when_logged, respond_with
+from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import FirstSendConfig, is_system_topic
+from broker.steps import PART_CALLS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
 from quorate.access.describe import describe_access
@@ -74,6 +76,9 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
 
 _Config = TopicConfig | SubscriptionGroupConfig
+_C = TypeVar("_C", TopicConfig, SubscriptionGroupConfig)
+_Update = Callable[[_C, _C | None], _C | None]
+"""Turns a requested configuration and the stored one into the one to store, or into None to skip it."""
 
 IN_SYNC_LAG_BYTES: Final = 256 * 1024 * 1024
 """A follower that lags by more than this is reported as out of sync, like RocketMQ's haMaxGapNotInSync."""
@@ -89,27 +94,51 @@ class AdminProcessor:
 
     # ------------------------------------------------------------------------------------------------------ responding
 
-    def _propose_all(
-        self, request: Command, conn: Client, ops: list[tuple[Any, ...]], *, routed: bool = False
-    ) -> bytes | None:
-        """Propose the metadata changes `ops` as one log entry, and respond once that entry is committed.
-
-        If `routed` is set, the response also waits until the name servers know about the change.
-        """
-        respond = respond_when_logged(self._broker.loop, request, conn)
-
-        def done(failure: Failure | None) -> None:
-            if failure is None and routed:
-                self._broker.registration.when_registered(lambda: respond(None))
-            else:
-                respond(failure)
-
-        if ops:
-            self._state.proposer.propose_ops(ops, done)
-        else:
-            # Nothing needs to change, but the current state may not be committed yet.
-            self._state.proposer.after_in_flight(done)
+    def _respond_unchanged(self, request: Command, conn: Client) -> bytes | None:
+        """Respond once the current state is committed."""
+        self._state.proposer.after_in_flight(respond_when_logged(self._broker.loop, request, conn))
         return None
+
+    def _put_in_parts(
+        self,
+        request: Command,
+        conn: Client,
+        configs: Sequence[_C],
+        validate: Callable[[Sequence[_C]], object],
+        put: Callable[[Sequence[_C]], Steps[bool | Failure]],
+    ) -> bytes | None:
+        """Validate all configurations, and then log them in parts. Respond once the last part is committed.
+
+        `put` validates its part again, and returns whether the response must wait until the name servers know of it.
+        """
+        state, term, parts = self._state, self._state.term, in_parts(configs, PART_CALLS)
+
+        def steps() -> Steps[Failure | None]:
+            for part, pause in parts if len(parts) > 1 else ():
+                yield from pause
+                if isinstance(failure := validate(part), Failure):
+                    return failure
+            is_routed = False
+            for part, pause in parts:
+                yield from pause
+                if pause and not (state.is_ready_leader and state.term == term):
+                    return OUTCOME_UNKNOWN
+                if isinstance(result := (yield from put(part)), Failure):
+                    return result
+                is_routed |= result
+            if is_routed:
+                yield lambda done: self._broker.registration.when_registered(partial(done, None))
+            return None
+
+        response = encode_response(request, ResponseCode.SUCCESS)
+        respond_in_steps(self._broker.loop, request, conn, steps(), lambda _: response)
+        return None
+
+    def _log(self, ops: list[tuple[Any, ...]]) -> Steps[Failure | None]:
+        """Commit `ops` as one log entry. Without any, the current state may not be committed yet."""
+        proposer = self._state.proposer
+        failure: Failure | None = yield partial(proposer.propose_ops, ops) if ops else proposer.after_in_flight
+        return failure
 
     @staticmethod
     def _reject(request: Command, code: int, remark: str) -> bytes:
@@ -151,12 +180,10 @@ class AdminProcessor:
         """Handle UPDATE_AND_CREATE_TOPIC, which replaces a topic's configuration but merges its attributes."""
         ext = request.ext
         name = require(ext, "topic", str)
-        rejection = self._check_topic_name(request, name)
-        if rejection is not None:
-            return rejection
-        old = self._state.topics.get_pending(name)
+        if (problem := self._name_problem(name)) is not None:
+            return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
         try:
-            attributes = merge_attributes(old.attributes if old is not None else {}, ext.get("attributes") or "")
+            attributes = merge_attributes({}, changes := ext.get("attributes") or "")
         except ValueError as error:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, str(error))
         config = TopicConfig(
@@ -170,11 +197,12 @@ class AdminProcessor:
             attributes=attributes,
         )
         if optional(ext, IF_ABSENT, bool, False):
-            if old is None:  # the other Raft groups get it too, as they get a topic that a send has created
-                config = FirstSendConfig(**msgspec.structs.asdict(config))
-            else:
-                config = msgspec.structs.replace(old, attributes=attributes | old.attributes)
-        return self._put_topics(request, conn, [config])
+            return self._put_topics(request, conn, [config], _if_absent)
+
+        def update(new: TopicConfig, old: TopicConfig | None) -> TopicConfig:
+            return msgspec.structs.replace(new, attributes=merge_attributes(old.attributes, changes)) if old else new
+
+        return self._put_topics(request, conn, [config], update)
 
     def create_static_topic(self, request: Command, conn: Client) -> bytes | None:
         """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic. Remapping queues is not supported."""
@@ -185,20 +213,14 @@ class AdminProcessor:
         return self.create_topic(request, conn)
 
     def create_topics(self, request: Command, conn: Client) -> bytes | None:
-        """Handle UPDATE_AND_CREATE_TOPIC_LIST, which creates or updates several topics atomically."""
+        """Handle UPDATE_AND_CREATE_TOPIC_LIST, which creates or updates several topics."""
         configs = decode_request(request.body, TopicConfigList).topic_config_list
         if not configs:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, "The topic list is empty.")
         if len(configs) > REQUEST_CHANGES:
             remark = f"more than {REQUEST_CHANGES} topics in one request"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-        for config in configs:
-            rejection = self._check_topic_name(request, config.topic_name)
-            if rejection is not None:
-                return rejection
-            old = self._state.topics.get_pending(config.topic_name)
-            config.attributes = attributes_after(old.attributes if old is not None else {}, config.attributes)
-        return self._put_topics(request, conn, configs)
+        return self._put_topics(request, conn, configs, _patched)
 
     def create_cluster_topics(self, request: Command, conn: Client) -> bytes | None:
         """Handle CREATE_CLUSTER_TOPICS, with which another Raft group announces the topics that it has auto-created.
@@ -213,50 +235,76 @@ class AdminProcessor:
         if len(configs) > REQUEST_CHANGES:
             remark = f"more than {REQUEST_CHANGES} topics in one request"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-        new: dict[str, TopicConfig] = {}
-        for config, age_ms in zip(configs, ages_in(request, len(configs)), strict=True):
-            name = config.topic_name
-            rejection = self._check_topic_name(request, name)
-            if rejection is not None:
-                return rejection
-            is_known = topics.get(name) is not None or topics.get_pending(name) is not None
-            if not is_known and not self._broker.cluster_topics.is_outdated(name, age_ms):
-                new[name] = config
-        return self._put_topics(request, conn, list(new.values()))
+        ages = dict(zip((each.topic_name for each in configs), ages_in(request, len(configs)), strict=True))
 
-    def _check_topic_name(self, request: Command, name: str) -> bytes | None:
+        def update(config: TopicConfig, old: TopicConfig | None) -> TopicConfig | None:
+            name, age_ms = config.topic_name, ages[config.topic_name]
+            is_known = topics.get(name) is not None or old is not None
+            if not is_known and not self._broker.cluster_topics.is_outdated(name, age_ms):
+                return config
+            return None
+
+        return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
+
+    def _name_problem(self, name: str) -> str | None:
         problem = validate_topic(name)
         if problem is None and is_system_topic(name, self._broker.config):
             problem = f"The topic[{name}] is conflict with system topic."
-        return None if problem is None else self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
+        return problem
 
-    def _put_topics(self, request: Command, conn: Client, configs: list[TopicConfig]) -> bytes | None:
-        ops: list[tuple[Any, ...]] = []
-        is_new = False
-        for config in configs:
+    def _put_topics(
+        self, request: Command, conn: Client, configs: list[TopicConfig], update: _Update[TopicConfig]
+    ) -> bytes | None:
+        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update)
+        return self._put_in_parts(request, conn, configs, validate, put)
+
+    def _topic_changes(
+        self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]
+    ) -> list[tuple[TopicConfig | None, TopicConfig]] | Failure:
+        """Return the old and new configuration of each topic, or why one is invalid."""
+        changes = []
+        for wanted in configs:
+            if (problem := self._name_problem(wanted.topic_name)) is not None:
+                return _invalid(problem)
+            if (config := update(wanted, old := self._state.topics.get_pending(wanted.topic_name))) is None:
+                continue
             for queues in (config.read_queue_nums, config.write_queue_nums):
                 if not 0 <= queues <= TOPIC_QUEUES:
-                    remark = f"a topic has 0 to {TOPIC_QUEUES} queues, not {queues}"
-                    return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
+                    return _invalid(f"a topic has 0 to {TOPIC_QUEUES} queues, not {queues}")
             if not 0 <= config.perm <= 15:
-                remark = f"perm is a sum of 4 (read), 2 (write), 1 (inherit), not {config.perm}"
-                return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-            old = self._state.topics.get_pending(config.topic_name)
+                return _invalid(f"perm is a sum of 4 (read), 2 (write), 1 (inherit), not {config.perm}")
             if old is None and self._state.topics.is_draining:
                 remark = (
                     f"{DRAINING_REMARK}Raft group {self._broker.config.broker_name} is draining and takes no new "
                     f"topic; create {config.topic_name} on another one"
                 )
-                return self._reject(request, ResponseCode.NO_PERMISSION, remark)
+                return Failure(ErrorCode.FORBIDDEN, remark)
             problem = validate_growth(old, config, TOPIC_CONFIG_BYTES)
-            problem = problem or self._attribute_problem(TOPIC_ATTRIBUTES, config, old)
-            if problem is None and old is not None:
-                problem = self._broker.subscribers.resize(old, config)
-            if problem is not None:
-                return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
-            ops += self._broker.topic_operations(config)
-            is_new |= self._state.topics.is_pending(config.topic_name)
-        return self._propose_all(request, conn, ops, routed=bool(ops) or is_new)
+            if (problem := problem or self._attribute_problem(TOPIC_ATTRIBUTES, config, old)) is not None:
+                return _invalid(problem)
+            changes.append((old, config))
+        return changes
+
+    def _log_topics(self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]) -> Steps[bool | Failure]:
+        """Log the subscribers' offsets in parts, and then the topics, in the step that finds no offset missing."""
+        state = self._state
+        while True:
+            if isinstance(changes := self._topic_changes(update, configs), Failure):
+                return changes
+            is_ready = self._broker.subscribers.resize((old, new) for old, new in changes if old is not None)
+            if isinstance(is_ready, Failure):
+                return is_ready
+            if is_ready:
+                break
+            failure: Failure | None = yield state.proposer.log_offsets
+            if failure is not None:
+                return failure
+            yield None
+            if not state.is_ready_leader:
+                return OUTCOME_UNKNOWN
+        ops = [op for _old, config in changes for op in self._broker.topic_operations(config)]
+        is_new = any(state.topics.is_pending(config.topic_name) for _old, config in changes)
+        return (yield from self._log(ops)) or bool(ops) or is_new
 
     def _attribute_problem(self, declared: Declared, config: _Config, old: _Config | None) -> str | None:
         """Return an error message if a changed attribute is invalid, or would have no effect in this Raft group."""
@@ -307,7 +355,7 @@ class AdminProcessor:
             remark = f"The topic[{name}] is conflict with system topic."
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
         if self._state.topics.get_pending(name) is None:
-            return self._propose_all(request, conn, [])
+            return self._respond_unchanged(request, conn)
 
         is_strict = optional(request.ext, "strict", bool, False)
         if is_strict and (problem := why_kept(self._state, name)) is not None:
@@ -382,7 +430,7 @@ class AdminProcessor:
         return self._put_groups(request, conn, [] if is_kept else [config])
 
     def create_groups(self, request: Command, conn: Client) -> bytes | None:
-        """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, which creates or updates several groups atomically."""
+        """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, which creates or updates several groups."""
         configs = decode_request(request.body, SubscriptionGroupList).group_config_list
         if len(configs) > REQUEST_CHANGES:
             remark = f"more than {REQUEST_CHANGES} groups in one request"
@@ -390,25 +438,28 @@ class AdminProcessor:
         return self._put_groups(request, conn, configs)
 
     def _put_groups(self, request: Command, conn: Client, configs: list[SubscriptionGroupConfig]) -> bytes | None:
+        def put(part: Sequence[SubscriptionGroupConfig]) -> Steps[bool | Failure]:
+            ops = self._group_changes(part)
+            return ops if isinstance(ops, Failure) else (yield from self._log(ops)) or False
+
+        return self._put_in_parts(request, conn, configs, self._group_changes, put)
+
+    def _group_changes(self, configs: Sequence[SubscriptionGroupConfig]) -> list[tuple[Any, ...]] | Failure:
+        """Return the operations that store the groups, or why one is invalid."""
         ops: list[tuple[Any, ...]] = []
-        for config in configs:
-            problem = validate_group(config.group_name)
-            if problem is None and not 0 <= config.retry_queue_nums <= TOPIC_QUEUES:
-                problem = f"a group has 0 to {TOPIC_QUEUES} retry queues, not {config.retry_queue_nums}"
-            if problem is not None:
-                return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
-            old = self._state.groups.get_pending(config.group_name)
-            config.attributes = attributes_after(old.attributes if old is not None else {}, config.attributes)
-            problem = validate_growth(old, config, GROUP_CONFIG_BYTES)
-            problem = problem or self._attribute_problem(GROUP_ATTRIBUTES, config, old)
-            if problem is not None:
-                return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
+        for wanted in configs:
+            problem = validate_group(wanted.group_name)
+            if problem is None and not 0 <= wanted.retry_queue_nums <= TOPIC_QUEUES:
+                problem = f"a group has 0 to {TOPIC_QUEUES} retry queues, not {wanted.retry_queue_nums}"
+            config = _patched(wanted, old := self._state.groups.get_pending(wanted.group_name))
+            problem = problem or validate_growth(old, config, GROUP_CONFIG_BYTES)
+            if (problem := problem or self._attribute_problem(GROUP_ATTRIBUTES, config, old)) is not None:
+                return _invalid(problem)
             if config != old:
-                problem = check_upgraded(config, self._broker.raft)
-                if problem is not None:
-                    return self._reject(request, ResponseCode.SYSTEM_ERROR, problem)
+                if (problem := check_upgraded(config, self._broker.raft)) is not None:
+                    return Failure(ErrorCode.FAILED, problem)
                 ops.append(("group_put", config))
-        return self._propose_all(request, conn, ops)
+        return ops
 
     def delete_group(self, request: Command, conn: Client) -> bytes | None:
         """Handle DELETE_SUBSCRIPTIONGROUP. Deleting an unknown group succeeds.
@@ -429,7 +480,7 @@ class AdminProcessor:
             return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)
         topics = self._state.offsets.topics_of(name) if clean else []
         if self._state.groups.get_pending(name) is None and not topics:
-            return self._propose_all(request, conn, [])
+            return self._respond_unchanged(request, conn)
 
         delete_group(self._state, name, respond_when_logged(self._broker.loop, request, conn), clean=clean)
         return None
@@ -604,6 +655,20 @@ class AdminProcessor:
         Quorate's equivalent of the epoch is the Raft term, which GET_BROKER_RUNTIME_INFO reports.
         """
         return self._reject(request, ResponseCode.SYSTEM_ERROR, "this request only for controllerMode ")
+
+
+def _invalid(problem: str) -> Failure:
+    return Failure(ErrorCode.INVALID_ARGUMENT, problem)
+
+
+def _patched(new: _C, old: _C | None) -> _C:
+    return msgspec.structs.replace(new, attributes=attributes_after(old.attributes if old else {}, new.attributes))
+
+
+def _if_absent(new: TopicConfig, old: TopicConfig | None) -> TopicConfig:
+    if old is None:  # the other Raft groups get it too, as they get a topic that a send has created
+        return FirstSendConfig(**msgspec.structs.asdict(new))
+    return msgspec.structs.replace(old, attributes=new.attributes | old.attributes)
 
 
 def attributes_after(old: dict[str, str], wanted: dict[str, str]) -> dict[str, str]:

@@ -17,11 +17,12 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
 from broker.state.table import LazyRows, Operation, PendingTable
+from broker.steps import PART_ROWS
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.pop_owners import OWNED_LOCK_S
 
@@ -168,7 +169,7 @@ class QueueLocks:
             done(granted if failure is None else failure)
 
         if is_last_part:  # an owner lists all of its queues in each request
-            self.release_expired(asking.owner, fence.epoch if fence.session else math.inf)
+            self.release_expired(asking.owner, fence.epoch if fence.session else math.inf, 4 * PART_ROWS)
         if changes:
             self._propose(changes, logged)
         else:
@@ -182,11 +183,11 @@ class QueueLocks:
         oldest = next(iter(self.owned.get(owner, ())), None)
         return oldest is not None and self._leases.get(oldest, 0.0) <= self._monotonic()
 
-    def release_expired(self, owner: str, before_epoch: float = math.inf) -> None:
-        """Release those locks of an owner whose lease is over. Has an effect only on the leader."""
+    def release_expired(self, owner: str, before_epoch: float = math.inf, limit: int | None = None) -> None:
+        """Release up to `limit` locks of an owner whose lease is over. Has an effect only on the leader."""
         now, owned = self._monotonic(), self.owned.get(owner, OrderedDict())
         oldest = takewhile(lambda key: self._leases.get(key, 0.0) <= now and owned[key].epoch < before_epoch, owned)
-        expired = [key for key in oldest if not self._holders.is_pending(key)]
+        expired = list(islice((key for key in oldest if not self._holders.is_pending(key)), limit))
         if expired:
             self._propose([[*key, None] for key in expired], ignore_result)
 
@@ -219,18 +220,12 @@ class QueueLocks:
             return
         self._propose(changes, done)
 
-    def unlock_all(self, group: str, client_id: str, fence: Fence = NO_FENCE) -> None:
-        """Release all locks of a client that leaves its consumer group. Has an effect only on the leader.
-
-        The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
-        client can omit a queue from it.
-        """
-        locked = dict.fromkeys([*self._keys.get(("client", group, client_id), ()), *self._holders.pending_keys()])
-        changes: list[LockRow] = [
-            [*key, None] for key in locked if key[0] == group and self.is_current(key, client_id, fence)
-        ]
-        if changes:
-            self._propose(changes, ignore_result)
+    def queues_of(self, group: str, client_id: str) -> list[MessageQueue]:
+        """Return the queues, without a broker name, that a client may have locked once the log is committed."""
+        locked = self._keys.get(("client", group, client_id), {})
+        pending = (key for key in self._holders.pending_keys() if key[0] == group and key not in locked)
+        keys = [*locked, *(key for key in pending if self.is_holder(key, client_id))]
+        return [MessageQueue(topic, "", queue_id) for _group, topic, queue_id in keys]
 
     def is_current(self, key: LockKey, client_id: str, fence: Fence) -> bool:
         """Return whether the client has the lock, and has not asked for it again since it sent this request."""

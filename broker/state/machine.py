@@ -78,7 +78,7 @@ class BrokerState:
         self.config = config
         self.log = log
         self._loop = loop
-        self.failures, self.turns = loop.failures, loop.turns
+        self.failures, self.turns, self.steps = loop.failures, loop.turns, loop.steps
         self._callback_boundary = loop.callback_boundary
         self.raft = raft = make_group(self)
         self.reader = MessageReader(raft)

@@ -27,6 +27,8 @@ BEGUN: Final = -1
 """Placeholder stored as the offset of a consumer group that has asked where to start but consumed nothing yet."""
 LATEST_START: Final = -1
 """The queue id of the placeholder for `latest_start`. It stores `~position`, which is negative and so is no offset."""
+IN_PARTS: Final = -2
+"""The queue id of the `BEGUN` placeholder for `began_in_parts`."""
 ROWS_PER_ENTRY: Final = 4_096
 """Maximum offset updates per log entry. With the longest names that is 1.7 MB, well below the entry size limit."""
 FORMER_MAX: Final = 10_000
@@ -148,6 +150,10 @@ class OffsetTable:
         pending = self._in_flight[key][0] if key in self._in_flight else self._delta.get(key)
         stored = self.row_of(group, topic).get(LATEST_START, pending)
         return None if stored is None else ~stored
+
+    def began_in_parts(self, group: str, topic: str) -> bool:
+        """Return whether a subscription is logged in parts. A queue without an offset is then read from its start."""
+        return self.has_begun(group, topic, IN_PARTS) or self.has_unlogged(group, topic, IN_PARTS)
 
     def count(self) -> int:
         return sum(map(len, chain.from_iterable(map(dict.values, self._committed.values()))))

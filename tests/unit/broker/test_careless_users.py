@@ -72,7 +72,7 @@ def _owned_locks(count: int, now: Callable[[], float]) -> tuple[QueueLocks, list
     "call",
     [
         ("lock", G, "c", [], ignore_result, "owner"),
-        ("unlock_all", G, "other"),
+        ("queues_of", G, "other"),
         ("is_ordered", "other"),
         ("remove_topic", "other"),
         ("remove_group", "other"),
