@@ -31,6 +31,8 @@ RETRY_S: Final = 0.5
 """The pause after the log has rejected offsets."""
 ROLLBACK_S: Final = 35.0
 """How long a group's former filter waits for members with the present one, whose heartbeats are up to 30 s apart."""
+BEGUN_ROWS: Final = PART_ROWS // 2
+"""The size of the parts of `subscribe`, two of which may be applied in one pass of the event loop."""
 
 
 def limited_start(state: BrokerState, group: str, topic: str, queue_id: int, wanted: int) -> int:
@@ -68,7 +70,7 @@ def log_starts(
     term, offsets, had_group = state.term, state.offsets, state.groups.get_pending(group) is not None
     starts: dict[int, int] = {}
     deleted_at, was_held = state.tables.fences.get_pending(topic), state.holds.may_hold(topic)
-    parts = in_parts(range(count))
+    parts = in_parts(range(count), BEGUN_ROWS if has_begun else PART_ROWS)
     for part, pause in () if has_begun else parts:
         yield from pause
         starts |= starts_of(part)
@@ -297,7 +299,7 @@ class Subscribers:
             if is_divided := count > PART_ROWS and _begin_in_parts(state, group, topic):
                 # Later parts of a work queue cannot leave out the tasks that other groups have just finished.
                 used = (each for each in state.queues.queues_of(topic) if each < count)
-                first = dict.fromkeys(islice(chain(used, first), PART_ROWS))
+                first = dict.fromkeys(islice(chain(used, first), BEGUN_ROWS))
             for queue_id, start in self._starts(group, topic, first).items():
                 state.offsets.update(group, topic, queue_id, start)
             if is_divided:

@@ -153,8 +153,9 @@ class TaskAudit:
 
     def _rewind(self, group: str, topic: str) -> None:
         state = self._state
-        for queue_id, offset in state.offsets.of_topic(group, topic).items() if state.is_ready_leader else ():
-            self._correct(group, topic, queue_id, offset)
+        for queue_id, offset in state.offsets.row_of(group, topic).items() if state.is_ready_leader else ():
+            if offset > 0:
+                self._correct(group, topic, queue_id, offset)
 
     def _correct(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         state = self._state

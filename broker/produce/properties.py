@@ -31,11 +31,11 @@ class PropertyCompleter:
         self._unique_keys = UniqKeyGenerator(state.store_host[:-4], ids.pid, ids.salt(4))
         self._wall_ms = state.env.clock.wall_ms
 
-    def keyed(self, properties: bytes) -> tuple[bytes, bytes, Facts]:
+    def keyed(self, properties: bytes, wall_ms: int = 0) -> tuple[bytes, bytes, Facts]:
         """Parse a send's properties, and add a generated UNIQ_KEY if there is none.
 
         Returns (the properties with their UNIQ_KEY, the UNIQ_KEY, `Facts`). `Facts` holds values derived from the
-        properties, such as the tag hash.
+        properties, such as the tag hash. A batch passes `wall_ms`, to read the clock only once.
         """
         # Consecutive messages usually differ only in their unique key, so the last parsed properties can be reused.
         before_key, key_start, after_key, key_end, facts = self._facts.shape
@@ -43,7 +43,7 @@ class PropertyCompleter:
         if properties[:key_start] == before_key and properties[key_end:] == after_key and unique.isalnum():
             return properties, unique, facts
         if self._keyless is not None and properties == self._keyless[0]:
-            unique = self.new_key()
+            unique = self._unique_keys.next(wall_ms or self._wall_ms()).encode()
             return self._keyless[1] + unique + b"\x02", unique, self._keyless[2]
         found = self._facts.keyed(properties)
         if found is not None:

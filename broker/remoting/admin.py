@@ -124,7 +124,8 @@ class AdminProcessor:
                 if pause and not (state.is_ready_leader and state.term == term):
                     return OUTCOME_UNKNOWN
                 if isinstance(result := (yield from put(part)), Failure):
-                    return result
+                    remark = f"outcome unknown, because a part of the list is stored; repeat it: {result.message}"
+                    return result if part is parts[0][0] else Failure(ErrorCode.OUTCOME_UNKNOWN, remark)
                 is_routed |= result
             if is_routed:
                 yield lambda done: self._broker.registration.when_registered(partial(done, None))

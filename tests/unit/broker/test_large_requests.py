@@ -20,7 +20,8 @@ from broker.consume.filters import PropertyScan
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.grpc import outgoing
 from broker.loop import NodeLoop
-from broker.service import ignore_result
+from broker.remoting import admin
+from broker.service import NOT_LEADER, ignore_result
 from broker.sql92 import numbers
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.turns import BUSY
@@ -32,7 +33,7 @@ from quorate.remoting.command import encode_command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.secured import G, H, Request, Secured, T, heartbeat, pop, pull, secured, send
+from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, heartbeat, pop, pull, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.rig import grpc_rig, messages_in, receive_request
 
@@ -131,6 +132,118 @@ async def test_a_group_subscribes_to_a_wide_topic_in_steps(tmp_path: Path) -> No
         with at_most_per_pass(PART_ROWS, rig.broker().state.queues, "offsets_of"):
             await rig.ok("root", Request(Code.SUBSCRIBE_GROUP, {"consumerGroup": G, "topic": WIDE}))
         assert rig.broker().state.offsets.of_topic(G, WIDE) == dict.fromkeys(range(QUEUES), 0) | {QUEUES - 1: 1}
+
+
+def put_topic(name: str, queues: int, attributes: str = "") -> Request:
+    ext = {"topic": name, "readQueueNums": queues, "writeQueueNums": queues, "perm": 6, "attributes": attributes}
+    return Request(Code.UPDATE_AND_CREATE_TOPIC, ext)
+
+
+def listing(kind: str, rows: list[dict[str, Any]]) -> Request:
+    code = Code.UPDATE_AND_CREATE_TOPIC_LIST if kind == "topic" else Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
+    return Request(code, body={f"{kind}ConfigList": rows})
+
+
+@contextmanager
+def logging_only(rig: Secured, kind: str, entries: int) -> Iterator[None]:
+    """Let the leader log this many entries with a `kind` of operation, and then nothing, as if it were deposed."""
+    proposer, logged = rig.broker().state.proposer, []
+
+    def propose_ops(ops: Any, done: Any) -> None:
+        if len(logged) == entries:
+            done(NOT_LEADER)
+        else:
+            logged.extend([ops] * (ops[0][0] == kind))
+            type(proposer).propose_ops(proposer, ops, done)
+
+    with patch.object(proposer, "propose_ops", propose_ops):
+        yield
+
+
+async def replace_leader(rig: Secured) -> None:
+    await rig.cluster.kill(rig.leader)
+    await wait_until(lambda: any(node.group.is_ready_leader for node in rig.cluster.nodes.values()))
+    await rig.find_leader()
+
+
+async def test_a_client_that_leaves_releases_its_locks_in_steps(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", locks(Code.LOCK_BATCH_MQ))
+        await trio.sleep(1)
+        with at_most_per_pass(PART_ROWS, table := rig.broker().state.locks, "is_current"):
+            await rig.ok("root", Request(Code.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": G}))
+            await wait_until(lambda: not table.count)
+
+
+@pytest.mark.parametrize("kind", ["topic", "group"])
+async def test_a_list_is_validated_whole_and_logged_in_parts_that_a_repeat_completes(tmp_path: Path, kind: str) -> None:
+    names = [f"listed-{number}" for number in range(2 * PART_CALLS + 1)]
+    rows = [{f"{kind}Name": name} for name in names]
+    async with with_wide_topic(tmp_path) as rig:
+        table = getattr(rig.broker().state, f"{kind}s")
+        invalid = await rig.ask("root", listing(kind, [*rows, {f"{kind}Name": "a b"}]))
+        assert invalid.code == ResponseCode.INVALID_PARAMETER and not any(map(table.get_pending, names))
+        with at_most_per_pass(2 * PART_CALLS, admin, "validate_growth"), logging_only(rig, f"{kind}_put", 1):
+            assert "outcome unknown" in (await rig.ask("root", listing(kind, rows))).remark
+        assert list(filter(table.get, names)) == names[:PART_CALLS]
+        await rig.ok("root", listing(kind, rows))
+        assert all(map(table.get, names))
+
+
+@pytest.mark.parametrize("how", ["commit", "heartbeat"])
+async def test_a_member_subscribes_to_a_wide_work_queue_in_steps(tmp_path: Path, how: str) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", put_topic(WIDE, QUEUES, "+work.queue=true"))
+        state = rig.broker().state
+        with at_most_per_pass(PART_ROWS + 2, state.queues, "offsets_of"):
+            await rig.ok("root", commit(WIDE) if how == "commit" else heartbeat("c", {G: [WIDE]}))
+            await wait_until(lambda: state.offsets.of_topic(G, WIDE) == dict.fromkeys(range(QUEUES), 0))
+
+
+@pytest.mark.parametrize("entries", [1, 2])
+@pytest.mark.parametrize("how", ["declared", "learned", "held"])
+async def test_a_partly_logged_subscription_skips_nothing_under_the_next_leader(tmp_path, how, entries) -> None:
+    last = {"consumerGroup": G, "topic": WIDE, "queueId": QUEUES - 1}
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", put_topic(WIDE, QUEUES, "+hold.unread=true" * (how == "held")))
+        with logging_only(rig, "offsets", entries):
+            if how == "declared":
+                await rig.ask("root", Request(Code.SUBSCRIBE_GROUP, {"consumerGroup": G, "topic": WIDE}))
+            else:
+                rig.broker().subscribers.subscribe(G, WIDE)
+            await trio.sleep(1)
+            await replace_leader(rig)
+        assert 0 < len(rig.broker().state.offsets.of_topic(G, WIDE)) < QUEUES
+        await rig.ok("root", send(WIDE, e=QUEUES - 1))
+        await rig.ok("root", Request(Code.UPDATE_CONSUMER_OFFSET, {**last, "commitOffset": 1, "isFirst": "true"}))
+        start = await rig.ok("root", Request(Code.QUERY_CONSUMER_OFFSET, {**last, "setZeroIfNotFound": "false"}))
+        assert start.ext["offset"] == "0"
+
+
+@pytest.mark.parametrize("entries", [1, 2, 3])
+async def test_a_topic_is_widened_only_after_all_offsets_are_logged(tmp_path: Path, entries: int) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", commit(U))
+        with logging_only(rig, "offsets", entries):
+            assert (await rig.ask("root", put_topic(U, QUEUES + 1))).code != ResponseCode.SUCCESS
+            await trio.sleep(1)
+            await replace_leader(rig)
+        assert rig.broker().state.topics.get(U).write_queue_nums == 1
+        await rig.ok("root", put_topic(U, QUEUES + 1))
+        assert rig.broker().state.offsets.of_topic(G, U) == dict.fromkeys(range(QUEUES + 1), 0)
+
+
+async def test_a_widening_in_steps_keeps_a_subscriber_and_an_attribute_that_came_meanwhile(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", commit(U))
+        state = rig.broker().state
+        with at_most_per_pass(PART_ROWS + 2, state.queues, "min_offset"):
+            widening = rig.in_background("root", put_topic(U, 2 * QUEUES))
+            rig.in_background("root", commit(U, H))
+            rig.in_background("root", put_topic(U, 1, "+hold.unread=true"))
+            await wait_until(lambda: widening)
+        assert U in state.holds and state.topics.get(U).write_queue_nums == 2 * QUEUES
+        assert [len(state.offsets.of_topic(group, U)) for group in (G, H)] == [2 * QUEUES] * 2
 
 
 async def test_many_pops_are_confirmed_and_deleted_in_steps(tmp_path: Path) -> None:
