@@ -271,8 +271,11 @@ class Subscribers:
                 room -= 1
             if not room:
                 return False
+            failures: list[Failure | None] = []
             if count:
-                state.proposer.log_offsets()
+                state.proposer.log_offsets(failures.append)
+            if failures and failures[0] is not None:  # the configuration must not precede them in the log
+                return failures[0]
         return True
 
     def _without_offsets(self, old: TopicConfig, new: TopicConfig) -> Iterator[tuple[str, Sequence[int]]]:

@@ -64,11 +64,12 @@ class ConsumerProcessor:
             consumers = []
             joining = Joining({each.group_name for each in data.consumer_data_set}, set(producers))
             with self._groups.tracking(conn, client.client_id, joining):
-                if sum(len(each.subscription_data_set) for each in data.consumer_data_set) > PART_ROWS:
-                    yield None  # decoding them was a step
+                many = [None] * (sum(len(each.subscription_data_set) for each in data.consumer_data_set) > PART_ROWS)
+                yield from many  # decoding the subscriptions was a step, and converting them is another
                 for part, pause in in_parts(data.consumer_data_set, PART_CALLS):
                     yield from pause
                     consumers += [_consumer_of(each, data) for each in part]
+                yield from many
                 return (yield from self._groups.heartbeat_in_steps(conn, client, consumers, producers, joining))
 
         def encode(changed: bool) -> bytes:

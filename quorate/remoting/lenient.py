@@ -107,13 +107,18 @@ def _struct(info: inspect.StructType) -> Reader:
             if member is None:
                 continue
             name, reader = member
+            if reader is _text and type(plain) is str:  # saves a call for most members
+                found[name] = plain
+                continue
             try:
                 result = reader(plain)
             except BodyError as error:
                 raise BodyError(f"{key}: {error}") from error
             if result is not None:
                 found[name] = result
-        for name in required.keys() - found.keys():
+        for name in required:
+            if name in found:
+                continue
             if not isinstance(required[name].type, inspect.IntType):
                 raise BodyError(f"{required[name].encode_name} is missing")
             found[name] = 0
@@ -131,8 +136,7 @@ def _list(item: Reader) -> Reader:
     def read(value: Any) -> list[Any]:
         if not isinstance(value, list):
             raise BodyError(f"a list was expected, not {_shown(value)}")
-        items = [item(plain) for plain in value if plain is not None]
-        return [member for member in items if member is not None]
+        return [member for plain in value if plain is not None and (member := item(plain)) is not None]
 
     return read
 

@@ -233,6 +233,14 @@ async def test_a_topic_is_widened_only_after_all_offsets_are_logged(tmp_path: Pa
         assert rig.broker().state.offsets.of_topic(G, U) == dict.fromkeys(range(QUEUES + 1), 0)
 
 
+async def test_a_topic_is_not_widened_if_the_log_rejects_the_offsets(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", commit(U))
+        with patch.object(rig.broker().state.proposer, "log_offsets", lambda done=ignore_result: done(BUSY)):
+            assert (await rig.ask("root", put_topic(U, 2))).code == ResponseCode.SYSTEM_BUSY
+        assert rig.broker().state.topics.get_pending(U).write_queue_nums == 1
+
+
 async def test_a_widening_in_steps_keeps_a_subscriber_and_an_attribute_that_came_meanwhile(tmp_path: Path) -> None:
     async with with_wide_topic(tmp_path) as rig:
         await rig.ok("root", commit(U))
