@@ -50,6 +50,8 @@ ROWS = {
 }
 """The size of each table. Queues and locks have no limit."""
 EXPIRY = "expiry of the polls"
+SUBSCRIBING, LEAVING = "subscribing to the widest work queue", "leaving with all locks"
+"""The requests whose work continues after the response."""
 BATCH_MESSAGES = 21_000
 """About as many of the smallest messages as a log entry takes."""
 HOUR_MS = 3_600_000
@@ -87,6 +89,15 @@ def rows_of(node: BrokerNode) -> dict[str, int]:
     }
 
 
+def is_unfinished(node: BrokerNode, step: str) -> bool:
+    state = node.broker.state
+    if step == SUBSCRIBING:
+        return state.offsets.query("keyed", "tasks", _limits.TOPIC_QUEUES - 1) is None
+    if step == LEAVING:
+        return state.locks.count > 0
+    return step == EXPIRY and rows_of(node)["polls"] > 0
+
+
 async def _serve(folder: str, pipe: Connection) -> None:
     env, holds = real_env(monotonic=PlainTime.current_time), Holds()
     start_poller(holds.after_io_wait)
@@ -108,7 +119,7 @@ async def _serve(folder: str, pipe: Connection) -> None:
             await trio.lowlevel.wait_readable(pipe.fileno())
             if (step := pipe.recv()) == "checkpoint":
                 await node.broker.state.checkpoint()
-            while step == EXPIRY and rows_of(node)["polls"]:  # noqa: ASYNC110 - no event announces it
+            while is_unfinished(node, step):  # noqa: ASYNC110 - no event announces it
                 await trio.sleep(0.1)
             holds.after_io_wait()
             pipe.send(
@@ -197,7 +208,7 @@ class Broker:
             expect_successes(self._connection, len(batch))
 
     def report(self, step: str) -> dict[str, Any]:
-        """Return the figures since the last report. The step "checkpoint" first takes one, and `EXPIRY` waits."""
+        """Return the figures since the last report. The step "checkpoint" first takes one, and some others wait."""
         self._pipe.send(step)
         return {"step": step, **self._pipe.recv(), "memory_mb": round(kernel.anonymous_megabytes(self.pid))}
 
@@ -316,8 +327,8 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "longest list of topics": frame(Code.UPDATE_AND_CREATE_TOPIC_LIST, {}, {"topicConfigList": topics}),
         "longest list of groups": frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, {"groupConfigList": groups}),
         "widening a topic with a subscriber": create("grown", _limits.TOPIC_QUEUES),
-        "subscribing to the widest work queue": frame(Code.UPDATE_CONSUMER_OFFSET, {**commit, "topic": "tasks"}),
-        "leaving with all locks": frame(Code.UNREGISTER_CLIENT, {"clientID": "client", "consumerGroup": "keyed"}),
+        SUBSCRIBING: frame(Code.UPDATE_CONSUMER_OFFSET, {**commit, "topic": "tasks"}),
+        LEAVING: frame(Code.UNREGISTER_CLIENT, {"clientID": "client", "consumerGroup": "keyed"}),
         "deleting the topic of all pops and modes": frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
     }.items():
         broker.ask([request])
