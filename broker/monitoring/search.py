@@ -26,6 +26,7 @@ from broker.storage.records import (
     store_timestamp_of,
 )
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, TRACE_TOPIC
+from quorate.remoting.message import java_hash
 
 if TYPE_CHECKING:
     from broker.access.service import AccessService
@@ -39,6 +40,7 @@ SCAN_S: Final = 0.5
 """A search by key ends its page after this time, so that a large index is searched in several requests."""
 LOG_END: Final = (1 << 63) - 1
 _TOPICS_PER_STEP: Final = 500
+_UNITS_PER_STEP: Final = 4_096
 
 
 class Query(NamedTuple):
@@ -56,6 +58,8 @@ class Query(NamedTuple):
     """Whether to list the oldest messages first. A search by key always begins with the newest."""
     with_related: bool
     """Whether a search in all topics includes retries and trace records."""
+    tag: str | None = None
+    """The tag of the messages, if a topic is listed backwards."""
 
 
 class Search:
@@ -151,21 +155,36 @@ class Search:
                 pinned = [position for position in pinned if span[0] <= position < span[1]]
             positions += (position for position in pinned if (position >= boundary) == query.is_forward)
             at = bisect_left(range(end), boundary, first, key=partial(self._position_of, queue_id))
-            start = at if query.is_forward else max(first, at - wanted)
-            units = queues.units(
-                query.topic, queue_id, start, min(wanted, end - at) if query.is_forward else at - start
-            )
-            positions += (unit[0] for unit in UNIT.iter_unpack(units))
+            if query.tag is not None:
+                positions += await self._tagged_positions(query.tag, queue_id, first, at, wanted)
+            else:
+                start, stop = (at, min(at + wanted, end)) if query.is_forward else (max(first, at - wanted), at)
+                units = queues.units(query.topic, queue_id, start, stop - start)
+                positions += (unit[0] for unit in UNIT.iter_unpack(units))
             positions = sorted(positions, reverse=not query.is_forward)[:wanted]
             await trio.lowlevel.checkpoint()
         for position in positions:
             data = await self._state.reader.read_for_request(position)
             if data is None:
                 continue
-            if not self._is_in_period(decode_record(data)) or (is_findable(self._state, data) and not self._add(data)):
+            record = decode_record(data)
+            has_tag = query.tag is None or find_property(record.properties, b"TAGS\x01") == query.tag.encode()
+            if not self._is_in_period(record) or (has_tag and is_findable(self._state, data) and not self._add(data)):
                 return
         if len(positions) == wanted:
             self.cursor = positions[-1]  # some of the messages were deleted or purged
+
+    async def _tagged_positions(self, tag: str, queue_id: int, first: int, end: int, wanted: int) -> list[int]:
+        """Return the positions of at least the last `wanted` messages before the offset `end` with the tag's hash."""
+        queues, topic, code = self._state.queues, self._query.topic, java_hash(tag) & 0xFFFFFFFF
+        positions: list[int] = []
+        while len(positions) < wanted and end > (first := max(first, queues.min_offset(topic, queue_id))):
+            start = max(first, end - _UNITS_PER_STEP)
+            units = UNIT.iter_unpack(queues.units(topic, queue_id, start, end - start))
+            positions += (position for position, _size, tags_code in units if tags_code & 0xFFFFFFFF == code)
+            end = start
+            await trio.lowlevel.checkpoint()
+        return positions
 
     def _offset_at(self, queue_id: int, position: int) -> int:
         """Return the offset of a queue's first unpinned message at or after `position`, or the queue's end."""

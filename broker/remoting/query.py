@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 KEYS_PER_QUERY_MAX: Final = 64
 UNIQUE_KEYS_PER_QUERY: Final = 32
+TAG_INDEX: Final = "T"
+"""The `indexType` of a query by tag. The other types, for keys and for unique keys, share the key index."""
 QUERY_BODY_BYTES_MAX: Final = 12 * 1024 * 1024
 """Maximum bytes of messages in a query response, so that it fits into a 16 MiB frame.
 
@@ -100,7 +102,7 @@ class QueryProcessor:
         return encode_response(request, ResponseCode.SUCCESS, body=record)
 
     def query_message(self, request: Command, conn: Client) -> bytes | None:
-        """Handle QUERY_MESSAGE: look up a topic's messages by key, and return them sorted by offset."""
+        """Handle QUERY_MESSAGE: look up a topic's messages by key or tag, and return them sorted by offset."""
         ext = request.ext
         topic = require(ext, "topic", str)
         key = require(ext, "key", str)
@@ -109,6 +111,9 @@ class QueryProcessor:
         end_ms = require(ext, "endTimestamp", int)
         if ext.get("_UNIQUE_KEY_QUERY", "").lower() == "true":
             wanted = UNIQUE_KEYS_PER_QUERY
+        elif ext.get("indexType") == TAG_INDEX:
+            query = Query(topic, "", begin_ms, end_ms, min(wanted, KEYS_PER_QUERY_MAX), None, False, False, tag=key)
+            return _in_job(self._broker, self._query_tag, request, conn, query)
         wanted = max(1, min(wanted, KEYS_PER_QUERY_MAX))
         if self._state.tables.moves.has_any(topic, self._queues.queues_of(topic)):
             end_ms = LOG_END  # the index has the time of the move
@@ -119,6 +124,11 @@ class QueryProcessor:
             return _in_job(self._broker, self._query_cold, request, conn, positions)
         records = (self._state.reader.read_message(position) for position in positions)
         return self._query_response(request, _as_many_as_fit(records))
+
+    async def _query_tag(self, request: Command, conn: Client, query: Query) -> bytes:
+        search = Search(self._state, self._broker.access, conn.principal, query)
+        await search.run()
+        return self._query_response(request, _as_many_as_fit(search.records))
 
     async def _query_long(self, request: Command, conn: Client, what: tuple[str, str, int, int, int]) -> bytes:
         positions = await self._state.index.lookup_in_steps(*what)
