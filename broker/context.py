@@ -231,7 +231,7 @@ class BrokerContext:
         self.pops = PopService(
             state, loop, settings, groups, offsets, batcher, acks, waits, rates, stats, jobs, access, host
         )
-        self.leases = LeaseService(state, self.pops, self.acks, batcher, jobs, access, self.sessions.is_alive)
+        self.leases = LeaseService(state, self.pops, self.acks, batcher, jobs, access, self.sessions)
         self.owner_presence = OwnerPresence(state, loop, self.health)
         self.owners = OwnerService(state, self.owner_presence, self.acks, access)
         self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)

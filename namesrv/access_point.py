@@ -34,10 +34,10 @@ from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
 from quorate.access.shares import Shares
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import traits_of
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import qualified_name
 from quorate.grpc.relay import RENEW_S, TELEMETRY, RelayedCall, Sender, decode_call
-from quorate.grpc.routes import RUST
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
 from quorate.grpc.status import status_response, stream_error
@@ -182,7 +182,7 @@ class AccessPoint:
         timeout_s = POLL_TIMEOUT_S if call.method == _RECEIVE else TIMEOUT_S
         if call.deadline is not None:
             timeout_s = min(timeout_s, call.deadline - self._clock.monotonic())
-        sender = replace(sender, is_proxied=sender.language == RUST)
+        sender = replace(sender, is_proxied=traits_of(sender.language).needs_relay)
         return RelayedCall(call.method, sender, body, timeout_s, False, _via(call), call_id)
 
     def _start_call(self, call: Call) -> None:

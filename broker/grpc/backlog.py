@@ -122,8 +122,7 @@ class Backlog:
 
     def lost(self, pending: Pending) -> None:
         """Retry or fail a call in flight whose response may never come."""
-        self._losses += 1
-        self.via = f"/{self._losses}"
+        self._note_loss()
         retry = self._methods[pending.rpc.method].retry
         if retry is Retry.NEVER:
             self.abandon(pending).fail(_LOST)
@@ -132,6 +131,10 @@ class Backlog:
             self._on_abandoned(pending.number)
         pending.maybe_done |= retry is Retry.DEDUPLICATED
         self.queue_again(pending)
+
+    def _note_loss(self) -> None:
+        self._losses += 1
+        self.via = f"/{self._losses}"
 
     def give_up(self, pending: Pending, code: int, text: str) -> None:
         """End a queued call with an error, which is "outcome unknown" if an earlier attempt may have been executed."""
@@ -146,6 +149,7 @@ class Backlog:
         for pending in [each for each in self.queued.values() if each.rpc.deadline - DEADLINE_MARGIN_S <= now]:
             self.give_up(pending, pb.Code.HA_NOT_AVAILABLE, f"{why_queued()}; nothing was stored, try again")
         for pending in [each for each in self.in_flight.values() if each.rpc.deadline <= now]:
+            self._note_loss()
             self.abandon(pending).fail(_LOST)
 
     def reject_withdrawn(self) -> None:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from broker.grpc.rpc import Deliver, Dispatcher, Rpc
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import traits_of
 from quorate.grpc.relay import RelayedCall, Sender
-from quorate.grpc.routes import NODE
 from quorate.grpc.status import status_response, stream_error
 
 if TYPE_CHECKING:
@@ -74,8 +74,7 @@ class StreamRpc(WaitingRpc):
     def reject(self, code: int, text: str) -> None:
         if self.is_closed:
             return
-        if self.language == NODE:
-            # Node's startup() fails only on a status message. After a gRPC error alone, it reconnects forever.
+        if traits_of(self.language).needs_stream_status:
             self.call.write(status_response(code, text))
         self.is_closed = True
         self.on_cancel = None

@@ -117,6 +117,10 @@ class PeerRpc(Rpc):
         self.follower = follower
         self.number = number
 
+    @property
+    def forwarded_by(self) -> str:
+        return self.follower.peer_id
+
     def cancel(self) -> None:
         self.follower.calls.pop(self.number, None)
         super().cancel()

@@ -14,6 +14,7 @@ from broker.grpc.outgoing import MessageEncoder, compressed_among, may_be_large
 from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
+from broker.pop.lease_service import lease_path
 from broker.pop.service import MESSAGES_MAX, Popped, PopRequest
 from broker.service import Failure, ignore_result
 from broker.shares import user_of
@@ -22,6 +23,7 @@ from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import traits_of
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SQL92, SYSTEM_TOPIC_TEMPLATE, TAG
 from quorate.remoting.message import java_hash
@@ -83,6 +85,9 @@ class ReceiveHandler:
         # A push consumer runs one loop per assigned queue. A simple consumer names another queue in each request.
         receiver = Receiver(group, topic, queue.id if request.auto_renew else -1, rpc.client_id)
         left_ms = int((rpc.deadline - self._clock.monotonic()) * 1000) - DEADLINE_MARGIN_MS
+        traits = traits_of(rpc.language)
+        if request.auto_renew and not traits.repeats_attempt_id:
+            left_ms //= 2  # leaves time for the heartbeat that shows the response to have arrived
         wait_ms = min(wait_ms, WAIT_MAX_MS, left_ms)
         if self._state.groups.find(group) is None:
             rpc.fail(group_not_found(group))
@@ -90,6 +95,9 @@ class ReceiveHandler:
         if self._state.topics.get_pending(topic) is None:
             self._wait_for_topic(rpc, request, wait_ms)
             return
+        # A client acknowledges at the endpoints that it names here, whatever its route says by then.
+        has_one_address = traits.dials == "first" or len(queue.broker.endpoints.addresses) == 1
+        is_tied = has_one_address and self._state.config.group_address is None and not rpc.sender.is_proxied
         pop = PopRequest(
             group=group,
             topic=topic,
@@ -103,11 +111,11 @@ class ReceiveHandler:
             attempt_id=request.attempt_id,
             receiver=receiver if request.auto_renew or is_ordered else None,
             auto_renew=request.auto_renew,
-            path=rpc.path,
+            path=lease_path(rpc.path, rpc.forwarded_by or self._state.raft.node_id, is_tied=is_tied),
             deadline=rpc.deadline,
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
-        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder))
+        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits.repeats_attempt_id)
 
     def _wait_for_topic(self, rpc: Rpc, request: pb.ReceiveMessageRequest, wait_ms: int) -> None:
         """Treat a topic that its first send will create as empty, so that consumers may start before producers."""

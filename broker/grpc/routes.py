@@ -13,6 +13,7 @@ from broker.service import Callback, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from broker.state.topics import is_system_topic
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import traits_of
 from quorate.grpc.routes import Address, GroupRoute, Viewer, assigned_queues, ip_version, route_queues
 from quorate.remoting.bodies import BrokerData, QueueData, TopicRouteData
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_INHERIT, RETRY_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
@@ -272,7 +273,8 @@ class RouteHandlers:
         """Describe the client. Only its request tells under which address it reaches the name server."""
         endpoints = request.endpoints
         is_usable = rpc.sender.is_proxied and endpoints.addresses and endpoints.ByteSize() <= ACCESS_POINT_BYTES_MAX
-        return Viewer(rpc.language, self._needs_tls, endpoints if is_usable else None)
+        uses_tls = self._needs_tls or rpc.sender.uses_tls
+        return Viewer(traits_of(rpc.language), uses_tls, endpoints if is_usable else None)
 
     def _found(
         self, rpc: Rpc, topic: str, respond: Callable[[Route, tuple[str, ...]], None], route: Route | Failure

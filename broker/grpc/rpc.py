@@ -145,6 +145,11 @@ class Rpc(ABC):
         return self.peer_text + self.via
 
     @property
+    def forwarded_by(self) -> str:
+        """The id of the follower that has forwarded the call, or ""."""
+        return ""
+
+    @property
     def attributes(self) -> dict[str, Any]:
         return {}
 

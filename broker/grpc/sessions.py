@@ -23,6 +23,7 @@ from broker.shares import Shares, user_of
 from broker.storage.records import Record
 from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import traits_of
 from quorate.grpc.settings import consumer_settings, producer_settings
 from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -116,7 +117,7 @@ class SessionHandlers:
             return producer_settings(settings, self._broker.config.max_message_bytes)
         # Some clients wait for settings forever, so a missing group is reported by their next call instead.
         group = self._broker.state.groups.find(report.group) or SubscriptionGroupConfig(group_name=report.group)
-        return consumer_settings(settings, group, report.language)
+        return consumer_settings(settings, group, traits_of(report.language))
 
     def _forget(self, rpc: Rpc) -> None:
         """Drop a Telemetry stream that has ended."""

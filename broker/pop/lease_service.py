@@ -5,18 +5,21 @@ client. Whichever node leads ends that time early once the client has gone. The 
 
 A lost response would hide its messages for that long time, and block an ordered queue. A lease therefore needs
 evidence that its response has arrived: an acknowledgement of one of its messages, or the client's next request, if that
-arrives over the same connections, at the same leader, and before the previous request would have timed out. Without
-evidence, the next request gets the same messages again. If none comes, the lease ends and costs no attempt.
+arrives over the same connections, at the same leader, and does not follow a timeout. Without evidence, the next request
+gets the same messages again. If none comes, the lease ends and costs no attempt.
+
+A push consumer whose cache is full also asks late, or not at all for a while. Its attempt id or its heartbeats
+distinguish that pause from a timeout.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from broker.access.service import AccessService
+from broker.consume.sessions import SessionTable
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.pop.ack import AckService
 from broker.pop.batcher import PopBatcher
@@ -34,16 +37,33 @@ FIRST_SIGN_WAIT_S: Final = 45.0
 """How long a leader waits for a sign of life of a consumer that it does not know. Heartbeats can be 30 s apart."""
 EVIDENCE_WAIT_S: Final = 40.0
 """How long an auto-renewed lease lasts without evidence that its response has arrived."""
+PAUSE_MAX_S: Final = 900.0
+"""How long heartbeats can prolong that wait. A client that has dropped the queue also sends them, and asks no more."""
+IN_TRANSIT_S: Final = 1.0
+"""A heartbeat this soon after a response may have been sent before it."""
+NODE_WAIT_S: Final = 30.0
+"""How long a lease outlasts the only node at which its client can acknowledge."""
 TIMED_OUT_S: Final = (-0.25, 2.0)
 """The interval around a request's deadline in which a client that has timed out sends its next request.
 
-A frozen node delays that request for any time, so for a push consumer the interval has no end. Other consumers ask
-again when they like, and their messages become visible at a time that they chose.
+A frozen node delays that request for any time, so a push consumer's later request needs other evidence. Other consumers
+ask again when they like, and their messages become visible at a time that they chose.
 """
 RESENDS_MAX: Final = 3
 """A client that cannot decode a response repeats its attempt id forever. Its messages are then redelivered instead."""
 ACK_WAIT_S: Final = 0.3
 """How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
+
+
+def lease_path(connections: str, node: str, *, is_tied: bool) -> str:
+    """Return the `path` of a request that entered the Raft group at `node`. A tied client can use no other node."""
+    return f"{connections} {'tied' if is_tied else 'via'} {node}"
+
+
+def _node_of(lease: Lease) -> tuple[str, bool]:
+    """Return the `node` and `is_tied` of `lease_path`. A lease of an older release has "" and False."""
+    kind, _, node = lease.path.partition(" ")[2].partition(" ")
+    return node, kind == "tied"
 
 
 class LeaseService:
@@ -57,10 +77,9 @@ class LeaseService:
         batcher: PopBatcher,
         jobs: Jobs,
         access: AccessService,
-        is_alive: Callable[[str], bool],
+        sessions: SessionTable,
     ) -> None:
-        """`is_alive` returns whether any node has recently heard from a client id."""
-        self._is_alive = is_alive
+        self._sessions = sessions
         self._state = state
         self._pops = pops
         self._acks = acks
@@ -74,15 +93,18 @@ class LeaseService:
 
     # ----------------------------------------------------------------------------------------------- lost responses
 
-    def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
-        """Pop messages as `PopService.receive` does, unless the client must get those of an earlier pop again."""
+    def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped], repeats_attempt_id: bool) -> None:
+        """Pop messages as `PopService.receive` does, unless the client must get those of an earlier pop again.
+
+        `repeats_attempt_id` is whether the client is known to keep its attempt id after a timeout.
+        """
         if request.receiver is None:
             self._pops.receive(caller, request, done)
             return
         done = partial(self._responded, request.receiver, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
-            if self._has_arrived(request, lease) or not self._is_untouched(lease):
+            if self._has_arrived(request, lease, repeats_attempt_id) or not self._is_untouched(lease):
                 self._batcher.log(
                     (), (), ignore_result, operations=[("pop_lease_confirmed", *next(iter(lease.batches)))]
                 )
@@ -104,15 +126,19 @@ class LeaseService:
                 lease.is_undelivered = True
         elif result.batches and (sent := self._leases.of_batch(result.batches[0].key)) is not None:
             sent.deadline, sent.confirm_by = math.inf if deadline is None else deadline, None
+            sent.sent_at, sent.was_heard = self._clock.monotonic(), False
         done(result)
 
-    def _has_arrived(self, request: PopRequest, lease: Lease) -> bool:
+    def _has_arrived(self, request: PopRequest, lease: Lease, repeats_attempt_id: bool) -> bool:
         """Return whether the request shows that the client has received the response with the lease's messages."""
         if lease.deadline is None or lease.term != self._state.term or lease.path != request.path:
             return False
+        if lease.is_undelivered or _is_retry(request, lease):
+            return False
+        if repeats_attempt_id and request.attempt_id:
+            return True
         late_s = self._clock.monotonic() - lease.deadline
-        has_timed_out = late_s > TIMED_OUT_S[0] and (lease.auto_renew or late_s < TIMED_OUT_S[1])
-        return not (has_timed_out or lease.is_undelivered or _is_retry(request, lease))
+        return late_s <= TIMED_OUT_S[0] or (late_s >= TIMED_OUT_S[1] and (lease.was_heard or not lease.auto_renew))
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""
@@ -178,24 +204,42 @@ class LeaseService:
             is_new_leader, term = state.term != term, state.term
             for lease in self._leases.unowned():
                 if is_new_leader:
-                    lease.awaited_until = lease.confirm_by = None
+                    lease.awaited_until = lease.confirm_by = lease.reachable_at = None
                     lease.is_released = False
                 if lease.auto_renew and not lease.is_released:
                     self._check(lease, now, has_gone=lease.receiver.client_id in gone)
 
     def _check(self, lease: Lease, now: float, *, has_gone: bool) -> None:
         """End the lease if it is due. A client that has crashed or fallen silent costs its messages an attempt."""
-        if lease.confirm_by is None:
-            lease.confirm_by = now + EVIDENCE_WAIT_S
-        is_lost = now >= lease.confirm_by and not self._leases.is_confirmed(lease) and self._is_untouched(lease)
-        if lease.is_returned or is_lost:
+        if lease.is_returned or self._is_lost(lease, now) or self._is_cut_off(lease, now):
             self._give_back(lease)
-        elif self._is_alive(lease.receiver.client_id):
+        elif self._sessions.is_alive(lease.receiver.client_id):
             lease.awaited_until = now
         elif has_gone or now >= (math.inf if lease.awaited_until is None else lease.awaited_until):
             self._release(lease)
         elif lease.awaited_until is None:
             lease.awaited_until = now + FIRST_SIGN_WAIT_S
+
+    def _is_lost(self, lease: Lease, now: float) -> bool:
+        """Note the client's heartbeats, and return whether the wait for evidence of the response's arrival is over."""
+        if self._leases.is_confirmed(lease):
+            return False
+        if lease.confirm_by is None:
+            lease.confirm_by = now + EVIDENCE_WAIT_S
+        if lease.deadline is not None and lease.term == self._state.term and not lease.is_undelivered:
+            # A heartbeat at the node that had to pass the response on shows that neither it nor the client is frozen.
+            heard_at = self._sessions.heard_at(lease.receiver.client_id, _node_of(lease)[0])
+            lease.was_heard |= lease.sent_at + IN_TRANSIT_S < heard_at < lease.deadline
+            lease.confirm_by = max(lease.confirm_by, min(heard_at + EVIDENCE_WAIT_S, lease.sent_at + PAUSE_MAX_S))
+        return now >= lease.confirm_by and self._is_untouched(lease)
+
+    def _is_cut_off(self, lease: Lease, now: float) -> bool:
+        """Return whether the client can no longer acknowledge, although its heartbeats may reach another node."""
+        (node, is_tied), raft = _node_of(lease), self._state.raft
+        if not is_tied or node == raft.node_id:
+            return False
+        lease.reachable_at = max(raft.heard_at(node), now if lease.reachable_at is None else lease.reachable_at)
+        return now >= lease.reachable_at + NODE_WAIT_S
 
     def _give_back(self, lease: Lease) -> None:
         """Make the lease's messages visible without counting an attempt. If that fails, the next scan tries again."""

@@ -71,6 +71,12 @@ class Lease:
     """Whether this node responded with an error instead of the messages. This is not replicated."""
     deadline: float | None = None
     """The monotonic time at which the client stopped waiting for this node's response. This is not replicated."""
+    sent_at: float = 0.0
+    """The monotonic time of this node's response, if there is a `deadline`. This is not replicated."""
+    was_heard: bool = False
+    """Whether the client has sent a heartbeat between the response and the deadline. This is not replicated."""
+    reachable_at: float | None = None
+    """The monotonic time at which this leader last heard from the client's node. This is not replicated."""
     awaited_until: float | None = None
     """The monotonic time until which this leader waits for a first sign of life of the client. Not replicated."""
     resends: int = 0

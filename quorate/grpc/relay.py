@@ -45,6 +45,7 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Applies to topics and groups that name no namespace. Node's consumers send theirs only in this header."""
     is_proxied: bool = False
     """Whether the client relies on the name server that has relayed the call, instead of connecting to brokers."""
+    uses_tls: bool = False
 
     @classmethod
     def of(cls, peer: tuple[str, int], headers: Mapping[bytes, bytes], user: str = "") -> Sender:
@@ -52,7 +53,7 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
         client_id, language = (headers.get(name, b"").decode(errors="replace") for name in (CLIENT_ID, LANGUAGE))
         namespace = headers.get(NAMESPACE, b"")[:_NAMESPACE_BYTES].decode(errors="replace")
         signature = Signature(b"", b"") if user else Signature.of(headers)
-        return cls(*peer, client_id, language, user, *signature, namespace)
+        return cls(*peer, client_id, language, user, *signature, namespace, False, headers.get(b":scheme") == b"https")
 
 
 class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1,8 +1,8 @@
 """Encodes a topic's route for gRPC clients, in the form that each client language can use.
 
 Every queue lists the members of its Raft group as one set of endpoints. A client connects to any member that is up, so
-a failover needs no new route. If the Raft group has a group address, that is the only endpoint. Rust and C# cannot
-pass over a member that is down, and get other routes.
+a failover needs no new route. If the Raft group has a group address, that is the only endpoint. Clients that cannot
+use such a list, according to `quorate.grpc.clients`, get other routes.
 """
 
 from __future__ import annotations
@@ -13,18 +13,11 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import Traits
 from quorate.remoting.codes import PERM_READ, PERM_WRITE
 from quorate.remoting.message_types import TRANSACTION
 
 Address = tuple[str, int]
-
-# Values of the header `x-mq-language`.
-JAVA: Final = "JAVA"
-GO: Final = "GO"
-PYTHON: Final = "PYTHON"
-NODE: Final = "HTTP"
-RUST: Final = "RUST"
-DOTNET: Final = "DOTNET"
 
 ALL_QUEUES: Final = -1
 """The queue id that stands for all of a topic's queues in one Raft group."""
@@ -64,9 +57,8 @@ class GroupRoute(NamedTuple):
 class Viewer(NamedTuple):
     """Describes the client for which a route is encoded."""
 
-    language: str
-    needs_tls: bool
-    """Whether the cluster accepts only TLS connections."""
+    traits: Traits
+    uses_tls: bool
     access_point: pb.Endpoints | None = None
     """The `pb.Endpoints` of the name server, if the client is to send its calls there instead of to the members."""
 
@@ -91,9 +83,8 @@ def route_queues(
         count = max(group.read_queues, group.write_queues, 1)
         addresses = _members(group, viewer)
         sets = [_addresses(group, viewer)]
-        if TRANSACTION in types and viewer.language in (GO, PYTHON) and len(addresses) > 2 and len(group.addresses) > 1:
-            # These clients need minutes to reopen a lost Telemetry stream, which check-backs travel on. They keep one
-            # stream per endpoint set, so if each member is missing from some set, no single node has all the streams.
+        if TRANSACTION in types and viewer.traits.reopens_stream_late and len(addresses) > 2 and group.addresses[1:]:
+            # Check-backs travel on Telemetry streams. If each member is missing from some set, no node has them all.
             sets = [[other for other in addresses if other != omitted] for omitted in addresses]
         brokers = [_broker(group, each, viewer) for each in sets]
         for queue_id in range(count):
@@ -133,26 +124,21 @@ def _addresses(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
 
 def _members(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
     """Return the addresses of those members of the Raft group that the client can use as one set of endpoints."""
-    if viewer.language in (RUST, DOTNET):
-        # Rust spreads its calls over all addresses, even if they refuse connections. C# dials only the first.
+    if viewer.traits.dials != "any":
         versions = {ip_version(host) for host, _port in group.addresses}
         return group.addresses if versions in ({4}, {6}) else group.addresses[:1]
-    # Python and Node compare the certificate with the target's name, which a list of addresses does not have.
-    is_verifying = viewer.needs_tls and viewer.language in (PYTHON, NODE)
+    is_verifying = viewer.uses_tls and viewer.traits.verifies_name
     return group.addresses[:1] if is_verifying or len(group.members) < 2 else group.members
 
 
 def _broker(group: GroupRoute, addresses: Sequence[Address], viewer: Viewer) -> pb.Broker:
     """Return the `pb.Broker` with these addresses, which are either one host name or IP addresses of one version."""
     if viewer.access_point is not None and group.group_address is None:
-        # The published Rust client never refreshes a route, so it needs an address that outlives every member.
         return pb.Broker(name=group.broker_name, id=0, endpoints=viewer.access_point)
     version = ip_version(addresses[0][0])
     scheme = {4: pb.AddressScheme.IPv4, 6: pb.AddressScheme.IPv6, None: pb.AddressScheme.DOMAIN_NAME}[version]
-    # The other clients join host and port with a colon, without adding brackets.
-    form = "[{}]" if version == 6 and viewer.language not in (JAVA, GO) else "{}"
+    form = "[{}]" if version == 6 and not viewer.traits.adds_brackets else "{}"
     listed = [pb.Address(host=form.format(host), port=port) for host, port in addresses]
-    if viewer.language == NODE and len(listed) > 1:
-        # Node joins the addresses without a scheme, and its gRPC library would take the result for one host name.
+    if viewer.traits.needs_list_scheme and len(listed) > 1:
         listed[0].host = f"ipv{version}:{listed[0].host}"
     return pb.Broker(name=group.broker_name, id=0, endpoints=pb.Endpoints(scheme=scheme, addresses=listed))

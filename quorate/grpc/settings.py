@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.grpc import messages as pb
-from quorate.grpc.routes import GO, NODE
+from quorate.grpc.clients import Traits
 from quorate.remoting.bodies import RETRY_STEPS_MS, ExponentialRetryPolicy, GroupRetryPolicy, SubscriptionGroupConfig
 
 SEND_ATTEMPTS: Final = 3
@@ -31,20 +31,18 @@ def producer_settings(settings: pb.Settings, max_body_bytes: int) -> pb.Telemetr
     return response
 
 
-def consumer_settings(settings: pb.Settings, group: SubscriptionGroupConfig, language: str) -> pb.TelemetryCommand:
+def consumer_settings(settings: pb.Settings, group: SubscriptionGroupConfig, traits: Traits) -> pb.TelemetryCommand:
     """Return the `pb.TelemetryCommand` that responds to the settings of a consumer in `group`."""
     response = _response(settings)
     subscription = response.settings.subscription
     subscription.fifo = group.consume_message_orderly
-    # While Go waits to retry a failed FIFO message, it consumes the rest of the batch, which would break the order.
-    subscription.receive_batch_size = 1 if subscription.fifo and language == GO else RECEIVE_BATCH
+    subscription.receive_batch_size = 1 if subscription.fifo and traits.overtakes_failed else RECEIVE_BATCH
     subscription.long_polling_timeout.CopyFrom(_duration(LONG_POLL_S * 1_000))
     policy = pb.RetryPolicy(max_attempts=min(max(group.retry_max_times, 0) + 1, _INT32_MAX))
     delays = _delays_ms(group.group_retry_policy)
-    if language == NODE:
+    if traits.needs_exponential_backoff:
         policy.exponential_backoff.CopyFrom(_as_exponential(delays))
     else:
-        # Python understands only the list.
         policy.customized_backoff.next.extend(map(_duration, delays))
     response.settings.backoff_policy.CopyFrom(policy)
     return response

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import pytest
 from attrs import evolve
 
+from broker.pop.lease_service import EVIDENCE_WAIT_S
 from tests.support.cluster.harness import BROKERS, cluster, wait_for
 from tests.support.env import HANG_S
 from tests.support.interop.grpc_drivers import GO, JAVA, NODE, PYTHON
@@ -21,6 +22,7 @@ from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
 
+CACHE_MESSAGES = 1_024
 FROZEN_S = 30
 CATCH_UP_S = 60
 SEND_EVERY_S = 0.05
@@ -81,6 +83,21 @@ def test_clean_shutdowns_of_a_push_consumer_cost_no_attempt(target, tmp_path, cl
         session.wait_for_no_lag()
         assert f"%DLQ%{session.group}" not in session.mq.admin.topics()
         assert {(one["body"], one["attempt"]) for one in delivered + last} == {(body, 1) for body in sent}
+
+
+@pytest.mark.parametrize("client", [JAVA, GO])
+def test_a_push_consumer_whose_cache_is_full_gets_each_message_once(target, tmp_path, client):
+    """The listeners block for longer than a receive's deadline, and than the broker's wait for the next receive."""
+    resume, sent = threading.Event(), [f"{number:04}" for number in range(CACHE_MESSAGES + 50)]
+    with open_session(target, client, tmp_path) as session:
+        session.create()
+        delivered = session.push(lambda _message: "SUCCESS" if resume.wait(HANG_S) else "FAILURE")
+        for body in sent:
+            session.mq.send(session.topic, body)
+        time.sleep(EVIDENCE_WAIT_S + 5)
+        resume.set()
+        session.wait_for_no_lag()
+        assert sorted(bodies(delivered)) == sent
 
 
 def test_push_consumers_catch_up_after_each_node_was_frozen(tmp_path):

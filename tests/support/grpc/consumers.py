@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import JAVA
 from tests.support.broker.secured import G
 from tests.support.grpc.client import GrpcClient
 from tests.support.grpc.rig import GrpcRig, messages_in, receive_request, send_request
@@ -12,8 +13,8 @@ from tests.support.grpc.rig import GrpcRig, messages_in, receive_request, send_r
 HEARTBEAT = pb.HeartbeatRequest(group=pb.Resource(name=G), client_type=pb.ClientType.PUSH_CONSUMER)
 
 
-async def consumer(rig: GrpcRig, name: str, at: str = "") -> GrpcClient:
-    return await rig.connect(at, {"x-mq-client-id": name})
+async def consumer(rig: GrpcRig, name: str, at: str = "", language: str = JAVA) -> GrpcClient:
+    return await rig.connect(at, {"x-mq-client-id": name, "x-mq-language": language})
 
 
 async def push_receive(client: GrpcClient, wait_s: int = 0, **fields: Any) -> list[Any]:

@@ -11,8 +11,9 @@ import trio
 from quorate._limits import GRPC_RELAYED_REQUEST_BYTES, GRPC_RELAYED_SEND_BYTES
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import CLIENTS, DOTNET, RUST
 from quorate.grpc.relay import RENEW_S
-from quorate.grpc.routes import DOTNET, RUST, GroupRoute, Viewer, route_queues
+from quorate.grpc.routes import GroupRoute, Viewer, route_queues
 from quorate.remoting.pool import RemotingClient
 from tests.support.broker.secured import NO_KEY, G, T
 from tests.support.env import wait_until
@@ -76,7 +77,7 @@ async def test_routes_suit_rust_and_csharp_while_a_member_is_down(tmp_path: Path
 
 @pytest.mark.parametrize(
     ("balancer", "viewer", "expected"),
-    [(None, Viewer(DOTNET, False), "leader"), (("lb", 1), Viewer(RUST, False, ACCESS_POINT), "lb")],
+    [(None, Viewer(CLIENTS[DOTNET], False), "leader"), (("lb", 1), Viewer(CLIENTS[RUST], False, ACCESS_POINT), "lb")],
 )
 def test_host_names_are_never_listed_together(balancer: Any, viewer: Viewer, expected: str) -> None:
     members = (("10.0.0.1", 1), ("10.0.0.2", 1))

@@ -8,12 +8,15 @@ import cbor2
 import pytest
 import trio
 
-from broker.pop.lease_service import RESENDS_MAX
+from broker.pop import lease_service
+from broker.pop.lease_service import NODE_WAIT_S, RESENDS_MAX
 from broker.pop.service import UNLEASED_MS
 from broker.state.pop_leases import PopLeases
 from broker.state.table import materialized
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import CPP, DOTNET, GO, JAVA, PYTHON
 from tests.support.broker.secured import G, T
+from tests.support.grpc.client import GrpcClient
 from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
 from tests.support.grpc.rig import GrpcRig, ack_request, grpc_rig
 
@@ -57,7 +60,7 @@ async def test_a_lost_response_is_repeated_but_one_that_arrived_is_not(tmp_path:
     async with grpc_rig(tmp_path) as rig:
         await rig.create_group(consumeMessageOrderly=is_ordered)
         await send_bodies(rig, b"1", b"2")
-        client = await consumer(rig, "c")
+        client = await consumer(rig, "c", language=GO)
         first = await push_receive(client, attempt_id="a")
         assert await push_receive(client, attempt_id="a") == first, "the same attempt"
         await trio.sleep(3)
@@ -66,6 +69,90 @@ async def test_a_lost_response_is_repeated_but_one_that_arrived_is_not(tmp_path:
         assert await push_receive(client, attempt_id="c") == first, "another connection"
         assert await push_receive(client, attempt_id="d") == []
         assert await push_receive(await consumer(rig, "c")) == [], "the response is confirmed"
+
+
+async def pause(client: GrpcClient, seconds: float, every_s: float = 10) -> None:
+    """Send nothing but heartbeats, as a push consumer does while its cache is full."""
+    with trio.move_on_after(seconds):
+        while True:
+            await trio.sleep(every_s)
+            await client.call("Heartbeat", HEARTBEAT)
+
+
+@pytest.mark.parametrize(("language", "seconds"), [(JAVA, 23), (JAVA, 45), (GO, 30), (GO, 45)])
+async def test_a_pause_for_a_full_cache_repeats_nothing(tmp_path: Path, language: str, seconds: int) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", language=language)
+        (held,) = await push_receive(client, 20, attempt_id="a")
+        await pause(client, seconds)
+        assert await push_receive(client, 3, attempt_id="b") == []
+        await rig.ok("AckMessage", ack_request(held))
+
+
+@pytest.mark.parametrize("is_same_node", [True, False])
+async def test_only_a_heartbeat_at_the_node_of_a_response_shows_a_pause(tmp_path: Path, is_same_node: bool) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", rig.follower, GO)
+        (first,) = await push_receive(client, 2, attempt_id="a")
+        await pause(client if is_same_node else await consumer(rig, "c", rig.leader, GO), 8, every_s=2)
+        assert await push_receive(client, attempt_id="b") == ([] if is_same_node else [first])
+
+
+async def test_heartbeats_that_a_frozen_node_has_delayed_show_no_pause(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", language=GO)
+        (lost,) = await push_receive(client, attempt_id="a")
+        await pause(client, 8, every_s=7)
+        assert await push_receive(client, attempt_id="b") == [lost]
+
+
+async def test_heartbeats_do_not_keep_an_unconfirmed_lease_for_ever(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(lease_service, "PAUSE_MAX_S", 60.0)
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "has dropped its queue")
+        assert await push_receive(client)
+        await pause(client, 58)
+        (again,) = await push_receive(await consumer(rig, "other"), 6)
+        assert again.system_properties.delivery_attempt == 1
+
+
+@pytest.mark.parametrize(
+    ("language", "addresses", "group_address", "is_tied"),
+    [(DOTNET, 3, None, True), (CPP, 1, None, True), (PYTHON, 3, None, False), (DOTNET, 1, "lb:1", False)],
+)
+async def test_a_lease_ends_with_the_only_node_at_which_its_client_acknowledges(
+    tmp_path: Path, language: str, addresses: int, group_address: str | None, is_tied: bool
+) -> None:
+    endpoints = pb.Endpoints(addresses=[pb.Address(host="10.0.0.1", port=port) for port in range(addresses)])
+    queue = pb.MessageQueue(topic=pb.Resource(name=T), id=-1, broker=pb.Broker(endpoints=endpoints))
+    async with grpc_rig(tmp_path, 3, group_address=group_address) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", language=language)
+        assert await push_receive(client, message_queue=queue)
+        assert await push_receive(client, message_queue=queue) == []
+        await rig.settle()
+        await rig.cluster.kill(rig.leader)
+        await rig.find_leader()
+        client = await consumer(rig, "c", language=language)
+        await pause(client, NODE_WAIT_S - 5)
+        assert await push_receive(client, message_queue=queue) == []
+        again = await push_receive(client, 8, message_queue=queue)
+        assert [each.system_properties.delivery_attempt for each in again] == ([1] if is_tied else [])
+
+
+async def test_a_client_with_one_address_keeps_its_messages_while_that_follower_runs(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", rig.follower, DOTNET)
+        (held,) = await push_receive(client)
+        await pause(client, NODE_WAIT_S + 2)
+        assert await push_receive(await consumer(rig, "other"), 2) == []
+        await rig.ok("AckMessage", ack_request(held))
 
 
 async def test_a_response_that_the_client_keeps_rejecting_counts_as_an_attempt(tmp_path: Path) -> None:

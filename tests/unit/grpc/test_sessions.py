@@ -13,6 +13,7 @@ from broker.grpc.sessions import LEADER_WAIT_S
 from quorate._limits import FILTER_CHARS, HEARTBEAT_SUBSCRIPTIONS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import CLIENTS
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.settings import consumer_settings
 from quorate.remoting.bodies import (
@@ -40,7 +41,7 @@ QUICK_CHECKS: dict[str, Any] = {
 
 def backoff(language: str, **policy: Any) -> Any:
     group = SubscriptionGroupConfig(group_name="g", group_retry_policy=GroupRetryPolicy(**policy))
-    return consumer_settings(pb.Settings(), group, language).settings.backoff_policy
+    return consumer_settings(pb.Settings(), group, CLIENTS[language]).settings.backoff_policy
 
 
 def test_each_language_gets_a_back_off_that_it_understands() -> None:
@@ -52,12 +53,6 @@ def test_each_language_gets_a_back_off_that_it_understands() -> None:
     assert (node.initial.seconds, node.max.seconds, node.multiplier) == (2, 8, 2)
     node = backoff("HTTP", customized_retry_policy=CustomizedRetryPolicy(next=[-5, 100])).exponential_backoff
     assert (node.initial.seconds, node.max.seconds, node.multiplier) == (1, 1, 1)
-
-
-@pytest.mark.parametrize(("language", "is_ordered", "size"), [("GO", True, 1), ("GO", False, 32), ("JAVA", True, 32)])
-def test_go_receives_ordered_messages_one_at_a_time(language: str, is_ordered: bool, size: int) -> None:
-    group = SubscriptionGroupConfig(group_name="g", consume_message_orderly=is_ordered)
-    assert consumer_settings(pb.Settings(), group, language).settings.subscription.receive_batch_size == size
 
 
 async def test_every_member_lists_a_client_until_it_terminates(tmp_path: Path) -> None:

@@ -1,0 +1,66 @@
+"""Lists what the servers assume about RocketMQ's gRPC client in each language.
+
+The rows follow the sources of Java 5.0.7 to 5.2.2, Go 5.1.4, Python 5.1.2, Node 1.0.8, C# 5.2.1, C++ 5.1.1 and
+Rust 5.0.0. No other module tests a client's language.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+# Values of the header `x-mq-language`.
+JAVA: Final = "JAVA"
+GO: Final = "GO"
+PYTHON: Final = "PYTHON"
+NODE: Final = "HTTP"
+DOTNET: Final = "DOTNET"
+CPP: Final = "CPP"
+RUST: Final = "RUST"
+
+
+class Traits(NamedTuple):
+    """The behaviour of one client. The defaults apply to an unknown language."""
+
+    dials: Literal["any", "first", "all"] = "any"
+    """Which addresses of a list it uses: any that is up, only the first, or all in turn, even those that are down."""
+    adds_brackets: bool = False
+    """Whether it can join a bare IPv6 address and a port."""
+    needs_list_scheme: bool = False
+    """Whether it takes a list for one host name, unless the first host begins with `ipv4:` or `ipv6:`."""
+    needs_relay: bool = False
+    """Whether its name server must relay all its calls, because it can neither fail over nor refresh a route."""
+    verifies_name: bool = False
+    """Whether it compares a TLS certificate with the target's name, which a list of addresses does not have."""
+    overtakes_failed: bool = False
+    """Whether it consumes the rest of an ordered batch while a failed message waits for its retry."""
+    needs_exponential_backoff: bool = False
+    """Whether it ignores a list of retry delays. Python in turn understands only the list."""
+    repeats_attempt_id: bool = False
+    """Whether it repeats a receive that has timed out with the same attempt id, unlike one after a full cache."""
+    reopens_stream_late: bool = False
+    """Whether it needs minutes to reopen a lost Telemetry stream, and keeps one for each set of endpoints."""
+    needs_stream_status: bool = False
+    """Whether its start fails only on a status message. After a gRPC error alone, it reconnects forever."""
+
+
+CLIENTS: Final = {
+    JAVA: Traits(adds_brackets=True, repeats_attempt_id=True),
+    GO: Traits(adds_brackets=True, overtakes_failed=True, reopens_stream_late=True),
+    PYTHON: Traits(verifies_name=True, repeats_attempt_id=True, reopens_stream_late=True),
+    NODE: Traits(
+        needs_list_scheme=True,
+        verifies_name=True,
+        needs_exponential_backoff=True,
+        repeats_attempt_id=True,
+        needs_stream_status=True,
+    ),
+    DOTNET: Traits(dials="first", overtakes_failed=True, repeats_attempt_id=True),
+    CPP: Traits(verifies_name=True, repeats_attempt_id=True),
+    RUST: Traits(dials="all", needs_relay=True),
+}
+_UNKNOWN: Final = Traits()
+
+
+def traits_of(language: str) -> Traits:
+    """Return the row for a value of the header `x-mq-language`."""
+    return CLIENTS.get(language, _UNKNOWN)

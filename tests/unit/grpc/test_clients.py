@@ -1,0 +1,130 @@
+"""Each cell of the table of gRPC clients has its effect on the broker, and agrees with the manual."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from quorate.grpc import messages as pb
+from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, NODE, PYTHON, RUST, traits_of
+from quorate.grpc.routes import GroupRoute, Viewer, route_queues
+from quorate.grpc.settings import consumer_settings
+from quorate.remoting.bodies import SubscriptionGroupConfig
+from tests.support.broker.secured import G, T
+from tests.support.grpc.client import GrpcError
+from tests.support.grpc.consumers import consumer, push_receive, send_bodies
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, open_telemetry
+
+MANUAL = (Path(__file__).parents[3] / "docs/reference/grpc.md").read_text()
+NAMES = {JAVA: "Java", GO: "Go", PYTHON: "Python", NODE: "Node", DOTNET: "C#", CPP: "C++", RUST: "Rust"}
+MEMBERS = (("fd00::1", 1), ("fd00::2", 2), ("fd00::3", 3))
+LIVE = (MEMBERS[2], MEMBERS[1])
+every_client = pytest.mark.parametrize("language", [*NAMES, "UNKNOWN"])
+
+
+def endpoint_sets(language: str, kind: str = "NORMAL") -> list[Any]:
+    group = GroupRoute("broker-a", 3, 3, 6, LIVE, MEMBERS)
+    queues = route_queues(pb.Resource(name=T), [group], [kind], Viewer(traits_of(language), uses_tls=False))
+    return [queue.broker.endpoints.addresses for queue in queues]
+
+
+def settings_for(language: str, *, is_ordered: bool) -> Any:
+    group = SubscriptionGroupConfig(group_name=G, consume_message_orderly=is_ordered)
+    return consumer_settings(pb.Settings(), group, traits_of(language)).settings
+
+
+@every_client
+def test_a_client_that_cannot_skip_a_dead_member_gets_the_live_ones(language: str) -> None:
+    ports = [address.port for address in endpoint_sets(language)[0]]
+    assert ports == ([3, 2] if language in (DOTNET, RUST) else [1, 2, 3])
+
+
+@every_client
+def test_hosts_have_the_form_that_the_client_parses(language: str) -> None:
+    form = {JAVA: "{}", GO: "{}", NODE: "ipv6:[{}]"}.get(language, "[{}]")
+    first = endpoint_sets(language)[0][0]
+    assert first.host == form.format(f"fd00::{first.port}")
+
+
+@every_client
+def test_a_client_that_reopens_streams_late_gets_several_endpoint_sets(language: str) -> None:
+    sets = {tuple(address.port for address in each) for each in endpoint_sets(language, "TRANSACTION")}
+    assert len(sets) == (3 if language in (GO, PYTHON) else 1)
+
+
+@every_client
+def test_a_client_that_overtakes_a_failed_message_receives_one_at_a_time(language: str) -> None:
+    ordered, unordered = (settings_for(language, is_ordered=each).subscription for each in (True, False))
+    assert ordered.receive_batch_size == (1 if language in (GO, DOTNET) else 32)
+    assert unordered.receive_batch_size > 1
+
+
+@every_client
+def test_only_node_gets_an_exponential_back_off(language: str) -> None:
+    assert settings_for(language, is_ordered=False).backoff_policy.HasField("exponential_backoff") == (language == NODE)
+
+
+async def test_a_client_that_compares_the_name_gets_one_address_over_tls(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        counts = {}
+        for language in NAMES:
+            client = await rig.connect(NAME_SERVER, {"x-mq-language": language, ":scheme": "https"})
+            (route,) = await client.call("QueryRoute", pb.QueryRouteRequest(topic={"name": T}), timeout=3)
+            counts[language] = len({at.port for each in route.message_queues for at in each.broker.endpoints.addresses})
+        assert counts == {JAVA: 3, GO: 3, PYTHON: 1, NODE: 1, DOTNET: 3, CPP: 1, RUST: 3}
+
+
+async def test_only_rust_is_routed_through_its_name_server(tmp_path: Path) -> None:
+    request = pb.QueryRouteRequest(topic={"name": T}, endpoints={"addresses": [{"host": "access.point", "port": 1}]})
+    async with grpc_rig(tmp_path) as rig:
+        for language in NAMES:
+            (route,) = await (await consumer(rig, "c", NAME_SERVER, language)).call("QueryRoute", request, timeout=3)
+            assert (route.message_queues[0].broker.endpoints == request.endpoints) == (language == RUST), language
+
+
+async def test_only_node_gets_a_status_on_a_rejected_stream(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        codes = {}
+        for language in NAMES:
+            stream = open_telemetry(await consumer(rig, "c", language=language), "not a topic")
+            with suppress(GrpcError):
+                codes[language] = (await stream.receive()).status.code
+        assert codes == {NODE: pb.Code.BAD_REQUEST}
+
+
+@every_client
+async def test_a_new_attempt_id_confirms_a_response_if_a_timeout_would_keep_it(tmp_path: Path, language: str) -> None:
+    is_kept = language in (JAVA, PYTHON, NODE, DOTNET, CPP)
+    async with grpc_rig(tmp_path) as rig:
+        client, began = await consumer(rig, "c", language=language), trio.current_time()
+        assert await push_receive(client, 20) == []
+        assert (trio.current_time() - began > 12) == is_kept, "the others need a heartbeat before the deadline"
+        await send_bodies(rig, b"1")
+        (first,) = await push_receive(client, attempt_id="a")
+        await trio.sleep(3)
+        assert await push_receive(client, attempt_id="a") == [first]
+        await trio.sleep(3)
+        assert await push_receive(client, attempt_id="b") == ([] if is_kept else [first])
+
+
+@pytest.mark.parametrize("language", CLIENTS)
+def test_the_manual_has_the_same_table(language: str) -> None:
+    row = next(line for line in MANUAL.splitlines() if line.startswith(f"| {NAMES[language]} |"))
+    _name, dials, verifies, batch, attempt_id, stream = row.strip("| ").split(" | ")
+    traits = CLIENTS[language]
+    assert dials == {"any": "any that is up", "first": "the first", "all": "all in turn"}[traits.dials]
+    assert (verifies == "yes", batch == "goes on") == (traits.verifies_name, traits.overtakes_failed)
+    assert (attempt_id == "the same") == traits.repeats_attempt_id
+    assert (stream == "after minutes") == traits.reopens_stream_late
+
+
+@pytest.mark.parametrize(
+    ("client", "limit"), [("C#", "no more check-backs"), ("C++", "keeps its first endpoints for ever")]
+)
+def test_the_manual_names_a_remedy_for_a_client_that_does_not_recover(client: str, limit: str) -> None:
+    (row,) = [line for line in MANUAL.splitlines() if limit in line]
+    assert row.startswith(f"| {client} ") and "restart" in row.split(" | ")[-1].lower()
