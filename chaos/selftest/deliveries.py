@@ -14,7 +14,7 @@ from broker.pop.select import Selector
 from broker.state.floors import TopicFloors
 from broker.state.holds import Holds
 from chaos.selftest.injection import InjectedBug, Patch, reword
-from chaos.sim.full.plan import FREEZE, MIXED, MIXED_SECONDS_OF_FAULTS
+from chaos.sim.full.plan import FREEZE, MIXED, MIXED_SECONDS_OF_FAULTS, SLOW_LISTENERS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 
@@ -37,8 +37,18 @@ def start_chosen_per_queue(patch: Any) -> None:
 
 def late_receive_confirms(patch: Any) -> None:
     """Injected bug: A receive that a frozen node has delayed counts as evidence that the previous response arrived."""
-    reword(patch, LeaseService, "_has_arrived", ("lease.auto_renew or ", ""))
+    reword(patch, LeaseService, "_has_arrived", ("lease.was_heard or", "True or"))
     patch.setattr(lease_service, "EVIDENCE_WAIT_S", math.inf)
+
+
+def pause_taken_for_timeout(patch: Any) -> None:
+    """Injected bug: A receive that a full cache has delayed gets the messages of the previous response again."""
+    reword(patch, LeaseService, "_has_arrived", ("if repeats_attempt_id and", "if False and"))
+
+
+def pause_ends_lease(patch: Any) -> None:
+    """Injected bug: A consumer that sends heartbeats loses the last response's messages during a long pause."""
+    patch.setattr(lease_service, "PAUSE_MAX_S", 0.0)
 
 
 def resends_not_popped(patch: Any) -> None:
@@ -79,10 +89,13 @@ def _bug(inject: Patch, first: int, expected: str, kind: str, **changes: Any) ->
 
 
 _TRIMMED = {"segment_bytes": 65_536, "record_bytes_max": 10_000, "retention_seconds": 3.0, "fault_seconds": 12.0}
+_SLOW = {"workloads": (SLOW_LISTENERS,), "fault_interval": 1e9, "fault_seconds": 12.0}
 INJECTED = (
     # A group starts at the end of a queue only if the queue's first message has expired or left the page cache.
     _bug(start_chosen_per_queue, 3, "has never reached the group", "transfer", fault_seconds=8.0, hot_bytes=1024),
     _bug(late_receive_confirms, 32, "has never reached the group", FREEZE, fault_interval=1.0),
+    _bug(pause_taken_for_timeout, 1, "although nothing has failed", "transfer", **_SLOW),
+    _bug(pause_ends_lease, 4, "although nothing has failed", "transfer", **_SLOW),
     _bug(resends_not_popped, 105, "was resent but has not arrived", "transfer"),
     _bug(pull_retries_not_popped, 13, "was neither acknowledged nor redelivered", "transfer"),
     _bug(shutdown_costs_an_attempt, 20, "is a dead letter after at most", "transfer"),

@@ -16,10 +16,11 @@ from chaos.checkers.messages import PLAIN
 from chaos.checkers.offsets import OffsetsKept
 from chaos.checkers.pop_order import PopOrder
 from chaos.checkers.pop_visibility import PopVisibility
+from chaos.checkers.repeats import RepeatsExplained
 from chaos.checkers.tasks import TasksAccounted
 from chaos.checkers.transactions import TransactionsSettled
 from chaos.checkers.verdict import Checker
-from chaos.workloads import compaction, held, mixed, mixed_members, neighbour, offsets, ordered
+from chaos.workloads import compaction, held, mixed, mixed_members, neighbour, offsets, ordered, slow_listeners
 from chaos.workloads.due_times import DueTimes
 from chaos.workloads.handlers import Handlers
 from chaos.workloads.orders import Orders
@@ -64,7 +65,14 @@ SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
         (*(partial(Delivery, *each) for each in compaction.GROUPS.items()), partial(Kept, compaction.SHORTEN_S)),
     ),
     neighbour.Neighbour.kind: (neighbour.Neighbour, (partial(Deadlines, neighbour.TOPIC),)),
+    slow_listeners.SlowListeners.kind: (
+        slow_listeners.SlowListeners,
+        (
+            partial(Delivery, slow_listeners.GROUP, slow_listeners.TOPIC, is_ordered=True),
+            partial(RepeatsExplained, slow_listeners.GROUP, slow_listeners.TOPIC),
+        ),
+    ),
     Handlers.kind: (Handlers, (Handled,)),
     Retention.kind: (Retention, (partial(TasksAccounted, TASKS),)),
 }
-"""The workloads of the simulator, which include five that cannot run on real processes."""
+"""The workloads of the simulator, which include six that cannot run on real processes."""

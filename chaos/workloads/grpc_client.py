@@ -11,8 +11,9 @@ from attrs import Factory, define
 
 from quorate import Credentials
 from quorate.grpc import messages as pb
-from quorate.grpc.http2 import SERVICE_PATH, BadMessage, Headers, Http2, frame_message, take_message
-from quorate.grpc.routes import JAVA, Address
+from quorate.grpc.clients import JAVA
+from quorate.grpc.http2 import SERVICE_PATH, BadMessage, GrpcCode, Headers, Http2, frame_message, take_message
+from quorate.grpc.routes import Address
 from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, sign
 from quorate.runtime.env import Env, Stream
 from quorate.runtime.tls.net import client_net
@@ -27,6 +28,10 @@ class CallFailed(Exception):
     """A call has ended without a response. It may or may not have taken effect."""
 
 
+class TimedOut(CallFailed):
+    """A call has reached its deadline."""
+
+
 @define(eq=False)
 class _Call:
     """The state of a call whose response has not ended yet."""
@@ -34,6 +39,7 @@ class _Call:
     received: bytearray = Factory(bytearray)
     problem: str | None = "the stream was closed"
     """Why the call has failed, or None once it has ended with the gRPC status OK."""
+    is_expired: bool = False
     ended: trio.Event = Factory(trio.Event)
 
 
@@ -64,13 +70,14 @@ class _Connection:
                 self._http2.reset(stream_id)
                 self._has_output.set()
         if call.problem is not None:
-            raise CallFailed(call.problem)
+            raise (TimedOut if call.is_expired else CallFailed)(call.problem)
         return call.received
 
     def on_headers(self, stream_id: int, headers: Headers, is_last: bool, /) -> None:
         fields = dict(headers)
         if is_last and (call := self._calls.get(stream_id)) is not None:
             status = fields.get(b"grpc-status")
+            call.is_expired = status == b"%d" % GrpcCode.DEADLINE_EXCEEDED
             call.problem = None if status == b"0" else f"gRPC status {status!r}: {fields.get(b'grpc-message')!r}"
 
     def on_data(self, stream_id: int, data: bytes, _is_last: bool, /) -> None:
@@ -122,6 +129,9 @@ class GrpcClient:
         self._client_id = f"{env.ids.host}@{env.ids.pid}@{name}".encode()
         self._connections: dict[tuple[Address, ...], _Connection] = {}
         self._dialling = trio.Lock()
+        self.language = JAVA
+        self.failures = 0
+        """The number of calls without a response, and of connections that had to be opened."""
 
     async def call(
         self, endpoints: Sequence[Address], method: str, request: Any, timeout: float = TIMEOUT_S
@@ -138,13 +148,15 @@ class GrpcClient:
                 raise CallFailed(f"the response to {method} is invalid: {error}") from error
             if responses:
                 return responses
-        raise CallFailed(f"{method} got no response within {timeout:g} s")
+        self.failures += 1
+        raise TimedOut(f"{method} got no response within {timeout:g} s")
 
     async def _connection_to(self, endpoints: tuple[Address, ...]) -> _Connection:
         async with self._dialling:
             connection = self._connections.get(endpoints)
             if connection is not None and connection.is_usable:
                 return connection
+            self.failures += 1
             problems = []
             for host, port in endpoints:
                 try:
@@ -169,7 +181,7 @@ class GrpcClient:
             (b"te", b"trailers"),
             (b"grpc-timeout", b"%dm" % (timeout * 1000)),
             (CLIENT_ID, self._client_id),
-            (LANGUAGE, JAVA.encode()),
+            (LANGUAGE, self.language.encode()),
             (DATE, date),
         ]
         if keys.access_key is not None and keys.secret_key is not None:

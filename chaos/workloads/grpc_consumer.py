@@ -14,9 +14,10 @@ from typing import Any, Final
 import trio
 
 from chaos.history import Acknowledged, Acknowledging, Interrupted, Outcome, Received
-from chaos.workloads.grpc_client import TIMEOUT_S, CallFailed, GrpcClient, addresses_of
+from chaos.workloads.grpc_client import TIMEOUT_S, CallFailed, GrpcClient, TimedOut, addresses_of
 from chaos.workloads.workload import WorkloadContext, number_in
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import GO
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pool import parse_address
 from quorate.remoting.pop_info import NORMAL, PopInfo
@@ -74,8 +75,8 @@ class GrpcConsumer:
 
     poll_s = POLL_S
     tag = "*"
-    repeats_attempt_id = True
-    """Whether a failed receive is repeated with the same attempt id. Java does that, and Go does not."""
+    cache_max = 1_024
+    """The most unfinished messages of one queue in `receive_into_cache`."""
 
     def __init__(self, context: WorkloadContext, client: GrpcClient, group: str, name: str, *, is_push: bool) -> None:
         self._clock = context.clock
@@ -84,6 +85,10 @@ class GrpcConsumer:
         self._group = group
         self._name = name
         self._is_push = is_push
+        self._cached = 0
+        self._failed_receives = 0
+        self._keeps_id_after_errors = context.rng(f"{name}/attempts").random() < 0.5
+        """Java 5.0.7 and C# repeat their attempt id only after a timeout, and Go never does."""
         self._preference = context.rng(f"{name}/node").random()
 
     def _addresses(self, queue: Any) -> list[tuple[str, int]]:
@@ -113,6 +118,23 @@ class GrpcConsumer:
                     for message in messages:
                         nursery.start_soon(self.handle, queue, message)
 
+    async def receive_into_cache(self, queue: Any) -> None:
+        """Like `receive_forever`, but receive while the listeners run, and pause only while the cache is full."""
+
+        async def work(messages: Sequence[Any]) -> None:
+            for message in messages:
+                await self.handle(queue, message)
+                self._cached -= 1
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                if self._cached >= self.cache_max:
+                    await self._clock.sleep(RETRY_S)
+                    continue
+                messages = await self.receive(queue, min(BATCH_SIZE, self.cache_max - self._cached))
+                self._cached += len(messages)
+                nursery.start_soon(work, messages)
+
     async def receive(self, queue: Any, count: int) -> list[Any]:
         """Repeat one receive until a broker serves it. Record its messages in the history, and return them."""
         history = self._history
@@ -126,22 +148,32 @@ class GrpcConsumer:
             auto_renew=self._is_push,
             invisible_duration=None if self._is_push else pb.Duration(seconds=INVISIBLE_S),
         )
+        is_same_attempt = False
         while True:
-            if self._is_push:
-                request.attempt_id = f"{self._name}/{queue.id}/{asked_at if self.repeats_attempt_id else history.now()}"
-            with suppress(CallFailed):
+            if self._is_push and not is_same_attempt:
+                request.attempt_id = f"{self._name}/{queue.id}/{history.now()}"
+            has_timed_out = False
+            try:
                 timeout = self.poll_s + TIMEOUT_S
                 responses = await self._client.call(self._addresses(queue), "ReceiveMessage", request, timeout)
                 if any(each.status.code in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND) for each in responses):
                     break
+            except CallFailed as error:
+                has_timed_out = isinstance(error, TimedOut)
+            self._failed_receives += 1
+            is_same_attempt = self._client.language != GO and (has_timed_out or self._keeps_id_after_errors)
             if not self._is_push:  # the response may have been lost, and then its messages expire
                 self.interrupted()
             await self._clock.sleep(RETRY_S)
+        self.on_response()
         messages = [each.message for each in responses if each.HasField("message")]
         now = history.now()
         for message in messages:
             history.add(self.delivery_of(message, now, max(0.0, INVISIBLE_S - (now - asked_at))))
         return messages
+
+    def on_response(self) -> None:
+        """Called when a receive has been served, before its messages are recorded."""
 
     def delivery_of(self, message: Any, at: float, hidden_s: float) -> Received:
         """Return the event for a received message, which is certain to stay invisible for `hidden_s` more seconds."""

@@ -26,6 +26,7 @@ from chaos.workloads.grpc_consumer import GrpcConsumer, connect
 from chaos.workloads.workload import REBALANCE_S, WorkloadContext, number_in
 from quorate.admin import Admin
 from quorate.grpc import messages as pb
+from quorate.grpc.clients import GO, JAVA
 
 TOPIC: Final = "mixed"
 POP_INVISIBLE_S: Final = 5.0
@@ -177,7 +178,7 @@ class _GrpcMember(GrpcConsumer):
     def __init__(self, member: Member, client: GrpcClient, *, is_push: bool) -> None:
         super().__init__(member.context, client, member.group.name, member.name, is_push=is_push)
         self.tag = member.group.tag or "*"
-        self.repeats_attempt_id = member.rng.random() < 0.5
+        client.language = JAVA if member.rng.random() < 0.5 else GO
         self._member = member
 
     def delivery_of(self, message: Any, at: float, hidden_s: float) -> Received:

@@ -78,6 +78,8 @@ class RaftGroups(NamedTuple):
     """Returns whether each Raft group that has a held topic has learned its subscribers in the other."""
     are_listed: Callable[[], bool]
     """Returns whether the name server lists each Raft group that has a leader."""
+    failovers: Callable[[], object]
+    """Returns a value that changes with every election, and whenever a follower loses a forwarded gRPC call."""
 
 
 @frozen(kw_only=True)

@@ -20,6 +20,7 @@ from attrs import evolve
 
 from broker.cluster.subscriptions import POLL_S
 from broker.config import BrokerConfig
+from broker.grpc.front import Front
 from broker.node import BrokerNode
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, decode_record
@@ -123,6 +124,11 @@ class ClusterSystem(ServerSystem):
                 self._committed = group.committed_position, now
         return leader if now - self._committed[1] < STALL_SECONDS else None
 
+    def _failovers(self) -> object:
+        fronts = [node.broker.grpc.front for node in self.nodes.values() if node.group.is_serving]
+        losses = [front.forwarder.backlog.via if isinstance(front, Front) else "/0" for front in fronts]
+        return self.elections, losses
+
     @property
     def entries(self) -> int:
         return len(self.oracle.units)
@@ -141,7 +147,9 @@ class ClusterSystem(ServerSystem):
         if process.machine.name == "p0":
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
-                groups = RaftGroups(self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed)
+                groups = RaftGroups(
+                    self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed, self._failovers
+                )
                 nursery.start_soon(self._workloads.run, groups, self._serving, lambda: self.transfer(""))
                 if RETENTION in self._plan.workloads:
                     nursery.start_soon(self.reads.run, process)

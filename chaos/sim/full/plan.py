@@ -16,6 +16,7 @@ from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
 from chaos.workloads.neighbour import Neighbour
+from chaos.workloads.slow_listeners import SlowListeners
 from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
 from chaos.workloads.workload import OUTAGES
 from dledger.core.config import RaftConfig
@@ -35,6 +36,8 @@ GROUP_LENGTH_MAX: Final = 255
 MIXED: Final = Mixed.kind
 MIXED_EVERY: Final = 5
 """One seed in this many runs the "mixed" workload, which needs a longer run than the others."""
+SLOW_LISTENERS: Final = SlowListeners.kind
+"""The workload that runs beside "mixed"."""
 MIXED_SECONDS_OF_FAULTS: Final = 25.0
 POLICY_SECONDS_OF_FAULTS: Final = 15.0
 """Runs with a hold or a rate are shorter, because their consumers need longer to catch up."""
@@ -330,7 +333,7 @@ class FullPlan(RunPlan):
 
     @property
     def seconds_to_settle(self) -> float:
-        return MIXED_SECONDS_TO_SETTLE if {*SUBJECTS} & {*self.workloads} else SECONDS_TO_SETTLE
+        return MIXED_SECONDS_TO_SETTLE if {*SUBJECTS, SLOW_LISTENERS} & {*self.workloads} else SECONDS_TO_SETTLE
 
     def lengths(self, kind: str) -> tuple[float, ...]:
         return LENGTHS.get(kind, ANY_LENGTH)
@@ -435,7 +438,7 @@ def draw_mixed(seed: int) -> FullPlan:
         fault_interval=rng.choice((1.5, 4.0)),
         fault_seconds=MIXED_SECONDS_OF_FAULTS,
         kinds=tuple(dict.fromkeys((*likely, *others))),
-        workloads=(MIXED,),
+        workloads=(MIXED, SLOW_LISTENERS),
         hot_bytes=rng.choice((0, 1024)),
     )
 
