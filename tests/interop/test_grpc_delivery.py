@@ -89,11 +89,12 @@ def test_clean_shutdowns_of_a_push_consumer_cost_no_attempt(target, tmp_path, cl
 def test_a_push_consumer_whose_cache_is_full_gets_each_message_once(target, tmp_path, client):
     """The listeners block for longer than a receive's deadline, and than the broker's wait for the next receive."""
     resume, sent = threading.Event(), [f"{number:04}" for number in range(CACHE_MESSAGES + 50)]
-    with open_session(target, client, tmp_path) as session:
+    with open_session(target, client, tmp_path) as session, ExitStack() as stack:
+        stack.callback(resume.set)
         session.create()
-        delivered = session.push(lambda _message: "SUCCESS" if resume.wait(HANG_S) else "FAILURE")
-        for body in sent:
-            session.mq.send(session.topic, body)
+        delivered = session.push(lambda _message: "SUCCESS" if resume.wait() else "FAILURE")
+        with ThreadPoolExecutor(16) as pool:
+            list(pool.map(lambda body: session.mq.send(session.topic, body), sent))
         time.sleep(EVIDENCE_WAIT_S + 5)
         resume.set()
         session.wait_for_no_lag()
