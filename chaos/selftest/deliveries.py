@@ -95,7 +95,7 @@ INJECTED = (
     _bug(start_chosen_per_queue, 3, "has never reached the group", "transfer", fault_seconds=8.0, hot_bytes=1024),
     _bug(late_receive_confirms, 32, "has never reached the group", FREEZE, fault_interval=1.0),
     _bug(pause_taken_for_timeout, 1, "although nothing has failed", "transfer", **_SLOW),
-    _bug(pause_ends_lease, 4, "although nothing has failed", "transfer", **_SLOW),
+    _bug(pause_ends_lease, 12, "although nothing has failed", "transfer", **_SLOW),
     _bug(resends_not_popped, 105, "was resent but has not arrived", "transfer"),
     _bug(pull_retries_not_popped, 13, "was neither acknowledged nor redelivered", "transfer"),
     _bug(shutdown_costs_an_attempt, 20, "is a dead letter after at most", "transfer"),

@@ -11,7 +11,6 @@ from typing import Any, ClassVar, Final
 
 import trio
 
-from broker.pop.lease_service import EVIDENCE_WAIT_S
 from chaos.history import Sending
 from chaos.workloads.grpc_client import GrpcClient
 from chaos.workloads.grpc_consumer import GrpcConsumer, connect
@@ -21,9 +20,12 @@ from chaos.workloads.workload import Workload, WorkloadContext
 TOPIC: Final = "slow"
 GROUP: Final = "slow-listeners"
 MESSAGES_MAX: Final = 10
+WATCH_S: Final = 1.0
 WORK_S: Final = (0.1, 3.5, 5.0, 8.0)
+LONG_WORK_S: Final = 45.0
+"""Longer than a broker waits for the next receive of a silent consumer."""
 LONG_WORK_SHARE: Final = 0.15
-"""The share of consumers whose listener once takes longer than `EVIDENCE_WAIT_S`."""
+"""The share of consumers whose listener once takes that long."""
 
 
 class SlowListeners(Workload):
@@ -48,6 +50,7 @@ class SlowListeners(Workload):
         async with connect(self.context, name, TOPIC) as (client, queues), trio.open_nursery() as nursery:
             consumer = _SlowConsumer(self.context, client, name)
             nursery.start_soon(consumer.send_heartbeats, queues[0])
+            nursery.start_soon(consumer.watch_failures)
             for message in await consumer.receive(queues[0], 1):  # the group starts here
                 nursery.start_soon(consumer.handle, queues[0], message)
             task_status.started()
@@ -64,13 +67,18 @@ class _SlowConsumer(GrpcConsumer):
         assert context.raft_groups is not None
         self._failovers = context.raft_groups.failovers
         self._rng = context.rng(name)
-        self._long_work = [EVIDENCE_WAIT_S + 5] * (self._rng.random() < LONG_WORK_SHARE)
+        self._long_work = [LONG_WORK_S] * (self._rng.random() < LONG_WORK_SHARE)
         self.cache_max = 1 if self._long_work else self._rng.choice((1, 2, 4))
         self._seen: object = None
 
-    async def receive(self, queue: Any, count: int) -> list[Any]:
-        self._note_failures()
-        return await super().receive(queue, count)
+    async def watch_failures(self) -> None:
+        """Report failures also during a pause, because another member may get the repeat."""
+        while True:
+            self._note_failures()
+            await self._clock.sleep(WATCH_S)
+
+    def interrupted(self) -> None:
+        """Report nothing: a receipt handle that has expired is the result of a repeat, and does not explain it."""
 
     def on_response(self) -> None:
         self._note_failures()
@@ -78,7 +86,7 @@ class _SlowConsumer(GrpcConsumer):
     def _note_failures(self) -> None:
         if (seen := (self._client.failures, self._failed_receives, self._failovers())) != self._seen:
             self._seen = seen
-            self.interrupted()
+            super().interrupted()
 
     async def handle(self, queue: Any, message: Any) -> None:
         await self._clock.sleep(self._long_work.pop() if self._long_work else self._rng.choice(WORK_S))
