@@ -67,7 +67,8 @@ class _SlowConsumer(GrpcConsumer):
         assert context.raft_groups is not None
         self._failovers = context.raft_groups.failovers
         self._rng = context.rng(name)
-        self._long_work = [LONG_WORK_S] * (self._rng.random() < LONG_WORK_SHARE)
+        # The long pause comes second, because the consumer's start would explain a repeat of its first message.
+        self._long_work = [LONG_WORK_S, max(WORK_S)] * (self._rng.random() < LONG_WORK_SHARE)
         self.cache_max = 1 if self._long_work else self._rng.choice((1, 2, 4))
         self._seen: object = None
 
