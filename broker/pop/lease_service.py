@@ -40,7 +40,7 @@ EVIDENCE_WAIT_S: Final = 40.0
 PAUSE_MAX_S: Final = 900.0
 """How long heartbeats can prolong that wait. A client that has dropped the queue also sends them, and asks no more."""
 IN_TRANSIT_S: Final = 1.0
-"""A heartbeat this soon after a response may have been sent before it."""
+"""Two events this close together may have overtaken each other on their way."""
 NODE_WAIT_S: Final = 30.0
 """How long a lease outlasts the only node at which its client can acknowledge."""
 TIMED_OUT_S: Final = (-0.25, 2.0)
@@ -126,7 +126,7 @@ class LeaseService:
                 lease.is_undelivered = True
         elif result.batches and (sent := self._leases.of_batch(result.batches[0].key)) is not None:
             sent.deadline, sent.confirm_by = math.inf if deadline is None else deadline, None
-            sent.sent_at, sent.was_heard = self._clock.monotonic(), False
+            sent.sent_at, sent.heartbeats = self._clock.monotonic(), ()
         done(result)
 
     def _has_arrived(self, request: PopRequest, lease: Lease, repeats_attempt_id: bool) -> bool:
@@ -137,8 +137,11 @@ class LeaseService:
             return False
         if repeats_attempt_id and request.attempt_id:
             return True
-        late_s = self._clock.monotonic() - lease.deadline
-        return late_s <= TIMED_OUT_S[0] or (late_s >= TIMED_OUT_S[1] and (lease.was_heard or not lease.auto_renew))
+        now = self._clock.monotonic()
+        # One heartbeat can pass a link that is down in the other direction, and a delayed one comes with the request.
+        has_paused = len(lease.heartbeats) == 2 and lease.heartbeats[1] < now - IN_TRANSIT_S
+        late_s = now - lease.deadline
+        return has_paused or late_s <= TIMED_OUT_S[0] or (late_s >= TIMED_OUT_S[1] and not lease.auto_renew)
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""
@@ -229,7 +232,10 @@ class LeaseService:
         if lease.deadline is not None and lease.term == self._state.term and not lease.is_undelivered:
             # A heartbeat at the node that had to pass the response on shows that neither it nor the client is frozen.
             heard_at = self._sessions.heard_at(lease.receiver.client_id, _node_of(lease)[0])
-            lease.was_heard |= lease.sent_at + IN_TRANSIT_S < heard_at < lease.deadline
+            known = lease.heartbeats
+            is_new = len(known) < 2 and heard_at > max((lease.sent_at, *known)) + IN_TRANSIT_S
+            if is_new and (known or heard_at < lease.deadline):
+                lease.heartbeats += (heard_at,)
             lease.confirm_by = max(lease.confirm_by, min(heard_at + EVIDENCE_WAIT_S, lease.sent_at + PAUSE_MAX_S))
         return now >= lease.confirm_by and self._is_untouched(lease)
 

@@ -73,8 +73,8 @@ class Lease:
     """The monotonic time at which the client stopped waiting for this node's response. This is not replicated."""
     sent_at: float = 0.0
     """The monotonic time of this node's response, if there is a `deadline`. This is not replicated."""
-    was_heard: bool = False
-    """Whether the client has sent a heartbeat between the response and the deadline. This is not replicated."""
+    heartbeats: tuple[float, ...] = ()
+    """The times of two heartbeats of the client after the response, the first before the deadline. Not replicated."""
     reachable_at: float | None = None
     """The monotonic time at which this leader last heard from the client's node. This is not replicated."""
     awaited_until: float | None = None

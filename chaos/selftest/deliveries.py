@@ -37,7 +37,7 @@ def start_chosen_per_queue(patch: Any) -> None:
 
 def late_receive_confirms(patch: Any) -> None:
     """Injected bug: A receive that a frozen node has delayed counts as evidence that the previous response arrived."""
-    reword(patch, LeaseService, "_has_arrived", ("lease.was_heard or", "True or"))
+    reword(patch, LeaseService, "_has_arrived", (" and not lease.auto_renew", ""))
     patch.setattr(lease_service, "EVIDENCE_WAIT_S", math.inf)
 
 

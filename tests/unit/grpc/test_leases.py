@@ -79,7 +79,7 @@ async def pause(client: GrpcClient, seconds: float, every_s: float = 10) -> None
             await client.call("Heartbeat", HEARTBEAT)
 
 
-@pytest.mark.parametrize(("language", "seconds"), [(JAVA, 23), (JAVA, 45), (GO, 30), (GO, 45)])
+@pytest.mark.parametrize(("language", "seconds"), [(JAVA, 23), (JAVA, 45), (GO, 23), (GO, 45)])
 async def test_a_pause_for_a_full_cache_repeats_nothing(tmp_path: Path, language: str, seconds: int) -> None:
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
@@ -100,12 +100,17 @@ async def test_only_a_heartbeat_at_the_node_of_a_response_shows_a_pause(tmp_path
         assert await push_receive(client, attempt_id="b") == ([] if is_same_node else [first])
 
 
-async def test_heartbeats_that_a_frozen_node_has_delayed_show_no_pause(tmp_path: Path) -> None:
+@pytest.mark.parametrize("times", [(4, 6), (2,), (2, 8)], ids=["after the deadline", "one", "with the request"])
+async def test_heartbeats_that_a_stall_can_explain_show_no_pause(tmp_path: Path, times: tuple[int, ...]) -> None:
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
         client = await consumer(rig, "c", language=GO)
         (lost,) = await push_receive(client, attempt_id="a")
-        await pause(client, 8, every_s=7)
+        began = trio.current_time()
+        for at in times:
+            await trio.sleep_until(began + at)
+            await client.call("Heartbeat", HEARTBEAT)
+        await trio.sleep_until(began + 8.7)
         assert await push_receive(client, attempt_id="b") == [lost]
 
 
