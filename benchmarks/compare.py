@@ -1,7 +1,8 @@
 """Compares Quorate with other brokers, or with itself.
 
-    uv run python -m benchmarks.compare             beside NATS JetStream, Kafka and RocketMQ
-    uv run python -m benchmarks.compare --paired    the cost of Quorate's features, settings and changes
+    uv run python -m benchmarks.compare                beside NATS JetStream, Kafka and RocketMQ
+    uv run python -m benchmarks.compare --consuming    producers and consumers at once, beside NATS
+    uv run python -m benchmarks.compare --paired       the cost of Quorate's features, settings and changes
 
 ``benchmarks/README.md`` explains the method.
 """
@@ -17,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks import paired, systems
+from benchmarks import consuming, paired, systems
 from benchmarks.harness import kernel, pairs, slow_sync
 from benchmarks.harness.clusters import is_built
 from benchmarks.harness.java import ToolMissing
@@ -29,21 +30,24 @@ _chosen = partial(chosen_names, aliases={"ours": OURS, "ceiling": "cheap-4x256"}
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--paired", action="store_true", help="compare Quorate with itself, in short bursts")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--paired", action="store_true", help="compare Quorate with itself, in short bursts")
+    modes.add_argument("--consuming", action="store_true", help="run producers and consumers at once, for 1 s a round")
     parser.add_argument("--rounds", type=int, help="default: 3, or 9 with --paired")
     parser.add_argument("--seconds", type=float, help="length of each measurement; default: 30, or 0.5 with --paired")
     parser.add_argument("--warm", type=float, help="without --paired, seconds of warm-up for each system; default: 90")
     parser.add_argument(
         "--only",
         default="",
-        help=f"comma-separated loads: {', '.join(systems.LOADS)}. With --paired: {', '.join(paired.COMPARISONS)}",
+        help=f"comma-separated loads: {', '.join(systems.LOADS)}. With --paired: {', '.join(paired.COMPARISONS)}. "
+        f"With --consuming: {', '.join(consuming.LOADS)}",
     )
     parser.add_argument("--systems", help=f"without --paired, any of {', '.join(systems.SYSTEMS)}")
     parser.add_argument(
         "--stolen-max",
         type=float,
         default=systems.STOLEN_PERCENT_MAX,
-        help="without --paired, leave out a round in which the hypervisor withheld over this percentage of CPU time",
+        help="in the default run, leave out a round in which the hypervisor withheld over this percentage of CPU time",
     )
     parser.add_argument("--baseline", type=Path, help="compare with the Quorate of this checkout")
     parser.add_argument(
@@ -125,6 +129,27 @@ def _run_paired(options: argparse.Namespace, data: Path, parser: argparse.Argume
     return comparison.document(), pairs.table(comparison.lines)
 
 
+def _run_consuming(
+    options: argparse.Namespace, data: Path, parser: argparse.ArgumentParser
+) -> tuple[dict[str, Any], str]:
+    if options.chart:
+        parser.error("--consuming takes no --chart")
+    _set_lengths(options, quick=(1, 0.3, 0.0), default=(3, 1.0, 0.0))
+    known = [OURS, systems.NATS] if options.baseline is None else [OURS, systems.BASELINE, systems.NATS]
+    chosen = _chosen(options.systems or "", known, parser) or known
+    comparison = consuming.ConsumingRun(
+        loads=_chosen(options.only, list(consuming.LOADS), parser) or list(consuming.LOADS),
+        systems=[name for name in known if name == OURS or name in chosen],
+        rounds=options.rounds,
+        seconds=options.seconds,
+        data=data,
+        ours_options=options.up_option,
+        baseline=options.baseline,
+    )
+    comparison.run()
+    return comparison.document(), comparison.table()
+
+
 def main() -> None:
     """Run the comparison and print the result. With ``--out``, also save it as JSON."""
     parser = _parser()
@@ -136,7 +161,8 @@ def main() -> None:
     kernel.exit_on_sigterm()
     with tempfile.TemporaryDirectory(prefix="quorate-compare-", dir=options.data) as data:
         try:
-            found, table = (_run_paired if options.paired else _run_systems)(options, Path(data), parser)
+            run = _run_consuming if options.consuming else _run_paired if options.paired else _run_systems
+            found, table = run(options, Path(data), parser)
         except (ToolMissing, systems.UnequalScheduling) as error:
             print(str(error), file=sys.stderr)
             sys.exit(2)

@@ -16,7 +16,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const unacknowledgedMax = 4096
+const (
+	unacknowledgedMax = 4096
+	// How far the producers of a saturated load may be ahead of the slowest group.
+	aheadMax = 2048
+	// The time between the arrival of a lone message and the next send.
+	lonePause = time.Millisecond
+)
 
 var start = time.Now()
 
@@ -30,34 +36,45 @@ type load struct {
 	senders      sync.WaitGroup
 	begin, end   atomic.Int64
 	acknowledged atomic.Int64
-	received     atomic.Int64
+	sent         atomic.Int64
+	received     []atomic.Int64 // by group
+	arrival      chan struct{}  // wakes a sender that waits for the consumers
 	lock         sync.Mutex
 	latencies    []int64
 }
 
-func apply(chosen client, command string, first, second int, ramp, length time.Duration) (any, error) {
+func apply(chosen client, groups int, command string, first, second int, ramp, length time.Duration) (any, error) {
 	limited, cancel := context.WithTimeoutCause(context.Background(), ramp+length+grace, errors.New("timed out"))
 	defer cancel()
-	l := &load{client: chosen}
+	l := &load{client: chosen, received: make([]atomic.Int64, groups), arrival: make(chan struct{}, 1)}
 	l.ctx, l.fail = context.WithCancelCause(limited)
 	l.begin.Store(math.MaxInt64)
 	l.end.Store(math.MaxInt64)
-	counted := &l.acknowledged
-	if command == "consumed" || command == "fixed" {
-		counted = &l.received
-		err := l.subscribe(l.ctx, func(body []byte) {
-			if command == "fixed" {
-				l.recordSince(int64(binary.BigEndian.Uint64(body)))
-			}
-			l.received.Add(1)
-		}, l.fail)
-		if err != nil {
+	counted, isTimed := l.acknowledged.Load, command == "lone" || command == "fixed"
+	to := &listener{failed: l.fail, received: func(group int, body []byte) {
+		if isTimed {
+			l.recordSince(int64(binary.BigEndian.Uint64(body)))
+		}
+		l.received[group].Add(1)
+		l.notifyArrival()
+	}}
+	if command != "async" && command != "sync" {
+		counted = l.consumed
+		if err := l.subscribe(l.ctx, to); err != nil {
 			return nil, err
 		}
+	}
+	measured := counted
+	if len(l.received) > 1 { // groups are served in turn, so the slowest one advances in large steps
+		measured = l.consumedOnAverage
 	}
 	switch command {
 	case "async", "consumed":
 		l.connect(first, func(p producer, body []byte) error { return l.sendAsync(p, body, second) })
+	case "saturated":
+		l.connect(first, func(p producer, body []byte) error { return l.sendSaturated(p, body, second) })
+	case "lone":
+		l.connect(1, l.sendLone)
 	case "sync":
 		l.connect(first, l.sendSync)
 	case "fixed":
@@ -69,24 +86,63 @@ func apply(chosen client, command string, first, second int, ramp, length time.D
 	l.sleep(ramp)
 	fmt.Println("begin")
 	l.begin.Store(now())
-	messages, sent := -counted.Load(), -l.acknowledged.Load()
+	messages, sent := -measured(), -l.acknowledged.Load()
 	l.sleep(length)
-	messages, sent = messages+counted.Load(), sent+l.acknowledged.Load()
+	messages, sent = messages+measured(), sent+l.acknowledged.Load()
 	l.end.Store(now())
 	fmt.Println("end")
 
 	l.senders.Wait()
-	for counted.Load() < l.acknowledged.Load() && l.ctx.Err() == nil {
+	for (counted() < l.acknowledged.Load() || to.unconfirmed.Load() > 0) && l.ctx.Err() == nil {
 		l.sleep(time.Millisecond)
 	}
 	if err := context.Cause(l.ctx); err != nil {
-		return nil, fmt.Errorf("%w, after %d acknowledged and %d received", err, l.acknowledged.Load(), l.received.Load())
+		return nil, fmt.Errorf("%w, after %d acknowledged and %d received", err, l.acknowledged.Load(), l.consumed())
 	}
 	notes := map[string]int64{}
-	if sent-messages > sent/20 {
+	for group := range l.received {
+		if extra := l.received[group].Load() - l.acknowledged.Load(); extra > 0 {
+			return nil, fmt.Errorf("group %d has received %d messages too many", group, extra)
+		}
+	}
+	if command != "saturated" && sent-messages > sent/20 {
 		notes["the consumer fell behind"] = sent - messages
 	}
 	return map[string]any{"messages": messages, "p50_ms": l.millisAt(50), "p99_ms": l.millisAt(99), "errors": notes}, nil
+}
+
+// consumed returns the number of messages that the slowest group has received.
+func (l *load) consumed() int64 {
+	least := int64(math.MaxInt64)
+	for group := range l.received {
+		least = min(least, l.received[group].Load())
+	}
+	return least
+}
+
+func (l *load) consumedOnAverage() int64 {
+	var total int64
+	for group := range l.received {
+		total += l.received[group].Load()
+	}
+	return total / int64(len(l.received))
+}
+
+// awaitArrival waits for any consumer's next message, and returns false if the load has failed.
+func (l *load) awaitArrival() bool {
+	select {
+	case <-l.arrival:
+		return true
+	case <-l.ctx.Done():
+		return false
+	}
+}
+
+func (l *load) notifyArrival() {
+	select {
+	case l.arrival <- struct{}{}:
+	default:
+	}
 }
 
 // connect opens the connections, and runs job for each.
@@ -133,6 +189,45 @@ func (l *load) sendAsync(p producer, body []byte, window int) error {
 		l.recordSince(inFlight[:count]...)
 		inFlight = inFlight[count:]
 	}
+}
+
+func (l *load) sendSaturated(p producer, body []byte, window int) error {
+	defer l.notifyArrival() // for the next sender that waits
+	for inFlight := 0; inFlight > 0 || now() < l.end.Load(); {
+		room := min(window-inFlight, int(aheadMax+l.consumed()-l.sent.Load()))
+		if room > 0 && now() < l.end.Load() {
+			l.sent.Add(int64(room))
+			l.notifyArrival()
+			if err := p.send(body, room); err != nil {
+				return err
+			}
+			inFlight += room
+		}
+		if inFlight > 0 {
+			count, err := p.await()
+			if err != nil {
+				return err
+			}
+			l.acknowledged.Add(int64(count))
+			inFlight -= count
+		} else if room <= 0 && !l.awaitArrival() {
+			break
+		}
+	}
+	return nil
+}
+
+func (l *load) sendLone(p producer, body []byte) error {
+	for now() < l.end.Load() && l.ctx.Err() == nil {
+		binary.BigEndian.PutUint64(body, uint64(now()))
+		if err := p.call(body); err != nil {
+			return err
+		}
+		for sent := l.acknowledged.Add(1); l.consumed() < sent && l.awaitArrival(); {
+		}
+		time.Sleep(lonePause)
+	}
+	return nil
 }
 
 func (l *load) sendSync(p producer, body []byte) error {

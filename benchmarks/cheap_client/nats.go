@@ -13,8 +13,12 @@ import (
 // As many messages as one pull of RocketMQ's stock consumer can commit.
 const messagesPerAck = 32
 
+// As many messages as the pulls of eight queues request together.
+const messagesRequested = 256
+
 // NATS JetStream. A topic is a stream, and the server named n0 is the first of the addresses.
 type jetStream struct {
+	options
 	addresses []string
 	topic     string
 }
@@ -24,7 +28,10 @@ func (j jetStream) connect(ctx context.Context, server string) (jetstream.JetStr
 	if err != nil {
 		return nil, fmt.Errorf("stream %s has no leader", j.topic)
 	}
-	connection, err := nats.Connect("nats://" + j.addresses[number])
+	connection, err := nats.Connect("nats://"+j.addresses[number], func(o *nats.Options) error {
+		o.User, o.Password, o.Secure, o.TLSConfig = j.user, j.secret, j.tls != nil, j.tls
+		return nil
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -62,12 +69,23 @@ func (j jetStream) manage(command string) error {
 	return err
 }
 
-func (j jetStream) subscribe(ctx context.Context, received func([]byte), failed func(error)) error {
+func (j jetStream) subscribe(ctx context.Context, to *listener) error {
 	js, err := j.connectToLeader(ctx)
 	if err != nil {
 		return err
 	}
-	config := jetstream.ConsumerConfig{Durable: "bench", AckPolicy: jetstream.AckAllPolicy, MaxAckPending: -1}
+	for group := 0; group < j.groups && err == nil; group++ {
+		err = j.consume(ctx, js, group, to)
+	}
+	return err
+}
+
+func (j jetStream) consume(ctx context.Context, js jetstream.JetStream, group int, to *listener) error {
+	config := jetstream.ConsumerConfig{Durable: groupName(j.topic, group), MaxAckPending: -1}
+	perAck := 1
+	if j.consumer == "" {
+		config.AckPolicy, perAck = jetstream.AckAllPolicy, messagesPerAck
+	}
 	consumer, err := js.CreateConsumer(ctx, j.topic, config)
 	if err != nil {
 		return err
@@ -86,13 +104,13 @@ func (j jetStream) subscribe(ctx context.Context, received func([]byte), failed 
 	}
 	count := 0
 	consuming, err := consumer.Consume(func(message jetstream.Msg) {
-		received(message.Data())
-		if count++; count%messagesPerAck == 0 {
+		if count++; count%perAck == 0 {
 			if err := message.Ack(); err != nil {
-				failed(err)
+				to.failed(err)
 			}
 		}
-	}, jetstream.PullMaxMessages(queues*messagesPerAck))
+		to.received(group, message.Data())
+	}, jetstream.PullMaxMessages(messagesRequested))
 	if err == nil {
 		context.AfterFunc(ctx, consuming.Stop)
 	}
@@ -102,7 +120,7 @@ func (j jetStream) subscribe(ctx context.Context, received func([]byte), failed 
 type natsProducer struct {
 	ctx      context.Context
 	js       jetstream.JetStream
-	subjects [queues]string
+	subjects []string
 	sent     int
 	futures  chan jetstream.PubAckFuture
 }
@@ -110,15 +128,15 @@ type natsProducer struct {
 func (j jetStream) producer(ctx context.Context) (producer, error) {
 	js, err := j.connectToLeader(ctx)
 	p := &natsProducer{ctx: ctx, js: js, futures: make(chan jetstream.PubAckFuture, 2*unacknowledgedMax)}
-	for queue := range queues {
-		p.subjects[queue] = fmt.Sprintf("%s.%d", j.topic, queue)
+	for queue := range j.queues {
+		p.subjects = append(p.subjects, fmt.Sprintf("%s.%d", j.topic, queue))
 	}
 	return p, err
 }
 
 func (p *natsProducer) subject() string {
 	p.sent++
-	return p.subjects[p.sent%queues]
+	return p.subjects[p.sent%len(p.subjects)]
 }
 
 func (p *natsProducer) send(body []byte, count int) error {

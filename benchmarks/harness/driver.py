@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -74,8 +75,8 @@ class Driver:
         used = []
         for _mark in ("begin", "end"):
             self._read()
-            used.append((kernel.cpu_seconds(pids), kernel.cpu_seconds([self.pid])))
-        servers, client = (after - before for before, after in zip(*used, strict=True))
+            used.append((kernel.cpu_seconds(pids), kernel.cpu_seconds([self.pid]), kernel.stolen_seconds()))
+        servers, client, stolen = (after - before for before, after in zip(*used, strict=True))
         found = self._result()
         if not found["messages"]:
             raise LoadFailed(f"no message succeeded: {found['errors']}")
@@ -83,6 +84,7 @@ class Driver:
             "per_second": found["messages"] / seconds,
             "broker_us_per_message": servers / found["messages"] * 1e6,
             "generator_cpu": client / seconds,
+            "stolen_percent": 100 * stolen / seconds / (os.cpu_count() or 1),
         }
 
     def _write(self, words: Sequence[object]) -> None:

@@ -39,19 +39,23 @@ IDLE = Figure("percent", "% of a core", 1)
 SECONDS = Figure("seconds", "s", 2)
 
 
-def alternate(subject: Callable[[], Figures], baseline: Callable[[], Figures], rounds: int) -> list[Pair]:
-    """Measure both loads in each round. They take turns to go first, which cancels a steady drift.
+def rotate(loads: Sequence[Callable[[], Figures]], rounds: int) -> list[list[Figures]]:
+    """Measure all loads in each round, and return the results of each load.
 
-    An additional first round warms both up, and is discarded.
+    The loads take turns to go first, which cancels a steady drift. An additional first round warms them up, and is
+    discarded.
     """
-    pairs = []
+    results: list[list[Figures]] = [[] for _ in loads]
     for number in range(rounds + 1):
-        if number % 2:
-            pairs.append((subject(), baseline()))
-        else:
-            first = baseline()
-            pairs.append((subject(), first))
-    return pairs[1:]
+        for turn in range(len(loads)):
+            at = (number - 1 + turn) % len(loads)
+            results[at].append(loads[at]())
+    return [found[1:] for found in results]
+
+
+def alternate(subject: Callable[[], Figures], baseline: Callable[[], Figures], rounds: int) -> list[Pair]:
+    """Like `rotate` for two loads, but return the results of each round."""
+    return list(zip(*rotate([subject, baseline], rounds), strict=True))
 
 
 @frozen

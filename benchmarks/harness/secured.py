@@ -32,9 +32,17 @@ class SecuredCluster(QuorateCluster):
     :param has_peer_tls: with `has_tls`, also encrypt all traffic between nodes
     """
 
-    def __init__(self, data: Path, options: Sequence[str] = (), *, has_tls: bool, has_peer_tls: bool = True) -> None:
+    def __init__(
+        self,
+        data: Path,
+        options: Sequence[str] = (),
+        *,
+        has_tls: bool,
+        has_peer_tls: bool = True,
+        checkout: Path | None = None,
+    ) -> None:
         folder = Path(tempfile.mkdtemp(prefix="secured-", dir=data))
-        super().__init__(data=data, options=[*options, f"--config={folder / 'cluster.toml'}"])
+        super().__init__(data=data, options=[*options, f"--config={folder / 'cluster.toml'}"], checkout=checkout)
         self.title = "Quorate with TLS" if has_tls else "Quorate with signatures"
         self.admin = wire.Keys("bench-admin", secrets.token_hex(16))
         self._user = wire.Keys("bench-user", secrets.token_hex(16))
@@ -44,7 +52,7 @@ class SecuredCluster(QuorateCluster):
         config = config.replace("[cluster]\n", f'[cluster]\nsecret = "{secrets.token_hex(32)}"\n')
         config += '\n[access]\nmode = "enforce"\nadmin_file = "admin.toml"\n'
         if has_tls:
-            _write_certificates(folder)
+            write_certificates(folder)
             # The harness sets up the cluster over plaintext connections.
             between_nodes = "enforcing" if has_peer_tls else "disabled"
             config += f'\n[tls]\nmode = "permissive"\nbetween_nodes = "{between_nodes}"\n'
@@ -73,7 +81,8 @@ def _write_keys(path: Path, keys: wire.Keys) -> None:
     _FILES.write_atomic(str(path), format_credentials(Credentials(keys.access_key, keys.secret_key)).encode())
 
 
-def _write_certificates(folder: Path) -> None:
+def write_certificates(folder: Path) -> None:
+    """Write ``ca.crt``, and ``node.crt`` and ``node.key`` for the loopback address."""
     now_ms = int(time.time() * 1000)
     authority, key = certificates.Authority.create(now_ms, 365), certificates.new_key()
     issued = authority.issue("node", key, ["127.0.0.1", "localhost"], now_ms, 365)
