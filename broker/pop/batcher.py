@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.peer_versions import POPS_SINCE, upgrade_problem
@@ -95,6 +95,11 @@ class PopBatcher:
     def has_unproposed(self, queue: QueueKey) -> bool:
         """Return whether `next_offset` lies behind the messages of a pop that is not in the log yet."""
         return queue in self._next
+
+    def popping_queues(self, group: str, topic: str, limit: int) -> set[int] | None:
+        """Return the queues with an uncommitted pop of the group, or None if all groups have over `limit` of those."""
+        keys = list(islice(chain(self._opening, self._table.opening_keys), limit + 1))
+        return None if len(keys) > limit else {key.queue_id for key in keys if key[:2] == (group, topic)}
 
     def remaining(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of messages in the queue that have not been delivered to the group."""

@@ -161,6 +161,16 @@ class Selector:
             at for at, queue in queues.items() if queue.min_offset < queue.next_offset != offset_of(at) and at < count
         ]
 
+    def drained_queues(self, group: str, topic: str) -> set[int]:
+        """Return, cheaply, queues in which the group's offset is at the end, and is not about to change."""
+        offsets = self._state.offsets
+        row, queues = offsets.row_of(group, topic), self._queues.pending.get(topic.encode(), {})
+        if self._resets or (popping := self._batcher.popping_queues(group, topic, len(row))) is None:
+            return set()
+        drained = {at for at, offset in row.items() if offset == (queues[at].next_offset if at in queues else 0)}
+        drained -= popping
+        return drained if offsets.are_logged else {at for at in drained if not offsets.has_unlogged(group, topic, at)}
+
     def follows_priorities(self, group: str, config: TopicConfig) -> bool:
         """Return whether this pop reads the topic's queues from the highest priority to the lowest."""
         if not has_priorities(config):

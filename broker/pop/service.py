@@ -7,7 +7,7 @@ expires (`revive.py`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -382,7 +382,10 @@ class PopService:
         selections: list[Selection] = []
         bytes_left = self._settings.pull_max_bytes
         terms_end = self._selector.terms + POP_TERMS_MAX
+        drained = self._drained(pop.request)
         for topic, queue_id in self._queues_in_order(pop.request):
+            if queue_id in drained and topic == pop.request.topic:
+                continue
             if self._selector.terms >= terms_end:
                 return selections or [Selection(pop.request.group, topic, queue_id, 0)]  # like a scan that ended early
             try:
@@ -400,6 +403,13 @@ class PopService:
                 if messages_max <= 0 or bytes_left <= 0:
                     break
         return selections
+
+    def _drained(self, request: PopRequest) -> Collection[int]:
+        """Return queues of the topic that the pop may skip. `_queues_of` does that for a very wide topic."""
+        is_wide = len(self._state.offsets.row_of(request.group, request.topic)) > PART_ROWS
+        if request.queue_id != ANY_QUEUE or is_wide:
+            return ()
+        return self._selector.drained_queues(request.group, request.topic)
 
     def _queues_in_order(self, request: PopRequest) -> list[tuple[str, int]]:
         """Return the queues that a pop reads, in the order in which it reads them."""
@@ -666,7 +676,8 @@ class PopService:
 
     def _remaining(self, request: PopRequest) -> int:
         queues = self._queues_of(request.group, request.topic, request.queue_id)
-        return sum([self._batcher.remaining(request.group, *queue) for queue in queues])
+        drained = self._drained(request)
+        return sum([self._batcher.remaining(request.group, *queue) for queue in queues if queue[1] not in drained])
 
     # ------------------------------------------------------------------------------------------------- long polling
 
