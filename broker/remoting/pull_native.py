@@ -50,7 +50,9 @@ if TYPE_CHECKING:
 READ_BYTES: Final = 1_048_576
 """The most bytes that one call reads from all clients together. It is below the limit for one frame."""
 CACHED_MAX: Final = 256
-"""Maximum number of cached pulls per connection. A client has one for each of its queues."""
+"""How many pulls every connection may cache. A client has one or two for each queue and group."""
+LARGE_CACHES_MAX: Final = 16_384
+"""How many pulls the caches that have grown beyond `CACHED_MAX` may hold together."""
 CACHE: Final = "cached pulls"
 """Key of the `CachedPulls` in a connection's attributes."""
 
@@ -109,6 +111,7 @@ class NativePulls:
         self._control = broker.access_control
         self._access = NativeAccess(broker.access) if broker.access_control.is_on else None
         self._served = self._epoch
+        self._large: dict[DirectClient, CachedPulls] = {}
         self._now = broker.env.clock.monotonic
         self._buffer = memoryview(b"" if hot is None else hot.unfilled(READ_BYTES))
         self.read_sends_and_pulls: ShortCut | None = None if hot is None else self._serve
@@ -327,8 +330,8 @@ class NativePulls:
             signature = self._access.pull_check(conn.principal, group, topic, decode_frame(frame).ext)
             if signature is None:
                 return "uncacheable"
-        if len(cached) >= CACHED_MAX:
-            cached.clear()
+        if len(cached) >= CACHED_MAX and not self._may_grow(conn, cached):
+            cached.popitem()  # the newest: a client pulls its queues in turn, so it needs the oldest next
         messages_max = min(max(1, request.messages_max), broker.settings.pull_max_messages)
         codes, wait_s = tag_hashes(request.expression), broker.pulls.seconds_to_wait(wait_ms)
         gets = lru_cache(None)(partial(broker.stats.gets_of, topic, group))
@@ -339,6 +342,16 @@ class NativePulls:
         conn.attributes[CACHE] = cached
         conn.enable_fast_path(cached)
         return "first"
+
+    def _may_grow(self, conn: DirectClient, cached: CachedPulls) -> bool:
+        """Return whether the node's budget has room for another entry. If so, the cache counts against it."""
+        for other, pulls in list(self._large.items()):
+            if other.is_closed or pulls.epoch is not cached.epoch:
+                self._large.pop(other).clear()
+        used = len(cached) + sum(len(pulls) for pulls in self._large.values() if pulls is not cached)
+        if used < LARGE_CACHES_MAX:
+            self._large[conn] = cached
+        return used < LARGE_CACHES_MAX
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:
