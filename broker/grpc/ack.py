@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.grpc.handles import Handle, handle_prefix, parse_handle
+from google.protobuf.message import DecodeError
+
+from broker.grpc.calls import ClientRpc
+from broker.grpc.handles import Handle, handle_prefix, parse_handle, split_handle
 from broker.grpc.rpc import Rpc, status_of
-from broker.pop.ack import Renewal, report_expired, validate_invisible_time
+from broker.pop.ack import Receipt, Renewal, report_expired, validate_invisible_time
 from broker.service import ErrorCode, Failure
-from quorate._limits import GRPC_ACKS
+from quorate._limits import GRPC_ACKS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from quorate.grpc.server import Call
 
 _OK: Final = pb.Status(code=pb.Code.OK, message="OK")
 _ENTRY_OK: Final = pb.AckMessageResultEntry(status=_OK).SerializeToString()
@@ -38,11 +42,20 @@ def duration_ms(duration: pb.Duration) -> int:
     return milliseconds
 
 
+class _Batch(NamedTuple):
+    """The AckMessage calls of one socket read for the messages of one popped batch."""
+
+    receipt: Receipt
+    offsets: list[int]
+    calls: list[tuple[Call, pb.AckMessageEntry]]
+
+
 class AckHandlers:
     """Serves the calls that finish or postpone a received message, on the leader."""
 
     def __init__(self, broker: BrokerContext) -> None:
         self._acks = broker.acks
+        self._flush_later = broker.loop.flush_later
         self._dead_letters = broker.dead_letters
         self._broker_name = broker.config.broker_name
         self._wall_ms = broker.env.clock.wall_ms
@@ -72,6 +85,51 @@ class AckHandlers:
                 return
             else:
                 done(_OTHER_BROKER)
+        if type(rpc) is ClientRpc and rpc.unhandled:
+            for _ in range(self._ack_followers(rpc, request)):
+                rpc.unhandled.popleft()
+
+    def _ack_followers(self, rpc: ClientRpc, first: pb.AckMessageRequest) -> int:
+        """Serve the typical calls that directly follow `rpc`, with one validation for each batch. Return their number.
+
+        A typical call names the same group and topic, and has one entry, with an unexpired handle of this Raft group.
+        """
+        group, topic, parse = first.group, first.topic, pb.AckMessageRequest.FromString
+        batches: dict[str, _Batch] = {}
+        for call in rpc.followers():
+            try:
+                request = parse(call.body) if len(call.body) <= GRPC_METADATA_BYTES else None
+            except DecodeError:
+                break
+            if request is None or request.group != group or request.topic != topic:
+                break
+            entries = request.entries
+            if len(entries) != 1 or (parts := split_handle((entry := entries[0]).receipt_handle)) is None:
+                break
+            if (batch := batches.get(parts[0])) is None:
+                handle = parse_handle(rpc.name_of(group), rpc.name_of(topic), entry.receipt_handle)
+                if handle is None or handle.broker_name != self._broker_name or handle.visible_ms < self._wall_ms():
+                    break
+                batch = batches[parts[0]] = _Batch(handle.receipt, [], [])
+            batch.offsets.append(parts[1])
+            batch.calls.append((call, entry))
+        for (key, _offset, is_ordered), offsets, calls in batches.values():
+            done = partial(self._respond_to_all, rpc, calls)
+            if self._acks.ack_all(rpc, key, offsets, done, is_ordered=is_ordered) is not None:
+                # An invalid offset must not fail the other calls.
+                for offset, each in zip(offsets, calls, strict=True):
+                    self._acks.ack(rpc, Receipt(key, offset, is_ordered), partial(self._respond_to_all, rpc, [each]))
+        return sum(len(batch.calls) for batch in batches.values())
+
+    def _respond_to_all(
+        self, rpc: ClientRpc, followers: list[tuple[Call, pb.AckMessageEntry]], failure: Failure | None
+    ) -> None:
+        for call, entry in followers:
+            if failure is None:
+                call.respond(_acknowledged(entry))
+            else:
+                _ack_one(rpc.rpc_of(call), entry, failure)
+        self._flush_later(rpc.call.connection)
 
     def change_invisible_duration(self, rpc: Rpc, request: pb.ChangeInvisibleDurationRequest) -> None:
         """Handle ChangeInvisibleDuration, whose response has the handle to use from now on."""
@@ -122,9 +180,14 @@ def _ack_one(rpc: Rpc, entry: pb.AckMessageEntry, failure: Failure | None) -> No
     """Respond to an AckMessage call that has a single entry."""
     if failure is not None:
         _ack_each(rpc, [entry], {}, 0, failure)
-        return
+    else:
+        rpc.reply_encoded(_acknowledged(entry))
+
+
+def _acknowledged(entry: pb.AckMessageEntry) -> bytes:
+    """Encode the `pb.AckMessageResponse` for a single entry that has succeeded."""
     result = field(1, entry.message_id.encode()) + field(2, entry.receipt_handle.encode()) + _ENTRY_OK
-    rpc.reply_encoded(OK_RESPONSE + field(2, result))
+    return OK_RESPONSE + field(2, result)
 
 
 def _ack_each(

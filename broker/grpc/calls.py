@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final
 
 from broker.grpc.rpc import Deliver, Dispatcher, Rpc
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.relay import RelayedCall, Sender
+from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, NAMESPACE
 from quorate.grpc.status import status_response, stream_error
 
 if TYPE_CHECKING:
@@ -16,11 +18,18 @@ if TYPE_CHECKING:
     from quorate.access.control import Principal
     from quorate.grpc.server import Call
 
+_SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE
+
+
+def sender_headers(call: Call) -> tuple[bytes | None, ...]:
+    """Return the headers that say who has made a call."""
+    return tuple(map(call.headers.get, _SENDER_HEADERS))
+
 
 class ClientRpc(Rpc):
     """A call of a client that is connected to this node."""
 
-    __slots__ = ("_flush_later", "call")
+    __slots__ = ("_flush_later", "call", "unhandled")
 
     def __init__(
         self,
@@ -35,6 +44,24 @@ class ClientRpc(Rpc):
         self.call = call
         self._flush_later = flush_later
         call.on_cancel = self.cancel
+        self.unhandled: deque[Call] | None = None
+        """The later calls of this socket read, while the front waits for this call's handler, which may remove some.
+
+        It may serve only `followers` that need the same rights as this call."""
+
+    def followers(self) -> Iterator[Call]:
+        """Yield the first of the `unhandled` calls, as long as they have this call's method and sender."""
+        headers = sender_headers(self.call) if self.unhandled else ()
+        for call in self.unhandled or ():
+            if call.method != self.method or sender_headers(call) != headers:
+                return
+            yield call
+
+    def rpc_of(self, follower: Call) -> ClientRpc:
+        deadline = follower.deadline or self.deadline
+        rpc = ClientRpc(self._front, follower, self.sender, self.principal, deadline, self._flush_later)
+        rpc.is_closed = follower.is_done
+        return rpc
 
     @property
     def caller(self) -> Caller:

@@ -6,7 +6,7 @@ checks its rights. It is then served, served once this node has confirmed its le
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -15,7 +15,7 @@ import msgspec
 import trio
 from google.protobuf.message import DecodeError
 
-from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc
+from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc, sender_headers
 from broker.grpc.forward import LeaderForwarder
 from broker.grpc.gate import Gate
 from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
@@ -29,7 +29,7 @@ from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import TELEMETRY, RelayedCall, Sender
-from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, NAMESPACE
+from quorate.grpc.signature import CLIENT_ID
 from quorate.grpc.wire import exceeds_metadata_limit
 
 if TYPE_CHECKING:
@@ -112,15 +112,18 @@ class Front:
         self._raft.defer_iteration()
         client, methods, counts = self.connections[connection], self._methods, self._counts
         default_deadline, flush_later = self._clock.monotonic() + DEFAULT_TIMEOUT_S, self._loop.flush_later
-        for call in calls:
-            name = call.method
+        unhandled, access = deque(calls), self._broker.access
+        may_share_check = access.is_enforcing or not access.is_on  # audit mode logs each call that lacks a right
+        if self._gate is not None:
+            self._gate.begin_read()
+        while unhandled:
+            call = unhandled.popleft()
+            name, count = call.method, len(unhandled) + 1
             method = methods.get(name)
             if method is None:
                 call.finish(GrpcCode.UNIMPLEMENTED, f"the RPC {name} is not supported")
                 continue
-            counts[name] += 1
-            get = call.headers.get
-            headers = get(CLIENT_ID), get(LANGUAGE), get(AUTHORIZATION), get(DATE), get(NAMESPACE)
+            headers = sender_headers(call)
             if headers != client.headers:
                 client.headers, client.principal = headers, None
                 client.sender = Sender.of(connection.peer, call.headers)
@@ -128,7 +131,10 @@ class Front:
             rpc = kind(self, call, client.sender, client.principal, call.deadline or default_deadline, flush_later)
             if kind is not ClientRpc:  # `isinstance` is slow for an abstract class
                 cast(WaitingRpc, rpc).track(self._waiting)
+            rpc.unhandled = unhandled if may_share_check else None
             self._contain(rpc, self._accept, rpc, method, client)
+            rpc.unhandled = None
+            counts[name] += count - len(unhandled)
 
     def _accept(self, rpc: ClientRpc, method: Method, client: _Client) -> None:
         if client.principal is None and not self._identify(rpc, method, client):
@@ -207,7 +213,8 @@ class Front:
         request, gate = None, self._gate
         if gate is not None and not gate.is_open(method):
             request = _decode(rpc, method, rpc.body)
-            if request is None or not gate.authorize(rpc, method, request):
+            authorize = gate.authorize_send if connection and rpc.method == "SendMessage" else gate.authorize
+            if request is None or not authorize(rpc, method, request):
                 return
         if connection is not None:
             for listener in self.handlers.on_call:
@@ -269,10 +276,12 @@ class Front:
 
     def _contain(self, rpc: Rpc, step: Callable[..., None], *arguments: Any) -> None:
         """Run one step of a call inside the call's failure boundary."""
-        with self._broker.failures.request(rpc.method, rpc.peer_text, partial(rpc.interrupt, _INTERNAL)):
-            try:
-                step(*arguments)
-            except (NotLeader, Overloaded, TooLarge) as error:
+        try:
+            step(*arguments)
+        except Exception as error:  # a boundary costs more to build than most steps do
+            with self._broker.failures.request(rpc.method, rpc.peer_text, partial(rpc.interrupt, _INTERNAL)):
+                if not isinstance(error, NotLeader | Overloaded | TooLarge):
+                    raise
                 rpc.fail(failure_of(error))
 
     def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None:

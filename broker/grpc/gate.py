@@ -27,6 +27,8 @@ class Gate:
         self._access = broker.access
         self._methods = methods
         self._has_open_routes = broker.config.access.open_routes
+        self._allowed_send: tuple[object, ...] = ()
+        """The principal, client id and topic of the last allowed send in the current socket read."""
 
     def is_open(self, method: Method) -> bool:
         """Return whether the RPC is served without a signature."""
@@ -69,6 +71,21 @@ class Gate:
         if failure is not None:
             rpc.interrupt(pb.Code.FORBIDDEN, failure.message)
         return failure is None
+
+    def begin_read(self) -> None:
+        """Forget the last decision. Users and rules can change only between socket reads."""
+        self._allowed_send = ()
+
+    def authorize_send(self, rpc: Rpc, method: Method, request: pb.SendMessageRequest) -> bool:
+        """Like `authorize` for a call of the current socket read, but check consecutive sends to one topic once."""
+        messages = request.messages
+        if len(messages) != 1 or not self._access.is_enforcing:  # audit mode logs each call that lacks a right
+            return self.authorize(rpc, method, request)
+        send = rpc.principal, rpc.client_id, rpc.name_of(messages[0].topic)
+        if send != self._allowed_send and not self.authorize(rpc, method, request):
+            return False
+        self._allowed_send = send
+        return True
 
     def withdrawn(self, rpc: Rpc) -> Failure | None:
         """Return a failure if a call that was admitted earlier is no longer allowed."""

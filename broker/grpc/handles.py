@@ -37,16 +37,24 @@ def handle_prefix(key: BatchKey, topic: str, invisible_ms: int, broker_name: str
     return f"{info} "
 
 
-def parse_handle(group: str, topic: str, text: str) -> Handle | None:
-    """Parse a handle that a consumer of this group and topic has sent. Return None if it or a name is malformed."""
+def split_handle(text: str) -> tuple[str, int] | None:
+    """Return the part of a handle that the messages of a batch share, and its offset. Return None if it has none."""
     prefix, _space, offset = text.rpartition(" ")
     if len(text) > GRPC_HANDLE_CHARS or len(offset) > _OFFSET_DIGITS_MAX or not (offset.isascii() and offset.isdigit()):
         return None
+    return prefix, int(offset)
+
+
+def parse_handle(group: str, topic: str, text: str) -> Handle | None:
+    """Parse a handle that a consumer of this group and topic has sent. Return None if it or a name is malformed."""
+    if (parts := split_handle(text)) is None:
+        return None
+    prefix, offset = parts
     try:
         key, is_ordered, broker_name, visible_ms = _parse_prefix(group, topic, prefix)
     except HeaderError:
         return None
-    return Handle(Receipt(key, int(offset), is_ordered), broker_name, visible_ms)
+    return Handle(Receipt(key, offset, is_ordered), broker_name, visible_ms)
 
 
 @lru_cache(maxsize=_BATCHES_CACHED)

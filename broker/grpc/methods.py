@@ -59,7 +59,7 @@ class Handlers:
         self.tasks: list[Callable[[], Awaitable[None]]] = []
         """Background tasks, which run as long as the node does."""
         self.on_call: list[Callable[[Rpc], None]] = []
-        """Called on the client's node with each call that access control has admitted, before it is served."""
+        """Called on the client's node before a call that access control has admitted is served on its own."""
         self.on_stop: list[Callable[[], None]] = []
         """Called when a stopping node tells its clients to go elsewhere."""
         self.routes = RouteCache(broker)

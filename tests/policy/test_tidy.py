@@ -15,6 +15,7 @@ WIDE_ON_PURPOSE = {
     "_call_listener": "calls the user's code, and has the broker ask again",
     "_call_readers": "raises it in the task whose reader has failed",
     "_call_selector": "calls the user's code, and tells whoever waits for the message",
+    "_contain": "raises it again inside a failure boundary, which it builds only then",
     "_in_context": "throws it into the coroutine that it runs",
     "_rebalance_forever": "calls the user's strategy, and raises it in the task of the `subscribe` block",
     "_run_program": "raises it later, outside the simulation",
