@@ -24,6 +24,7 @@ from broker.storage.records import decode_record
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
+from quorate.grpc.settings import LARGE_RECEIVE_BATCH
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SQL92, SYSTEM_TOPIC_TEMPLATE, TAG
 from quorate.remoting.message import java_hash
@@ -98,10 +99,11 @@ class ReceiveHandler:
         # A client acknowledges at the endpoints that it names here, whatever its route says by then.
         has_one_address = traits.dials == "first" or len(queue.broker.endpoints.addresses) == 1
         is_tied = has_one_address and self._state.config.group_address is None and not rpc.sender.is_proxied
+        is_large = request.auto_renew and not is_ordered
         pop = PopRequest(
             group=group,
             topic=topic,
-            messages_max=min(request.batch_size, MESSAGES_MAX),
+            messages_max=min(request.batch_size, LARGE_RECEIVE_BATCH if is_large else MESSAGES_MAX),
             invisible_ms=invisible_ms,
             wait_ms=wait_ms,
             from_end=True,

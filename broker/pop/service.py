@@ -272,7 +272,7 @@ class PopService:
         """Validate the request, with the same order of checks as RocketMQ."""
         if not self._settings.broker_permission & PERM_READ:
             return Failure(ErrorCode.FORBIDDEN, f"the broker[{self._host}] pop message is forbidden")
-        if request.messages_max > MESSAGES_MAX:
+        if request.messages_max > MESSAGES_MAX and not request.auto_renew:  # the gRPC front has its own limit
             message = f"the broker[{self._host}] pop message's num is greater than {MESSAGES_MAX}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
         if (

@@ -22,7 +22,7 @@ from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pool import parse_address
 from quorate.remoting.pop_info import NORMAL, PopInfo
 
-BATCH_SIZE: Final = 32
+BATCH_SIZE: Final = 256
 POLL_S: Final = 5
 INVISIBLE_S: Final = 10
 """The invisible time of simple consumers, which is the shortest allowed. Push consumers get at least as much."""

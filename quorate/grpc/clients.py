@@ -33,6 +33,8 @@ class Traits(NamedTuple):
     """Whether it compares a TLS certificate with the target's name, which a list of addresses does not have."""
     overtakes_failed: bool = False
     """Whether it consumes the rest of an ordered batch while a failed message waits for its retry."""
+    bounds_receives: bool = False
+    """Whether its push consumer asks for no more messages than its cache has room for."""
     needs_exponential_backoff: bool = False
     """Whether it ignores a list of retry delays. Python in turn understands only the list."""
     repeats_attempt_id: bool = False
@@ -44,17 +46,18 @@ class Traits(NamedTuple):
 
 
 CLIENTS: Final = {
-    JAVA: Traits(adds_brackets=True, repeats_attempt_id=True),
-    GO: Traits(adds_brackets=True, overtakes_failed=True, reopens_stream_late=True),
+    JAVA: Traits(adds_brackets=True, bounds_receives=True, repeats_attempt_id=True),
+    GO: Traits(adds_brackets=True, overtakes_failed=True, bounds_receives=True, reopens_stream_late=True),
     PYTHON: Traits(verifies_name=True, repeats_attempt_id=True, reopens_stream_late=True),
     NODE: Traits(
         needs_list_scheme=True,
         verifies_name=True,
+        bounds_receives=True,
         needs_exponential_backoff=True,
         repeats_attempt_id=True,
         needs_stream_status=True,
     ),
-    DOTNET: Traits(dials="first", overtakes_failed=True, repeats_attempt_id=True),
+    DOTNET: Traits(dials="first", overtakes_failed=True, bounds_receives=True, repeats_attempt_id=True),
     CPP: Traits(verifies_name=True, repeats_attempt_id=True),
     RUST: Traits(dials="all", needs_relay=True),
 }

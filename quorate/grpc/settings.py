@@ -13,6 +13,8 @@ from quorate.remoting.bodies import RETRY_STEPS_MS, ExponentialRetryPolicy, Grou
 
 SEND_ATTEMPTS: Final = 3
 RECEIVE_BATCH: Final = 32
+LARGE_RECEIVE_BATCH: Final = 256
+"""For unordered push consumers. Each has one receive in flight, and so gets one batch per round of replication."""
 LONG_POLL_S: Final = 20
 _INT32_MAX: Final = 2**31 - 1
 _DELAY_MAX_MS: Final = 12 * 3_600_000
@@ -36,7 +38,10 @@ def consumer_settings(settings: pb.Settings, group: SubscriptionGroupConfig, tra
     response = _response(settings)
     subscription = response.settings.subscription
     subscription.fifo = group.consume_message_orderly
-    subscription.receive_batch_size = 1 if subscription.fifo and traits.overtakes_failed else RECEIVE_BATCH
+    if subscription.fifo:
+        subscription.receive_batch_size = 1 if traits.overtakes_failed else RECEIVE_BATCH
+    else:
+        subscription.receive_batch_size = LARGE_RECEIVE_BATCH if traits.bounds_receives else RECEIVE_BATCH
     subscription.long_polling_timeout.CopyFrom(_duration(LONG_POLL_S * 1_000))
     policy = pb.RetryPolicy(max_attempts=min(max(group.retry_max_times, 0) + 1, _INT32_MAX))
     delays = _delays_ms(group.group_retry_policy)

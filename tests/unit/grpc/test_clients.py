@@ -64,6 +64,12 @@ def test_a_client_that_overtakes_a_failed_message_receives_one_at_a_time(languag
 
 
 @every_client
+def test_a_client_that_bounds_its_receives_gets_large_ones(language: str) -> None:
+    size = settings_for(language, is_ordered=False).subscription.receive_batch_size
+    assert size == (256 if language in (JAVA, GO, NODE, DOTNET) else 32)
+
+
+@every_client
 def test_only_node_gets_an_exponential_back_off(language: str) -> None:
     assert settings_for(language, is_ordered=False).backoff_policy.HasField("exponential_backoff") == (language == NODE)
 

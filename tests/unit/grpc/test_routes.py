@@ -214,7 +214,7 @@ async def test_a_name_server_passes_the_signature_to_the_broker(tmp_path: Path) 
         for who, code in (("consumer", pb.Code.OK), ("other", pb.Code.FORBIDDEN), (NO_KEY, pb.Code.UNAUTHORIZED)):
             assert (await assignment(rig, G, who=who)).status.code == code
         client = await rig.connect(NAME_SERVER, headers_of("consumer"))
-        assert (await open_telemetry(client, T, G).receive()).settings.subscription.receive_batch_size == 32
+        assert (await open_telemetry(client, T, G).receive()).settings.subscription.receive_batch_size == 256
         with pytest.raises(GrpcError) as error:
             await open_telemetry(client, T, H).receive()
         assert error.value.code == GrpcCode.PERMISSION_DENIED
