@@ -385,6 +385,7 @@ class BrokerNode:
 
     async def _leave(self, server: trio.CancelScope) -> None:
         """Shut down gracefully: drain, unregister from the name servers, and write a checkpoint."""
+        self.broker.pop_batcher.stop_waiting()
         await self._step_back()
         self.broker.health.is_leaving = True
         await self.registration.unregister()

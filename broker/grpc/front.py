@@ -147,7 +147,7 @@ class Front:
     def on_read_done(self) -> None:
         """Replicate the changes of this socket read together, and flush the responses and the forwarded calls."""
         self.handlers.sends.store_gathered()
-        self._broker.pop_batcher.flush()
+        self._broker.pop_batcher.flush_if_due()
         self._raft.iterate_now_if_idle()
         self._loop.flush_responses()
 
@@ -299,6 +299,7 @@ class Front:
                 rpc.fail(NOT_LEADER)
             self._raft.schedule_iteration()
 
+        self._broker.pop_batcher.flush()
         self._raft.read_index(partial(self._contain, rpc, checked))
 
     def to_leader(self, rpc: Rpc) -> None:

@@ -143,6 +143,9 @@ class ReceiveHandler:
         if isinstance(result, Failure):
             rpc.fail(result)
             return
+        # A client that has asked for less is short of cache space, which each confirmed acknowledgement frees.
+        if result.batches and pop.messages_max == LARGE_RECEIVE_BATCH and traits_of(rpc.language).acks_in_background:
+            self._acks.allow_waiting(result.batches[0].key)
         reply = partial(self._reply, rpc, pop, encoder, result)
         records = [data for batch in result.batches for data in batch.messages.values()]
         if compressed := compressed_among(records):

@@ -55,20 +55,32 @@ class AckService:
         self._waits = waits
         self._clock = state.env.clock
 
-    def ack(self, caller: Caller, receipt: Receipt, done: Done) -> None:
+    def allow_waiting(self, key: BatchKey) -> None:
+        """Note that the client which has leased this batch does not await the responses to its acknowledgements."""
+        if (lease := self._state.tables.pop_leases.of_batch(key)) is not None:
+            lease.acks_may_wait = True
+
+    def ack(self, caller: Caller, receipt: Receipt, done: Done, *, may_wait: bool = False) -> None:
         """Acknowledge one popped message."""
         key, offset, is_ordered = receipt
-        failure = self.ack_all(caller, key, (offset,), done, is_ordered=is_ordered)
+        failure = self.ack_all(caller, key, (offset,), done, is_ordered=is_ordered, may_wait=may_wait)
         if failure is not None:
             done(failure)
 
     def ack_all(
-        self, caller: Caller, key: BatchKey, offsets: Sequence[int], done: Done, *, is_ordered: bool
+        self,
+        caller: Caller,
+        key: BatchKey,
+        offsets: Sequence[int],
+        done: Done,
+        *,
+        is_ordered: bool,
+        may_wait: bool = False,
     ) -> Failure | None:
         """Acknowledge one or more messages of the popped batch `key`, and call `done` once for all of them.
 
         If any of the `offsets` is invalid, return the failure instead, without acknowledging a message or calling
-        `done`.
+        `done`. `may_wait` means that the client does not await the response.
 
         The acknowledgement is proposed even if this node has no record of the pop, because a newer leader may have
         served that pop without this node's knowledge.
@@ -86,7 +98,11 @@ class AckService:
             ops = [("pop_ordered_ack", *key[:3], key.pop_ms, offset) for offset in dict.fromkeys(offsets)]
             self._log((), ops, [key[:3]], done)
         else:
-            self._batcher.log((), [(key, bits_of(key.start, offsets))], done)
+            bits, lease = bits_of(key.start, offsets), self._state.tables.pop_leases.of_batch(key)
+            if lease is not None and lease.acks_may_wait:
+                # A client that started while its group was ordered awaits each acknowledgement before the next message.
+                may_wait = not self._batcher.in_flight(key) & ~bits
+            self._batcher.log((), [(key, bits)], done, may_wait=may_wait)
         return None
 
     def ack_batches(self, caller: Caller, receipts: Sequence[BatchReceipt], done: Done) -> None:

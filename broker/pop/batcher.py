@@ -2,6 +2,8 @@
 
 Queries to the batcher already reflect changes that are not committed yet. This prevents two pops from taking the same
 message. It also prevents the redelivery of a message whose acknowledgement is still being replicated.
+
+A change for which no client waits starts no round of replication. It joins the next one, within `WAIT_S`.
 """
 
 from __future__ import annotations
@@ -11,8 +13,10 @@ from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import trio
+
 from broker.peer_versions import POPS_SINCE, upgrade_problem
-from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure
+from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure, ignore_result
 from broker.state.pop_batches import NO_OFFSET, Batch, BatchKey, QueueKey
 
 if TYPE_CHECKING:
@@ -22,6 +26,8 @@ if TYPE_CHECKING:
 
 ROWS_PER_ENTRY: Final = 2_048
 """Maximum number of pops and acknowledgements per log entry, which keeps the entry below 2 MB."""
+WAIT_S: Final = 0.01
+"""How long a change for which no client waits may wait for a round of replication."""
 REPEATED_MS: Final = 5_000
 """How long a client may keep retrying a request, and so how long the broker must recognize a retry."""
 SUPERSEDED_MAX: Final = 50_000
@@ -56,6 +62,11 @@ class PopBatcher:
         self._requests: list[_Request] = []
         """The requests for the next log entry."""
         self._is_flush_due = False
+        self._allow_transfer: Done | None = None
+        """Set while requests wait for a round. A leadership transfer waits for this call."""
+        self._wait_ends = 0.0
+        self._wait_begun = trio.Event()
+        self._allows_waiting = False
         self._next: dict[QueueKey, int] = {}
         self._opening: dict[BatchKey, int] = {}
         self._closing: dict[BatchKey, int] = {}
@@ -169,12 +180,13 @@ class PopBatcher:
         done: Done,
         *,
         operations: Sequence[tuple[Any, ...]] = (),
+        may_wait: bool = False,
     ) -> None:
         """Add pops and acknowledgements to the next log entry, and call `done` once that entry is committed.
 
         `opened` holds the newly popped messages. `closed` holds the finished messages, such as acknowledged ones, as
         (batch key, bitmap). `operations` holds ready-made log operations for ordered consumption and for leases, whose
-        first two arguments are the group and the topic.
+        first two arguments are the group and the topic. With `may_wait`, the request starts no round of replication.
         """
         for key, batch, next_offset in opened:
             self._opening[key] = batch.bits.bit_count()
@@ -186,11 +198,38 @@ class PopBatcher:
             elif self._superseded and key in self._superseded:
                 self._superseded[key] &= ~(bits & self.in_flight(key))  # an earlier change of these has failed
             self._closing[key] = self._closing.get(key, 0) | bits
-        if not self._is_flush_due:
+        if may_wait and self._allows_waiting:
+            if self._allow_transfer is None and not self._is_flush_due:
+                self._allow_transfer = self._state.raft.before_transfer(ignore_result)
+                self._wait_ends = self._state.env.clock.monotonic() + WAIT_S
+                self._wait_begun.set()
+        elif not self._is_flush_due:
             self._is_flush_due = True
-            self._loop.defer(self.flush)
+            self._loop.defer(self.flush_if_due)
             self._state.raft.schedule_iteration()
         self._requests.append(_Request(opened, closed, operations, done))
+
+    async def run(self) -> None:
+        """Propose the requests that have waited in vain for a round. Runs until cancelled."""
+        clock, self._allows_waiting = self._state.env.clock, True
+        while True:
+            if self._allow_transfer is None:
+                self._wait_begun = trio.Event()
+                await self._wait_begun.wait()
+            await clock.sleep_until(ends := self._wait_ends)
+            if ends == self._wait_ends:
+                self.flush()
+                self._loop.flush_responses()
+
+    def stop_waiting(self) -> None:
+        """Propose the waiting requests, and let no later one wait. Call this before the node stops."""
+        self._allows_waiting = False
+        self.flush()
+
+    def flush_if_due(self) -> None:
+        """Like `flush`, unless all collected requests may wait."""
+        if self._is_flush_due:
+            self.flush()
 
     def flush(self, add_more: Callable[[], None] | None = None) -> None:
         """Propose the collected requests now, with those that `add_more` logs."""
@@ -201,6 +240,9 @@ class PopBatcher:
         if self._requests:
             with self._loop.callback_boundary:
                 self._flush()
+        if (allow_transfer := self._allow_transfer) is not None and not self._requests:
+            self._allow_transfer = None
+            allow_transfer(None)
 
     def _flush(self) -> None:
         requests, self._requests = self._requests, []

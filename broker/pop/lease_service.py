@@ -24,7 +24,7 @@ from broker.jobs import TOO_MANY_READS, Jobs
 from broker.pop.ack import AckService
 from broker.pop.batcher import PopBatcher
 from broker.pop.service import Popped, PoppedBatch, PopRequest, PopService
-from broker.service import Callback, Caller, Failure, ignore_result
+from broker.service import Callback, Caller, Failure
 from broker.shares import user_of
 from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
@@ -104,10 +104,10 @@ class LeaseService:
         done = partial(self._responded, request.receiver, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
+            if lease.is_confirming:
+                continue
             if self._has_arrived(request, lease, repeats_attempt_id) or not self._is_untouched(lease):
-                self._batcher.log(
-                    (), (), ignore_result, operations=[("pop_lease_confirmed", *next(iter(lease.batches)))]
-                )
+                self._confirm(lease)
             elif lost is None:
                 lost = lease
         if lost is None:
@@ -116,6 +116,14 @@ class LeaseService:
             partial(self._resend, caller, request, lost, done), done, caller.peer_text, user=user_of(caller.principal)
         ):
             done(TOO_MANY_READS)
+
+    def _confirm(self, lease: Lease) -> None:
+        def logged(_failure: Failure | None) -> None:
+            lease.is_confirming = False
+
+        lease.is_confirming = True
+        confirmed = ("pop_lease_confirmed", *next(iter(lease.batches)))
+        self._batcher.log((), (), logged, operations=[confirmed], may_wait=True)
 
     def _responded(
         self, receiver: Receiver, deadline: float | None, done: Callback[Popped], result: Popped | Failure
@@ -225,7 +233,7 @@ class LeaseService:
 
     def _is_lost(self, lease: Lease, now: float) -> bool:
         """Note the client's heartbeats, and return whether the wait for evidence of the response's arrival is over."""
-        if self._leases.is_confirmed(lease):
+        if lease.is_confirming or self._leases.is_confirmed(lease):
             return False
         if lease.confirm_by is None:
             lease.confirm_by = now + EVIDENCE_WAIT_S

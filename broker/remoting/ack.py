@@ -82,10 +82,21 @@ class PopAckProcessor:
         self._loop = broker.loop
         self._service = broker.acks
         self._access = broker.access
+        self._clients = broker.clients
+
+    def _may_wait(self, group: str, conn: Client) -> bool:
+        """Return whether the connection is that of Java's push consumer, which awaits no acknowledgement.
+
+        A proxy awaits them for its own clients, but sends no heartbeat for those.
+        """
+        connected = self._clients.consumer_group(group)
+        member = None if connected is None else connected.members.get(conn)
+        return member is not None and member.is_pushed and member.language == "JAVA"
 
     def ack(self, request: Command, conn: Client) -> None:
         _info, receipt = receipt_of(request)
-        self._service.ack(conn, receipt, respond_when_done(self._loop, request, conn))
+        done = respond_when_done(self._loop, request, conn)
+        self._service.ack(conn, receipt, done, may_wait=self._may_wait(receipt.key.group, conn))
 
     def take_acks(self, frames: list[Frame], at: int, conn: Client) -> int:
         """Handle the consecutive ACK_MESSAGE requests from `frames[at]` on, as stock clients send them.
@@ -102,8 +113,8 @@ class PopAckProcessor:
 
         batches, end = _leading_acks(frames, at, is_allowed)
         for key, is_ordered, offsets, opaques in batches:
-            done = respond_to_all_when_done(loop, opaques, conn)
-            if service.ack_all(conn, key, offsets, done, is_ordered=is_ordered) is not None:
+            done, may_wait = respond_to_all_when_done(loop, opaques, conn), self._may_wait(key.group, conn)
+            if service.ack_all(conn, key, offsets, done, is_ordered=is_ordered, may_wait=may_wait) is not None:
                 # An invalid offset must not fail the other requests.
                 for offset, opaque in zip(offsets, opaques, strict=True):
                     service.ack(conn, Receipt(key, offset, is_ordered), respond_to_all_when_done(loop, [opaque], conn))

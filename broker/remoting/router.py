@@ -170,7 +170,7 @@ class Router:
 
     def on_read_done(self) -> None:
         """Replicate the sends, pops and acknowledgements of this socket read together, and flush the responses."""
-        self._broker.pop_batcher.flush()
+        self._broker.pop_batcher.flush_if_due()
         self._raft.iterate_now_if_idle()
         self._broker.loop.flush_responses()
 
@@ -386,6 +386,7 @@ class Router:
             self._turns.take(operation.principal, lambda busy: done(failure or busy), len(frame[1]) + len(frame[2]))
 
         operation = self._operation(route, request, frame, conn)
+        self._broker.pop_batcher.flush()  # the request may read the POP tables
         self._forwarder.confirm_leader(operation, confirmed, with_offsets=route.lead is WITH_OFFSETS)
 
     def _serve(self, route: Route, request: Command, frame: Frame, conn: Client) -> None:

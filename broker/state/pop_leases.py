@@ -79,6 +79,10 @@ class Lease:
     """The monotonic time at which this leader last heard from the client's node. This is not replicated."""
     awaited_until: float | None = None
     """The monotonic time until which this leader waits for a first sign of life of the client. Not replicated."""
+    is_confirming: bool = False
+    """Whether this node is logging that the response has arrived. This is not replicated."""
+    acks_may_wait: bool = False
+    """Whether the client does not await the responses to its acknowledgements. This is not replicated."""
     resends: int = 0
     """How often this node has sent the messages again. This is not replicated."""
     is_released: bool = False

@@ -35,6 +35,8 @@ class Traits(NamedTuple):
     """Whether it consumes the rest of an ordered batch while a failed message waits for its retry."""
     bounds_receives: bool = False
     """Whether its push consumer asks for no more messages than its cache has room for."""
+    acks_in_background: bool = False
+    """Whether its unordered push consumer goes on without the response to an acknowledgement. Go's threads wait."""
     needs_exponential_backoff: bool = False
     """Whether it ignores a list of retry delays. Python in turn understands only the list."""
     repeats_attempt_id: bool = False
@@ -46,7 +48,7 @@ class Traits(NamedTuple):
 
 
 CLIENTS: Final = {
-    JAVA: Traits(adds_brackets=True, bounds_receives=True, repeats_attempt_id=True),
+    JAVA: Traits(adds_brackets=True, bounds_receives=True, acks_in_background=True, repeats_attempt_id=True),
     GO: Traits(adds_brackets=True, overtakes_failed=True, bounds_receives=True, reopens_stream_late=True),
     PYTHON: Traits(verifies_name=True, repeats_attempt_id=True, reopens_stream_late=True),
     NODE: Traits(
