@@ -57,6 +57,8 @@ class PullProcessor:
 
     def handle(self, frame: Frame, conn: DirectClient) -> None:
         """Handle one pull. Raises HeaderError or RemoteProtocolError."""
+        if self._native.serve_cached(frame, conn):
+            return
         header = decode_pull(frame)
         if header.flag & FLAG_ONEWAY:
             return

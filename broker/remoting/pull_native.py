@@ -179,14 +179,10 @@ class NativePulls:
         """
         broker = self._broker
         now = self._now()
-        offsets = broker.offsets
         found = messages = 0
         for (conn, _, _), cached, opaque, offset, commit_offset, count, nbytes in served:
             conn.last_activity = now
-            offsets.pulled[cached.queue_key] = offset
-            if cached.commits:
-                group, topic, queue_id = cached.queue_key
-                offsets.update(conn, group, topic, queue_id, commit_offset)
+            self._note(conn, cached, offset, commit_offset)
             if count > 0:
                 gets = cached.gets()
                 gets.value += count
@@ -202,6 +198,33 @@ class NativePulls:
         if found:
             broker.stats.count_found(found, messages)
             self._counts["immediate"] += found
+
+    def serve_cached(self, frame: Frame, conn: DirectClient) -> bool:
+        """Serve a cached pull of recent messages that Python has read and admitted. Return False for any other pull."""
+        broker, pulls = self._broker, conn.attributes.get(CACHE)
+        if pulls is None or pulls.epoch is not self._current_epoch() or not broker.raft.is_ready_leader or frame[2]:
+            return False
+        if (found := hot.pull_key(frame[0], frame[1])) is None or (cached := pulls.get(found[0])) is None:
+            return False
+        _key, opaque, offset, commit_offset = found
+        if cached.principal != conn.principal or offset < cached.queue.tail_offset:
+            return False
+        must_wait = offset == cached.queue.max_offset and cached.wait_s is not None
+        if not must_wait and not self._respond(conn, cached, opaque, offset):
+            return False
+        self._note(conn, cached, offset, commit_offset)
+        if must_wait:
+            self._park(conn, cached, opaque, offset, self._now())
+        else:
+            self._counts["mixed_read"] += 1
+        conn.enable_fast_path(pulls)
+        return True
+
+    def _note(self, conn: DirectClient, cached: CachedPull, offset: int, commit_offset: int) -> None:
+        offsets = self._broker.offsets
+        offsets.pulled[cached.queue_key] = offset
+        if cached.commits:
+            offsets.update(conn, *cached.queue_key, commit_offset)
 
     def _park(self, conn: DirectClient, cached: CachedPull, opaque: int, offset: int, now: float) -> bool:
         """Make a cached pull wait for a message. If too many are waiting, queue its response and return False."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from broker.remoting import pull_native
-from quorate import _native as native
 from quorate.remoting.codes import RequestCode
+from tests.support.broker.native_rig import mapped_rig
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.env import needs_extension
 
-pytestmark = pytest.mark.skipif(native.hot is None, reason="the C extension is not in use")
+pytestmark = needs_extension
 QUEUES, OWN, SHARED = 12, 3, 10
 
 
@@ -19,7 +21,7 @@ QUEUES, OWN, SHARED = 12, 3, 10
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ProcessorRig:
     monkeypatch.setattr(pull_native, "CACHED_MAX", OWN)
     monkeypatch.setattr(pull_native, "LARGE_CACHES_MAX", SHARED)
-    rig = ProcessorRig(tmp_path)
+    rig = mapped_rig(tmp_path)
     rig.create_topic("T", QUEUES)
     for queue in range(QUEUES):
         rig.send("T", b"m", queue=queue)
@@ -54,3 +56,20 @@ async def test_an_unusable_cache_returns_its_memory_to_the_budget(rig: Processor
         rig.create_topic("U")
     assert len(cached_after_pulls(rig, RigConnection())) == SHARED
     assert not first.attributes[pull_native.CACHE]
+
+
+@pytest.mark.parametrize("offset", [0, 1, 2], ids=["found", "at the end", "invalid"])
+async def test_a_cached_pull_that_python_reads_is_not_validated_again(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, offset: int
+) -> None:
+    def pull(conn: RigConnection, at: int, commit_offset: int) -> tuple[object, ...]:
+        ext = rig.pull_ext("T", at, sysFlag=5, commitOffset=commit_offset)
+        response = rig.ask(RequestCode.PULL_MESSAGE, ext, conn=conn)
+        return response.code, response.ext, response.body
+
+    conn, expected = RigConnection(), pull(RigConnection(), offset, 0)
+    pull(conn, 0, 0)
+    monkeypatch.setattr(rig.pull, "_fetch", fetch := Mock(wraps=rig.broker.pulls.fetch))
+    assert pull(conn, offset, 1) == expected
+    assert fetch.called == (offset == 2)
+    assert offset == 2 or rig.state.offsets.uncommitted("CG", "T", 0) == 1
