@@ -67,12 +67,20 @@ class Delivery(Checker):
     name: ClassVar[str] = "delivery"
 
     def __init__(
-        self, group: str, topic: str, *, tag: str = "", is_ordered: bool = False, is_operated: bool = False
+        self,
+        group: str,
+        topic: str,
+        *,
+        tag: str = "",
+        is_ordered: bool = False,
+        is_operated: bool = False,
+        has_policies: bool = True,
     ) -> None:
         """Create a checker for the messages of `topic` that have `tag`, or for all if that is empty.
 
         Set `is_ordered` if the group may redeliver from the original queue instead of a retry topic. Set `is_operated`
         if the history reports the group's start and its lag, which must then agree with the deliveries and end at 0.
+        Clear `has_policies` if the history's attributes and purges are those of another topic.
         """
         super().__init__()
         self._is_ordered = is_ordered
@@ -82,7 +90,8 @@ class Delivery(Checker):
         self._has_started = not is_operated
         self._lag = LagMatches(is_filtered=bool(tag)) if is_operated else None
         self._attempts = Attempts()
-        self._policies = PoliciesKept()
+        self._policies = PoliciesKept(topic)
+        self._has_policies = has_policies
         self._has_ended = Column()
         """Marks each message that the group has finished at least once. No hold covers it afterwards."""
         self._hidden = Column()
@@ -105,7 +114,7 @@ class Delivery(Checker):
         if getattr(event, "group", self._group) != self._group:
             return
         self._attempts.feed(event)
-        if (problem := self._policies.problem_with(event, self.clocks_differ)) is not None:
+        if self._has_policies and (problem := self._policies.problem_with(event, self.clocks_differ)) is not None:
             self.fail(self._about(problem), event)
         if self._lag is not None:
             self._lag.feed(event, self)
@@ -293,8 +302,10 @@ class Attempts:
 class PoliciesKept:
     """Checks that only old or purged messages are hidden, that they stay hidden, and that a group keeps its rate."""
 
-    def __init__(self) -> None:
+    def __init__(self, topic: str) -> None:
         self.holds_unread = False
+        self._topic = topic
+        self._is_own = Column()
         self._configured = Configured(0.0, "", False, 0.0, 0)
         self._sending_ms = Column()
         self._stored_ms = Column()
@@ -316,6 +327,7 @@ class PoliciesKept:
                 self.holds_unread = False
             case Sending():
                 self._sending_ms[event.message] = int(event.at * 1000)
+                self._is_own[event.message] = event.topic == self._topic
             case Sent(outcome="done"):
                 self._stored_ms[event.message] = math.ceil(event.at * 1000)
                 self._attempts[event.message] = event.attempts
@@ -365,7 +377,7 @@ class PoliciesKept:
     def unpurged(self) -> str | None:
         """Describe a message that a successful purge has missed."""
         for number, stored_ms in self._stored_ms.rows():
-            if stored_ms < self._purged_before * 1000 and self._purged[number] == EMPTY:
+            if self._is_own[number] and stored_ms < self._purged_before * 1000 and self._purged[number] == EMPTY:
                 return f"message {number} has survived a purge"
         return None
 

@@ -68,7 +68,7 @@ SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
     slow_listeners.SlowListeners.kind: (
         slow_listeners.SlowListeners,
         (
-            partial(Delivery, slow_listeners.GROUP, slow_listeners.TOPIC, is_ordered=True),
+            partial(Delivery, slow_listeners.GROUP, slow_listeners.TOPIC, is_ordered=True, has_policies=False),
             partial(RepeatsExplained, slow_listeners.GROUP, slow_listeners.TOPIC),
         ),
     ),

@@ -140,6 +140,8 @@ def test_only_old_or_purged_messages_are_hidden_and_they_stay_hidden() -> None:
     assert violations(*sent, hidden, *returned) == []
     assert violations(*sent, Purging(4, "operator"), Hidden(5, "all", 1, True), *returned) == again
     assert violations(*sent, *consume(1), Purged(3, "operator", 2), END) == ["message 1 has survived a purge"]
+    elsewhere = Sending(1, "p", 1, "other"), Sent(1, "p", 1, "done")
+    assert violations(*BEGIN, *elsewhere, Purged(3, "operator", 2), END) == []
 
 
 def test_a_group_keeps_its_rate() -> None:
