@@ -117,7 +117,7 @@ class ReceiveHandler:
             deadline=rpc.deadline,
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
-        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits.repeats_attempt_id)
+        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits)
 
     def _wait_for_topic(self, rpc: Rpc, request: pb.ReceiveMessageRequest, wait_ms: int) -> None:
         """Treat a topic that its first send will create as empty, so that consumers may start before producers."""

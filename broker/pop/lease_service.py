@@ -30,6 +30,7 @@ from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
 from broker.state.pop_leases import Lease, Receiver
+from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
 
 RELEASE_INTERVAL_S: Final = 0.5
@@ -93,11 +94,8 @@ class LeaseService:
 
     # ----------------------------------------------------------------------------------------------- lost responses
 
-    def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped], repeats_attempt_id: bool) -> None:
-        """Pop messages as `PopService.receive` does, unless the client must get those of an earlier pop again.
-
-        `repeats_attempt_id` is whether the client is known to keep its attempt id after a timeout.
-        """
+    def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped], traits: Traits) -> None:
+        """Pop messages as `PopService.receive` does, unless the client must get those of an earlier pop again."""
         if request.receiver is None:
             self._pops.receive(caller, request, done)
             return
@@ -106,10 +104,15 @@ class LeaseService:
         for lease in self._leases.unconfirmed(request.receiver):
             if lease.is_confirming:
                 continue
-            if self._has_arrived(request, lease, repeats_attempt_id) or not self._is_untouched(lease):
+            if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
-            elif lost is None:
-                lost = lease
+            elif self._is_untouched(lease):
+                lease.is_undelivered |= traits.keeps_cut_response  # it may yet acknowledge the part that it has
+                lost = lost or lease
+            elif traits.keeps_cut_response and not lease.is_released:
+                self._give_back(lease)
+            else:
+                self._confirm(lease)
         if lost is None:
             self._pops.receive(caller, request, done)
         elif not self._jobs.start(
@@ -137,18 +140,18 @@ class LeaseService:
             sent.sent_at, sent.heartbeats = self._clock.monotonic(), ()
         done(result)
 
-    def _has_arrived(self, request: PopRequest, lease: Lease, repeats_attempt_id: bool) -> bool:
+    def _has_arrived(self, request: PopRequest, lease: Lease, traits: Traits) -> bool:
         """Return whether the request shows that the client has received the response with the lease's messages."""
         if lease.deadline is None or lease.term != self._state.term or lease.path != request.path:
             return False
         if lease.is_undelivered or _is_retry(request, lease):
             return False
-        if repeats_attempt_id and request.attempt_id:
+        late_s = (now := self._clock.monotonic()) - lease.deadline
+        may_be_cut = traits.keeps_cut_response and TIMED_OUT_S[0] < late_s < TIMED_OUT_S[1]
+        if traits.repeats_attempt_id and request.attempt_id and not may_be_cut:
             return True
-        now = self._clock.monotonic()
         # One heartbeat can pass a link that is down in the other direction, and a delayed one comes with the request.
         has_paused = len(lease.heartbeats) == 2 and lease.heartbeats[1] < now - IN_TRANSIT_S
-        late_s = now - lease.deadline
         return has_paused or late_s <= TIMED_OUT_S[0] or (late_s >= TIMED_OUT_S[1] and not lease.auto_renew)
 
     def _is_untouched(self, lease: Lease) -> bool:

@@ -112,7 +112,10 @@ class QueryProcessor:
         if ext.get("_UNIQUE_KEY_QUERY", "").lower() == "true":
             wanted = UNIQUE_KEYS_PER_QUERY
         elif ext.get("indexType") == TAG_INDEX:
-            query = Query(topic, "", begin_ms, end_ms, min(wanted, KEYS_PER_QUERY_MAX), None, False, False, tag=key)
+            # The key of the previous page's oldest message ends with its position.
+            last = {"lastKey": ext["lastKey"].rpartition("@")[2]} if ext.get("lastKey") else {}
+            cursor, limit = optional(last, "lastKey", int, None), min(wanted, KEYS_PER_QUERY_MAX)
+            query = Query(topic, "", begin_ms, end_ms, limit, cursor, False, False, tag=key)
             return _in_job(self._broker, self._query_tag, request, conn, query)
         wanted = max(1, min(wanted, KEYS_PER_QUERY_MAX))
         if self._state.tables.moves.has_any(topic, self._queues.queues_of(topic)):

@@ -43,7 +43,7 @@ def late_receive_confirms(patch: Any) -> None:
 
 def pause_taken_for_timeout(patch: Any) -> None:
     """Injected bug: A receive that a full cache has delayed gets the messages of the previous response again."""
-    reword(patch, LeaseService, "_has_arrived", ("if repeats_attempt_id and", "if False and"))
+    reword(patch, LeaseService, "_has_arrived", ("if traits.repeats_attempt_id and", "if False and"))
 
 
 def pause_ends_lease(patch: Any) -> None:

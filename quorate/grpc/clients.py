@@ -34,13 +34,15 @@ class Traits(NamedTuple):
     overtakes_failed: bool = False
     """Whether it consumes the rest of an ordered batch while a failed message waits for its retry."""
     bounds_receives: bool = False
-    """Whether its push consumer asks for no more messages than its cache has room for."""
+    """Whether its push consumer takes the size of a receive from the broker, and limits it to its free cache."""
     acks_in_background: bool = False
     """Whether its unordered push consumer goes on without the response to an acknowledgement. Go's threads wait."""
     needs_exponential_backoff: bool = False
     """Whether it ignores a list of retry delays. Python in turn understands only the list."""
     repeats_attempt_id: bool = False
     """Whether it repeats a receive that has timed out with the same attempt id, unlike one after a full cache."""
+    keeps_cut_response: bool = False
+    """Whether it takes the first messages of a receive for the whole response, if the call fails after them."""
     reopens_stream_late: bool = False
     """Whether it needs minutes to reopen a lost Telemetry stream, and keeps one for each set of endpoints."""
     needs_stream_status: bool = False
@@ -60,7 +62,7 @@ CLIENTS: Final = {
         needs_stream_status=True,
     ),
     DOTNET: Traits(dials="first", overtakes_failed=True, bounds_receives=True, repeats_attempt_id=True),
-    CPP: Traits(verifies_name=True, repeats_attempt_id=True),
+    CPP: Traits(verifies_name=True, repeats_attempt_id=True, keeps_cut_response=True),
     RUST: Traits(dials="all", needs_relay=True),
 }
 _UNKNOWN: Final = Traits()

@@ -85,7 +85,8 @@ def route_queues(
         sets = [_addresses(group, viewer)]
         if TRANSACTION in types and viewer.traits.reopens_stream_late and len(addresses) > 2 and group.addresses[1:]:
             # Check-backs travel on Telemetry streams. If each member is missing from some set, no node has them all.
-            sets = [[other for other in addresses if other != omitted] for omitted in addresses]
+            # Heartbeats go to the first member of each set, and the one that serves a receive must hear them.
+            sets = [[*addresses[omitted + 1 :], *addresses[:omitted]] for omitted in range(len(addresses))]
         brokers = [_broker(group, each, viewer) for each in sets]
         for queue_id in range(count):
             broker = brokers[queue_id % len(brokers)]

@@ -17,6 +17,8 @@ async def test_a_query_by_tag_returns_the_newest_messages_with_that_tag(tmp_path
         for number, tag in enumerate(["Aa", "Aa", "BB", "Aa", *["other"] * 20]):
             await rig.ok("SendMessage", send_request(body=b"%d" % number, tag=tag, keys=["key"]))
 
+        positions = {}
+
         async def query(key, index_type="T", **fields):
             ext = {"topic": T, "key": key, "maxNum": 64, "beginTimestamp": 0, "endTimestamp": 2**63 - 1, **fields}
             request = rig.remoting.request(RequestCode.QUERY_MESSAGE, {**ext, "indexType": index_type})
@@ -25,11 +27,13 @@ async def test_a_query_by_tag_returns_the_newest_messages_with_that_tag(tmp_path
             assert response.code == (ResponseCode.SUCCESS if data else ResponseCode.QUERY_NOT_FOUND)
             while data:
                 size = int.from_bytes(data[:4], "big")
-                found.append(int(bytes(decode_record(data[:size]).body)))
+                found.append(int(bytes((record := decode_record(data[:size])).body)))
+                positions[found[-1]] = record.physical_offset
                 data = data[size:]
             return found
 
         assert await query("Aa") == [0, 1, 3]
         assert await query("other", maxNum=2) == [22, 23]
+        assert await query("other", maxNum=2, lastKey=f"0@{T}@T@other@id@{positions[22]}") == [20, 21]
         assert await query("Aa", endTimestamp=1) == await query("key") == await query("Aa", "K") == []
         assert await query("key", "K", maxNum=1) == [23]

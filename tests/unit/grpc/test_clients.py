@@ -17,7 +17,7 @@ from quorate.remoting.bodies import SubscriptionGroupConfig
 from tests.support.broker.secured import G, T
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.consumers import consumer, push_receive, send_bodies
-from tests.support.grpc.rig import NAME_SERVER, grpc_rig, open_telemetry
+from tests.support.grpc.rig import NAME_SERVER, ack_request, grpc_rig, open_telemetry, receive_request
 
 MANUAL = (Path(__file__).parents[3] / "docs/reference/grpc.md").read_text()
 NAMES = {JAVA: "Java", GO: "Go", PYTHON: "Python", NODE: "Node", DOTNET: "C#", CPP: "C++", RUST: "Rust"}
@@ -54,6 +54,7 @@ def test_hosts_have_the_form_that_the_client_parses(language: str) -> None:
 def test_a_client_that_reopens_streams_late_gets_several_endpoint_sets(language: str) -> None:
     sets = {tuple(address.port for address in each) for each in endpoint_sets(language, "TRANSACTION")}
     assert len(sets) == (3 if language in (GO, PYTHON) else 1)
+    assert len({each[0] for each in sets}) == len(sets), "every member gets heartbeats"
 
 
 @every_client
@@ -113,8 +114,34 @@ async def test_a_new_attempt_id_confirms_a_response_if_a_timeout_would_keep_it(t
         (first,) = await push_receive(client, attempt_id="a")
         await trio.sleep(3)
         assert await push_receive(client, attempt_id="a") == [first]
-        await trio.sleep(3)
+        await trio.sleep(8)  # well after the deadline, at which C++ may have kept a part
         assert await push_receive(client, attempt_id="b") == ([] if is_kept else [first])
+
+
+@pytest.mark.parametrize("is_ordered", [False, True], ids=["unordered", "ordered"])
+@pytest.mark.parametrize("fault", ["connection breaks", "deadline"])
+async def test_a_client_that_keeps_a_cut_response_gets_the_rest(tmp_path: Path, fault: str, is_ordered: bool) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=is_ordered)
+        await send_bodies(rig, *[bytes([number]) * 20_000 for number in range(8)])
+        client = await consumer(rig, "c", language=CPP)
+        client.opens_window = False  # the response stalls after 64 KiB
+        stream, got = client.start("ReceiveMessage", receive_request(wait_s=20, auto_renew=True), timeout=23), []
+        with trio.move_on_after(23 if fault == "deadline" else 1):
+            while (response := await stream.receive()) is not None:
+                got += [response.message] * response.HasField("message")
+        assert len(got) == 3
+        if fault == "deadline":
+            stream.cancel()
+            client.opens_window = True
+            client.h2.increment_flow_control_window(1 << 20)
+        else:
+            client.close()
+            client = await consumer(rig, "c", language=CPP)
+        for message in got:
+            await client.call("AckMessage", ack_request(message))
+        rest = await push_receive(client, 3, attempt_id="b")
+        assert [message.body[0] for message in rest] == [3, 4, 5, 6, 7]
 
 
 @pytest.mark.parametrize("language", CLIENTS)
