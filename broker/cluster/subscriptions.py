@@ -5,7 +5,7 @@ Until all of them have responded once for a held topic, that topic keeps all of 
 In an ordinary topic with a history, the members choose the start, and a poll limits it (`OffsetTable.latest_start`).
 
 A send, a dead letter or a stock tool can create a topic that another Raft group holds. So a topic that is created
-without attributes inherits them in the next poll, and keeps its messages until then (`Holds.maybe_held`).
+without a hold inherits the attributes that it lacks, and counts as held until a poll is complete (`Holds.maybe_held`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from broker.service import Done, ErrorCode, Failure, ignore_result
 from broker.state.claims import ANY_TOPIC
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
-from broker.state.topics import is_subscribable
+from broker.state.topics import has_hold, is_subscribable
 from dledger.wake_up import WakeUp
 from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, TopicConfig, decode_body
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
@@ -209,8 +209,12 @@ class SubscriptionExchange:
         is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
         if not self._is_subscribable(topic):
             return []
-        inherits = state.topics.get_pending(topic) is None and not config.attributes
-        return [("topic_gained", topic)] * (not is_used) + [("topic_inherits", topic)] * inherits
+        ops: list[tuple[Any, ...]] = [] if is_used else [("topic_gained", topic)]
+        if (old := state.topics.get_pending(topic)) is None and not has_hold(config.attributes):
+            ops.append(("topic_inherits", topic))
+        elif old is not None and old.attributes.keys() - config.attributes.keys():
+            ops.append(("attributes_known", [topic]))  # or it would inherit the removed ones
+        return ops
 
     def _began_leading(self) -> None:
         state = self._state
@@ -355,14 +359,12 @@ class SubscriptionExchange:
         return is_complete
 
     async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
-        """Give a new topic attributes, unless it has got some meanwhile. Return False if that fails."""
+        """Give a new topic those of the attributes that it lacks. Return False if that fails."""
         state, config = self._state, self._state.topics.get_pending(topic)
-        if config is None or config.attributes or topic not in state.tables.inheriting.topics:
+        if config is None or topic not in state.tables.inheriting.topics:
             return True
-        if not state.is_ready_leader:
-            return False
-        config = msgspec.structs.replace(config, attributes=attributes)
-        return await self._log_if_upgraded([*self._topic_operations(config), ("attributes_known", [topic])])
+        config = msgspec.structs.replace(config, attributes=attributes | config.attributes)
+        return state.is_ready_leader and await self._log_if_upgraded(self._topic_operations(config))
 
     def forget(self, name: str, done: Done) -> None:
         """Stop waiting for another Raft group, which is drained or gone for good."""

@@ -203,6 +203,10 @@ class AdminProcessor:
         def update(new: TopicConfig, old: TopicConfig | None) -> TopicConfig:
             return msgspec.structs.replace(new, attributes=merge_attributes(old.attributes, changes)) if old else new
 
+        old = self._state.topics.get_pending(name)
+        is_change = "raftGroups" in ext and old is not None and update(config, old).attributes != old.attributes
+        if is_change and (remark := self._outage_problem(request, f"keep the former attributes of {name}")):
+            return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)
         return self._put_topics(request, conn, [config], update)
 
     def create_static_topic(self, request: Command, conn: Client) -> bytes | None:
@@ -246,6 +250,17 @@ class AdminProcessor:
             return None
 
         return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
+
+    def _outage_problem(self, request: Command, consequence: str) -> str | None:
+        """Return an error message if another Raft group would miss a request that is meant for all of them."""
+        known, listed = self._state.tables.raft_groups.names, request.ext.get("raftGroups")
+        down = known & self._broker.subscriptions.missing if listed is None else known - set(listed.splitlines())
+        if not down:
+            return None
+        return (
+            f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
+            f"`quorate raft forget {min(down)}`"
+        )
 
     def _name_problem(self, name: str) -> str | None:
         problem = validate_topic(name)
@@ -471,13 +486,7 @@ class AdminProcessor:
         ext = request.ext
         name = require(ext, "groupName", str)
         clean = optional(ext, "cleanOffset", bool, False) or optional(ext, "removeOffset", bool, False)
-        known = self._state.tables.raft_groups.names
-        up = set(ext["raftGroups"].splitlines()) if "raftGroups" in ext else known - self._broker.subscriptions.missing
-        if down := sorted(known - up):
-            remark = (
-                f"Raft group {down[0]} is down, and would bring back group {name}: start it first, or if it is gone "
-                f"for good, run `quorate raft forget {down[0]}`"
-            )
+        if remark := self._outage_problem(request, f"bring back group {name}"):
             return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)
         topics = self._state.offsets.topics_of(name) if clean else []
         if self._state.groups.get_pending(name) is None and not topics:

@@ -127,6 +127,10 @@ class Holds:
     def __contains__(self, topic: str) -> bool:
         return topic in self.topics
 
+    def keeps_copies(self, topic: str) -> bool:
+        """Return whether the retries and dead letters of a topic's subscribers are needed."""
+        return topic in self.topics or topic in self.maybe_held
+
     def is_work_queue(self, topic: str) -> bool:
         return self.topics.get(topic, False)
 
@@ -192,9 +196,11 @@ class Holds:
             yield from (topic, *retry_topics_of(self._tables, group, topic))
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
-        if distance <= 0 and self._raft.is_serving and (topic in self.topics or topic.startswith(RETRY_TOPIC_PREFIX)):
+        if distance > 0 or not self._raft.is_serving:
+            return
+        if (is_held := self.keeps_copies(topic)) or topic.startswith(RETRY_TOPIC_PREFIX):
             self.needed_again.add(topic)
-            if not distance and topic in self.topics:  # its first offset may subscribe the group
+            if not distance and is_held:  # its first offset may subscribe the group
                 self._note_holder(group, [topic])
             try:
                 position = self._queues.first_position(topic, queue_id, 0)
@@ -244,8 +250,8 @@ class Holds:
         return {} if config is None else config.attributes
 
     def may_hold(self, topic: str) -> bool:
-        """Return whether a topic is held, or will be once the log is applied."""
-        return topic in self.topics or has_hold(self._pending_attributes(topic))
+        """Return whether a topic is held, or may be once the log is applied and the other Raft groups are polled."""
+        return self.keeps_copies(topic) or has_hold(self._pending_attributes(topic))
 
     def is_being_removed(self, topic: str, queue_id: int, offset: int, position: int) -> bool:
         """Return whether it is too late to keep a message, because a floor or a trim over it has been proposed."""
@@ -267,7 +273,7 @@ class Holds:
         tables = self._tables
         if tables.claims.get_pending(group):
             return True
-        return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
+        return tables.groups.get(group) is not None and any(map(self.keeps_copies, tables.offsets.topics_of(group)))
 
     def claim(self, group: str, topics: Iterable[str]) -> list[tuple[Any, ...]]:
         """Return the operations by which a group claims those of `topics` that another Raft group may hold."""
@@ -571,8 +577,8 @@ class Holds:
                 yield
 
         holders = dict.fromkeys(tables.claims.committed)
-        for topic in list(self.topics):
-            yield from add(topic, (yield from self.first_needed(topic)))
+        for topic in (*self.topics, *sorted(self.maybe_held)):
+            yield from add(topic, (yield from self.first_needed(topic)), is_held=topic in self.topics)
             for group in (*self.subscribers(topic), *self.departed(topic)):  # at once, since one may be deleted
                 holders[group] = None
                 for name in retry_topics_of(tables, group, topic):
@@ -591,7 +597,7 @@ class Holds:
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
         for (group, topic, queue_id), offset in self.ordered_pops():
             yield from add(topic, {queue_id: (offset, group)}, is_held=False)
-        for topic in sorted(self.long_lived.union(self.maybe_held)):
+        for topic in sorted(self.long_lived):
             yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
         # The due times of trimmed timer messages are unknown, so only the logged start shows which were delivered.
         waiting = self._undelivered(tables.timers.begin[0])

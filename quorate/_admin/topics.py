@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial, wraps
 from operator import attrgetter
 from typing import Any, ParamSpec, TypeVar
@@ -103,7 +103,8 @@ class TopicAdmin(AdminRequests):
         gRPC producers may send only messages of that type. In a "priority" topic, each queue is one priority level. An
         existing topic keeps its type if `message_type` is omitted, and has one type in all Raft groups.
 
-        `attributes` sets the attributes that it names, as in `{"hold.unread": True}`. None restores a default.
+        `attributes` sets the attributes that it names, as in `{"hold.unread": True}`. None restores a default. While a
+        Raft group is down, changing those of an existing topic raises QuorateError, unless `raft_groups` is given.
 
         Pass None for `queues`, `perm` or `order` to keep an existing topic's value. A call with `attributes`,
         `read_queues` or `write_queues` also keeps every value that it omits.
@@ -132,6 +133,8 @@ class TopicAdmin(AdminRequests):
             closing = [before[name] for name in names if name in before and before[name].read_queue_nums > read_queues]
             await map_concurrently(partial(self._check_drained, topic, read_queues), closing)
 
+        further = {"raftGroups": "\n".join(names)} if cluster is None and raft_groups is None else {}
+
         async def change(name: str) -> None:
             # The route may lack queues, or the whole topic if its name server has just started.
             old = await self._config_in(name, topic, before.get(name))
@@ -143,10 +146,12 @@ class TopicAdmin(AdminRequests):
             new = wanted[name] = replace(old or default, **changes)
             new.read_queue_nums = max(new.read_queue_nums, write or 0)
             if old is not None and read_queues is None and new.read_queue_nums < old.read_queue_nums:
-                await self._shrink(name, new, old.read_queue_nums, patch)
+                await self._shrink(
+                    name, new, old.read_queue_nums, partial(self._put_topic, name, new, patch, **further)
+                )
             else:
                 inherited = [] if old else [f"+{key}={text}" for key, text in declared_attributes(default).items()]
-                await self._put_topic(name, new, ",".join(filter(None, [*inherited, patch])) or None)
+                await self._put_topic(name, new, ",".join(filter(None, [*inherited, patch])) or None, **further)
 
         errors = await self._try_each_group(names, change)
         names = [name for name in names if name not in errors]
@@ -243,25 +248,25 @@ class TopicAdmin(AdminRequests):
         }
         await self._call_group(name, RequestCode.UPDATE_AND_CREATE_TOPIC, fields | further)
 
-    async def _shrink(self, name: str, config: TopicConfig, readable: int, attributes: str | None) -> None:
-        """Store `config`, after raising its read queues to cover those of the `readable` ones that hold messages."""
+    async def _shrink(self, name: str, config: TopicConfig, readable: int, put: Callable[[], Awaitable[None]]) -> None:
+        """Call `put` after raising the read queues of `config` to cover the `readable` ones that hold messages."""
         topic = config.topic_name
         try:
             response = await self._call_group(name, RequestCode.GET_TOPIC_STATS_INFO, {"topic": topic})
         except AccessDenied:  # any queue may hold messages
             config.read_queue_nums = readable
-            await self._put_topic(name, config, attributes)
+            await put()
             return
         spans = {queue.queue_id: span for queue, span in decode_topic_stats(response.body).offset_table.items()}
         filled = [number + 1 for number, span in spans.items() if span.min_offset < span.max_offset]
         config.read_queue_nums = min(readable, max([config.read_queue_nums, *filled]))
-        await self._put_topic(name, config, attributes)
+        await put()
         # A message may have reached an empty queue before the change. None can arrive after it.
         for number in reversed(range(config.read_queue_nums, readable)):
             response = await self._call_group(name, RequestCode.GET_MAX_OFFSET, {"topic": topic, "queueId": number})
             if number not in spans or int(response.ext["offset"]) > spans[number].max_offset:
                 config.read_queue_nums = readable
-                await self._put_topic(name, config, attributes)
+                await put()
                 return
 
     async def purge_topic(self, topic: str, *, before: Time | None = None) -> int:

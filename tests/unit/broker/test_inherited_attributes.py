@@ -1,4 +1,6 @@
-"""A topic that a Raft group gains without attributes takes those that it has in the others."""
+"""A topic that a Raft group gains without a hold takes the attributes that it has in the others."""
+
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -18,26 +20,69 @@ async def update_topic(mq, cluster, topic):
     await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
 
 
-@pytest.mark.parametrize(
-    ("attributes", "trimmed"), [(WORK, "during the outage"), (HELD, "after it"), (WORK, "never")], ids=str
-)
-async def test_a_task_is_kept_if_its_send_creates_the_topic_during_an_outage(tmp_path, attributes, trimmed):
+@asynccontextmanager
+async def sent_during_outage(tmp_path, attributes, *groups):
+    """Send a task while the only Raft group of `jobs` is down. Yield a client, its node, and the outage's end."""
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv, group=SHORT) as b:
         await mq.admin.create_topic("jobs", queues=1, attributes=attributes, raft_groups=["broker-a"])
-        if trimmed != "never":  # otherwise the group starts at the end, unless the topic is held
-            await mq.admin.create_group("g", topics=["jobs"])
-        await trio.sleep(3 * POLL_S)
+        for group in groups:
+            await mq.admin.create_group(group, topics=["jobs"])
+        await trio.sleep(POLL_S)
         await a.kill("n0")
         await trio.sleep(5)
-        async with quorate.connect(namesrv, env=a.env) as producer:
-            assert (await producer.send("jobs", "task")).broker_name == "broker-b"
-        if trimmed == "during the outage":
-            await pass_traffic(b.nodes["n0"])
-        await a.start("n0")
-        await wait_until(lambda: "jobs" in b.nodes["n0"].state.holds, limit=6 * POLL_S)
-        if trimmed == "after it":
-            await pass_traffic(b.nodes["n0"])
+
+        async def end_outage():
+            await a.start("n0")
+            await wait_until(lambda: "jobs" in b.nodes["n0"].state.holds, limit=6 * POLL_S)
+            await trio.sleep(3 * POLL_S)  # a work queue hides what counts as finished
+
+        async with quorate.connect(namesrv, env=a.env) as other:
+            assert (await other.send("jobs", "task")).broker_name == "broker-b"
+            yield other, b.nodes["n0"], end_outage
+
+
+@pytest.mark.parametrize("attributes", [WORK, HELD], ids=["work queue", "held"])
+async def test_no_limit_takes_a_task_whose_send_has_created_its_topic(tmp_path, attributes):
+    async with sent_during_outage(tmp_path, attributes, "g") as (mq, node, end_outage):
+        await mq.admin.create_topic("jobs", attributes={"max.message.bytes": 999}, raft_groups=["broker-b"])
+        await pass_traffic(node)
+        await end_outage()
+        await pass_traffic(node)
         assert await finish_all(mq, "g") == [b"task"]
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_the_first_group_gets_a_task_whose_send_has_created_its_topic(tmp_path, is_declared):
+    async with sent_during_outage(tmp_path, WORK) as (mq, _node, end_outage):
+        if is_declared:
+            await mq.admin.create_group("g", topics=["jobs"])
+        await end_outage()
+        assert await finish_all(mq, "g") == [b"task"]
+
+
+@pytest.mark.parametrize("pop", [False, True])
+async def test_no_limit_takes_a_retry_before_the_hold_is_inherited(tmp_path, pop):
+    async with sent_during_outage(tmp_path, WORK, "g") as (mq, node, end_outage):
+        async with mq.subscribe("jobs", group="g", start="first", pop=pop) as inbox:
+            await (await receive(inbox, within_s=60)).nak(delay=10)
+        await trio.sleep(20)
+        await pass_traffic(node)
+        await end_outage()
+        assert await finish_all(mq, "g", pop=pop) == [b"task"]
+
+
+async def test_attributes_do_not_change_while_a_raft_group_would_miss_that(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1)
+        await trio.sleep(POLL_S)
+        await b.kill("n0")
+        await trio.sleep(5)
+        with pytest.raises(quorate.QuorateError, match="broker-b is down, and would keep the former attributes"):
+            await mq.admin.create_topic("jobs", attributes=HELD)
+        assert "jobs" not in a.nodes["n0"].state.holds
+        await mq.admin.create_topic("jobs", attributes={})  # as an application does at its start
+        await mq.admin.create_topic("jobs", attributes=HELD, raft_groups=["broker-a"])
+        assert "jobs" in a.nodes["n0"].state.holds
 
 
 @pytest.mark.parametrize("pop", [False, True])
@@ -70,6 +115,7 @@ async def test_more_topics_than_one_poll_covers_inherit_and_ordinary_ones_are_re
 
 async def test_a_hold_that_is_removed_in_one_raft_group_after_the_other_stays_removed(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs")
         await mq.admin.create_topic("jobs", attributes=HELD)
         fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "-hold.unread"}
         for cluster in (a, b):
