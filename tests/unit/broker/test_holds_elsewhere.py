@@ -390,6 +390,7 @@ async def test_a_raft_group_that_is_added_during_an_outage_keeps_tasks_for_the_u
 
 async def test_a_configured_raft_group_counts_until_it_is_forgotten_even_if_it_was_never_seen(tmp_path):
     async with whole_cluster(tmp_path, 3, other_groups=frozenset({"broker-b"})) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)  # a conversion needs all Raft groups
         await declare(mq, 0, WORK, "live")
         await finish_new_tasks(mq, "broker-a")
         assert cluster.nodes["n0"].state.queues.offsets_of("jobs", 0) == (0, 5)
@@ -403,6 +404,7 @@ async def test_a_configured_raft_group_counts_until_it_is_forgotten_even_if_it_w
 
 async def test_a_forgotten_raft_group_counts_again_if_a_node_starts_with_it(tmp_path):
     async with whole_cluster(tmp_path, other_groups=frozenset({"broker-b"})) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)  # a conversion needs all Raft groups
         await declare(mq, 0, WORK, "live")
         await trio.sleep(POLL_S)
         await DrainAdmin(mq).forget("broker-b")

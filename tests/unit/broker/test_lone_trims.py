@@ -559,6 +559,7 @@ async def test_a_lone_trim_over_tasks_that_are_held_for_a_poll_is_noticed(tmp_pa
     foreign = small_disks(monkeypatch)
     settings = {"group": DELETING, "other_groups": frozenset({"broker-b"}), **NO_WINDOW}
     async with whole_cluster(tmp_path, 3, **settings) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)  # a conversion needs all Raft groups
         await declare(mq, 0, WORK, "live")
         leader = await cluster.leader()
         await log(cluster.nodes[leader], "subscribers_known", ["jobs"])  # as before the other one went down

@@ -78,10 +78,10 @@ async def test_a_message_that_arrives_during_the_change_stays_readable(
         await mq.admin.create_topic("jobs", queues=4)
         put = type(mq.admin)._put_topic
 
-        async def send_and_put(*arguments: Any) -> None:
+        async def send_and_put(*arguments: Any, **fields: Any) -> None:
             monkeypatch.setattr(type(mq.admin), "_put_topic", put)
             await mq.send("jobs", "late", queue=quorate.MessageQueue("jobs", "broker-a", 3))
-            await put(*arguments)
+            await put(*arguments, **fields)
 
         monkeypatch.setattr(type(mq.admin), "_put_topic", send_and_put)
         await mq.admin.create_topic("jobs", queues=2)
