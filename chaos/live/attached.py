@@ -18,14 +18,11 @@ from chaos.history import History, NodeChanged, RoleSeen
 from chaos.live.cluster import Cluster
 from chaos.live.scenario import Scenario
 from chaos.live.undo import Undo, alone
-from chaos.live.workloads import WORKLOADS
 from quorate.cluster.config import ClusterConfig
-from quorate.cluster.credentials import cluster_credentials
 from quorate.cluster.hints import command
 from quorate.cluster.layout import ClusterError, Layout, Running, RunningNode, UpState, find_running
 from quorate.cluster.node_control import restart_node
 from quorate.errors import QuorateError
-from quorate.remoting.codes import ResponseCode
 from quorate.runtime.env import Env, Files
 from quorate.runtime.system.processes import ProcessId
 
@@ -55,15 +52,10 @@ def validate_scenario(target: Running, scenario: Scenario, kinds: Iterable[str])
         raise ClusterError(f"the cluster in {target.layout.data} has several Raft groups; the kit supports only one")
 
 
-def touched(target: Running, scenario: Scenario) -> str:
-    """Describe in one line which processes and topics a run may affect."""
+def touched(target: Running, prefix: str) -> str:
+    """Describe in one line which processes, topics and groups a run may affect."""
     nodes = ", ".join(f"{node.name} (pid {node.pid})" for node in target.state.nodes)
-    return f"may signal {nodes}; creates topic {' and '.join(topics_of(scenario))}, and deletes it at the end"
-
-
-def topics_of(scenario: Scenario) -> list[str]:
-    """Return the topics that the scenario's workloads use."""
-    return sorted({topic for kind in scenario.workload.kinds for topic in WORKLOADS[kind][0].topics})
+    return f"may signal {nodes}; creates topics and groups named {prefix}*, and deletes them at the end"
 
 
 class RunningCluster(Cluster):
@@ -71,6 +63,7 @@ class RunningCluster(Cluster):
 
     def __init__(self, env: Env, target: Running, undo: Undo) -> None:
         self.env = env
+        self.prefix = undo.prefix
         self.disks = None
         self.links = None
         self.data = target.layout.data
@@ -175,16 +168,16 @@ class RunningCluster(Cluster):
 
 
 @asynccontextmanager
-async def attached_cluster(env: Env, target: Running, scenario: Scenario, history: History) -> AsyncIterator[Cluster]:
+async def attached_cluster(env: Env, target: Running, prefix: str, history: History) -> AsyncIterator[Cluster]:
     """Use a running cluster for the duration of the `async with` block. Raises ClusterError.
 
-    On exit, the cluster is restored: paused nodes resume, killed nodes restart, and the test topics are deleted.
+    On exit, the cluster is restored: paused nodes resume, killed nodes restart, and the topics and groups whose names
+    begin with `prefix` are deleted.
     """
     with alone(env.files, target.layout):
         undo = Undo.read(env.files, target.layout)
         await undo.heal(env, target.state)
-        await _check_topics_unused(env, target, topics_of(scenario))
-        undo.will_create(*topics_of(scenario))
+        undo.will_create(prefix)
         cluster = RunningCluster(env, target, undo)
         try:
             async with trio.open_nursery() as nursery:
@@ -196,29 +189,3 @@ async def attached_cluster(env: Env, target: Running, scenario: Scenario, histor
         finally:
             with trio.CancelScope(shield=True), env.clock.move_on_after(HEALS_WITHIN_S):
                 await undo.heal(env, cluster.state())
-
-
-async def _has_topic(client: quorate.Client, topic: str) -> bool:
-    """Ask a broker whether a topic exists.
-
-    Name servers are not asked, because a lagging broker may still register a deleted topic with them.
-    """
-    try:
-        await client.admin.topic_config(topic)
-    except quorate.RequestRefused as error:
-        if error.code != ResponseCode.TOPIC_NOT_EXIST:
-            raise
-        return False
-    return True
-
-
-async def _check_topics_unused(env: Env, target: Running, wanted: Sequence[str]) -> None:
-    credentials = cluster_credentials(env.files, target.config)
-    async with quorate.connect(target.state.namesrv, env=env, credentials=credentials) as client:
-        listed = sorted(set(wanted).intersection(await client.admin.topics()))
-        taken = [topic for topic in listed if await _has_topic(client, topic)]
-    if taken:
-        raise ClusterError(
-            f"the cluster has a topic {taken[0]} already, and the kit must create one by that name; choose another "
-            "cluster"
-        )

@@ -42,6 +42,7 @@ SEGMENT_BYTES: Final = 16 << 20
 CONTAINED_FILE: Final = "contained-exceptions.txt"
 METRICS_PORTS_FROM: Final = 50
 """The first metrics port, relative to the base port. The other ports of a single Raft group lie below it."""
+PREFIX: Final = "chaos-"
 WORKLOAD_USER: Final = "chaos-workloads"
 CHECKED_PORT_BASE: Final = 20_000
 """A placeholder base port for configurations that are validated but never started."""
@@ -55,6 +56,8 @@ class Cluster:
 
     is_ours: ClassVar[bool] = True
     """Whether the brokers are Quorate's rather than Apache's."""
+    prefix: str = PREFIX
+    """The beginning of the name of every topic and group of the workloads."""
     workload_credentials: quorate.Credentials | None = None
     """The keys of the workloads' own user, or None if the workloads connect like the rest of the kit."""
     lost: frozenset[str] = frozenset()

@@ -42,7 +42,7 @@ from chaos.live.play import (
 )
 from chaos.live.scenario import SEEDS, BadScenario, Scenario, Span, draw_steps, read_scenario
 from chaos.live.targets import TARGETS
-from chaos.live.undo import Undo, alone
+from chaos.live.undo import Undo, alone, new_prefix
 from chaos.live.validation import check_names
 from chaos.report.compare import LABELS, compare
 from chaos.sim.randomness import stream
@@ -217,9 +217,10 @@ def _run_target(
         if data_path is not None:
             target = attached.find_cluster(env.files, absolute_path(data_path))
             attached.validate_scenario(target, scenario, kinds)
+            prefix = new_prefix(env)
             return RunTarget(
-                lambda scenario, _data, history: attached.attached_cluster(env, target, scenario, history),
-                attached.touched(target, scenario),
+                lambda _scenario, _data, history: attached.attached_cluster(env, target, prefix, history),
+                attached.touched(target, prefix),
                 ("--data", data_path),
             )
         if jars is not None:

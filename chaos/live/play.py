@@ -12,13 +12,13 @@ import msgspec
 from attrs import frozen
 
 from chaos.history import Event, Evidence, History, NodeChanged
-from chaos.live.attached import topics_of
 from chaos.live.backends import make_links
-from chaos.live.cluster import Cluster, running_cluster
+from chaos.live.cluster import PREFIX, Cluster, running_cluster
 from chaos.live.faults.catalogue import FAULTS
 from chaos.live.faults.fault import Fault
 from chaos.live.run import Outcome, Run
 from chaos.live.scenario import Scenario
+from chaos.live.workloads import WORKLOADS
 from chaos.report.page import Report, render
 from chaos.report.summary import junit, measured
 from chaos.report.timeline import Timeline
@@ -113,7 +113,9 @@ async def play(
     try:
         async with (open_cluster or partial(own_cluster, env))(scenario, data, history) as cluster:
             logs = f"{data}/{JAVA_FOLDER}"
-            start_java = None if java is None else partial(java_client, env.files, java, logs, cluster.namesrv)
+            start_java = (
+                None if java is None else partial(java_client, env.files, java, logs, cluster.namesrv, cluster.prefix)
+            )
             outcome = await Run(cluster, scenario, seed, history, start_java).play()
             are_data_wanted = outcome.outcome != "valid"
     except* (ClusterError, QuorateError):
@@ -175,7 +177,7 @@ def own_cluster(
     kinds = kinds_in(scenario)
     has_links = backend is not None or any(kind.needs_links for kind in kinds)
     links = make_links(env, backend) if has_links else None
-    topics = topics_of(scenario) if is_secure else None
+    topics = sorted({PREFIX + topic for kind in scenario.workload.kinds for topic in WORKLOADS[kind][0].topics})
     return running_cluster(
         env,
         scenario.cluster,
@@ -183,7 +185,7 @@ def own_cluster(
         history,
         faults=_disks_for(kinds),
         links=links,
-        secured_topics=topics,
+        secured_topics=topics if is_secure else None,
         has_metrics=any(kind.needs_metrics for kind in kinds),
     )
 

@@ -26,7 +26,7 @@ from chaos.live.latency import LatencyRecovers
 from chaos.live.nemesis import Nemesis
 from chaos.live.replication import watch_routes
 from chaos.live.scenario import Scenario, Step, draw_steps, unplayed_faults
-from chaos.live.workloads import WORKLOADS
+from chaos.live.workloads import WORKLOADS, workloads_with
 from chaos.sim.randomness import stream
 from chaos.workloads.java_orders import JavaOrders, StartJava
 from chaos.workloads.workload import Workload, WorkloadContext, number_in
@@ -93,7 +93,7 @@ class Run:
         history.listeners.append(self._on_event)
 
     def _rng(self, name: str) -> Random:
-        return stream(self._seed, name)
+        return stream(self._seed, name.removeprefix(self._cluster.prefix))  # the prefix may differ between runs
 
     def _on_event(self, event: object) -> None:
         if type(event) is Sent and event.outcome == "done":
@@ -104,7 +104,7 @@ class Run:
         clock, phases = self._env.clock, self._scenario.phases
         async with self._cluster.connect() as client:
             for name in self._scenario.workload.kinds:
-                await WORKLOADS[name][0].prepare(client.admin)
+                await WORKLOADS[name][0].prepare(client.admin, self._cluster.prefix)
         opened_before = open_files(self._cluster)
         begin = clock.monotonic()
         rng = self._rng("schedule")
@@ -144,13 +144,15 @@ class Run:
                 are_wall_clocks_right=not any(step.do in WALL_CLOCK_FAULTS for step in steps),
                 access_point=self._cluster.access_point(),
                 connect_admin=self._cluster.connect,
+                prefix=self._cluster.prefix,
             )
             workload = self._make_workload(name, context)
             workload.is_busy = True
             self._workloads.append(workload)
             nursery.start_soon(workload.run)
         # Several workloads may have the same checker.
-        makers = dict.fromkeys(make_checker for name in wanted.kinds for make_checker in WORKLOADS[name][1])
+        catalogue = workloads_with(self._cluster.prefix)
+        makers = dict.fromkeys(make_checker for name in wanted.kinds for make_checker in catalogue[name][1])
         self._checkers = [
             *(make_checker() for make_checker in makers),
             OneLeaderPerTerm(self._cluster.leader()),
@@ -172,8 +174,8 @@ class Run:
     @asynccontextmanager
     async def _connect(self, name: str) -> AsyncIterator[quorate.Client]:
         # Compression would reduce the workloads' large bodies to a few bytes in the log.
-        credentials = self._cluster.workload_credentials
-        async with self._cluster.connect(credentials=credentials, producer_group=name, compress=False) as client:
+        credentials, group = self._cluster.workload_credentials, self._cluster.prefix + name
+        async with self._cluster.connect(credentials=credentials, producer_group=group, compress=False) as client:
             yield client
 
     async def _settle(self, seconds: float) -> str | None:
@@ -197,8 +199,8 @@ class Run:
         history = self._history
         stored: list[Known] = []
         async with self._connect("reader") as client:
-            reader = client.pull_consumer("readers")
-            for topic in {topic for workload in self._workloads for topic in workload.topics}:
+            reader = client.pull_consumer(self._cluster.prefix + "readers")
+            for topic in {workload.topic for workload in self._workloads}:
                 for queue in await reader.queues(topic):
                     offset, end = await reader.min_offset(queue), await reader.max_offset(queue)
                     while offset < end:

@@ -7,14 +7,17 @@ chaos heal` or the next run reverts the changes.
 from __future__ import annotations
 
 import json
+import re
 import signal
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 from attrs import define, field
 
 import quorate
+from chaos.live.cluster import PREFIX
+from quorate._admin.search import group_of_copies
 from quorate.cluster.credentials import cluster_credentials
 from quorate.cluster.layout import ClusterError, Layout, UpState, read_identity
 from quorate.cluster.node_control import restart_node
@@ -22,6 +25,13 @@ from quorate.errors import QuorateError
 from quorate.runtime.env import Env, Files
 from quorate.runtime.files import Locked
 from quorate.runtime.system.processes import ProcessId
+
+_RUN_PREFIX: Final = re.compile(PREFIX + "[0-9a-f]{8}-")
+
+
+def new_prefix(env: Env) -> str:
+    """Return a random beginning for the names of one run's topics and groups, so that none is in use already."""
+    return f"{PREFIX}{env.ids.salt(4).hex()}-"
 
 
 def undo_file(layout: Layout) -> str:
@@ -52,8 +62,8 @@ class Undo:
     """The nodes that were paused with SIGSTOP."""
     down: set[str] = field(factory=set)
     """The nodes that were killed and that the supervisor will not restart by itself."""
-    topics: set[str] = field(factory=set)
-    """The test topics that the run creates, and that must be deleted afterwards."""
+    prefix: str = ""
+    """The beginning of the names of the run's topics and groups, which must be deleted afterwards. Empty if none."""
 
     @classmethod
     def read(cls, files: Files, layout: Layout) -> Undo:
@@ -67,7 +77,11 @@ class Undo:
         try:
             plain = json.loads(files.read_bytes(path))
             stopped = {name: ProcessId(**process) for name, process in plain["stopped"].items()}
-            return cls(files, layout, stopped, set(plain["down"]), set(plain["topics"]))
+            # Up to release 0.6.0, the file lists topics such as "orders". They stay, because users may share them.
+            prefix = plain.get("prefix", "")
+            if prefix and not _RUN_PREFIX.fullmatch(prefix):
+                raise ValueError(prefix)
+            return cls(files, layout, stopped, set(plain["down"]), prefix)
         except (ValueError, KeyError, TypeError, AttributeError):
             raise ClusterError(f"{path} is not a valid undo log of the chaos kit; remove it") from None
 
@@ -92,18 +106,18 @@ class Undo:
             self.down.remove(name)
             self._write()
 
-    def will_create(self, *topics: str) -> None:
-        self.topics |= set(topics)
+    def will_create(self, prefix: str) -> None:
+        self.prefix = prefix
         self._write()
 
     def _write(self) -> None:
-        if not self.stopped and not self.down and not self.topics:
+        if not self.stopped and not self.down and not self.prefix:
             self._files.unlink(self._path)
             return
         stopped = {
             name: {"pid": process.pid, "started_ticks": process.started_ticks} for name, process in self.stopped.items()
         }
-        document: dict[str, Any] = {"stopped": stopped, "down": sorted(self.down), "topics": sorted(self.topics)}
+        document: dict[str, Any] = {"stopped": stopped, "down": sorted(self.down), "prefix": self.prefix}
         self._files.write_atomic(self._path, json.dumps(document).encode() + b"\n")
 
     async def heal(self, env: Env, state: UpState | None) -> list[str]:
@@ -123,8 +137,8 @@ class Undo:
             for name in sorted(self.down):
                 done += await self._start(name, state)
                 self.runs_again(name)
-            if self.topics:
-                done += await self._delete_topics(env, state.namesrv)
+            if self.prefix:
+                done += await self._delete_created(env, state.namesrv)
         return done
 
     async def _start(self, name: str, state: UpState) -> list[str]:
@@ -134,16 +148,23 @@ class Undo:
         await restart_node(state, name)
         return [f"{name} runs again"]
 
-    async def _delete_topics(self, env: Env, namesrv: str) -> list[str]:
+    async def _delete_created(self, env: Env, namesrv: str) -> list[str]:
         identity = read_identity(env.files, self._layout)
         credentials = None if identity is None else cluster_credentials(env.files, identity.config)
         try:
             async with quorate.connect(namesrv, env=env, credentials=credentials) as client:
-                there = self.topics.intersection(await client.admin.topics())
-                for topic in sorted(there):
-                    await client.admin.delete_topic(topic)
+                admin = client.admin
+                topics = sorted(topic for topic in await admin.topics() if topic.startswith(self.prefix))
+                groups = [row.group for row in await admin.group_lags() if row.group.startswith(self.prefix)]
+                for topic in topics:
+                    await admin.delete_topic(topic)
+                for group in groups:
+                    await admin.delete_group(group)
+                for topic in await admin.topics():  # a deleted group leaves its dead letters
+                    if (group_of_copies(topic) or "").startswith(self.prefix):
+                        await admin.delete_topic(topic)
         except QuorateError as error:
-            raise ClusterError(f"cannot delete the topics {', '.join(sorted(self.topics))}: {error}") from None
-        self.topics.clear()
+            raise ClusterError(f"cannot delete the topics and groups named {self.prefix}*: {error}") from None
+        self.prefix = ""
         self._write()
-        return [f"topic {topic} deleted" for topic in sorted(there)]
+        return [*(f"topic {topic} deleted" for topic in topics), *(f"group {group} deleted" for group in groups)]

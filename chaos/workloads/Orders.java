@@ -43,7 +43,7 @@ public final class Orders {
     private final String group;
     private final int consumers;
     private final AtomicBoolean areConsumersStarted = new AtomicBoolean();
-    private final DefaultMQProducer producer = new DefaultMQProducer("shop");
+    private final DefaultMQProducer producer;
     private volatile boolean isTopicThere;
 
     private Orders(PrintStream output, String[] words) {
@@ -51,6 +51,7 @@ public final class Orders {
         namesrv = words[0];
         topic = words[1];
         group = words[2];
+        producer = new DefaultMQProducer(group + "-shop");
         consumers = Integer.parseInt(words[3]);
     }
 

@@ -30,6 +30,8 @@ from chaos.workloads.task_groups import TASKS
 from chaos.workloads.transactions import Transactions
 from chaos.workloads.workload import Workload
 
+Catalogue = Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker], ...]]]
+
 
 def pop_checkers(topic: str, group: str, ordered_group: str) -> tuple[Callable[[], Checker], ...]:
     """Return the checkers for a topic that one consumer group pops in any order, and another in order."""
@@ -42,22 +44,29 @@ def pop_checkers(topic: str, group: str, ordered_group: str) -> tuple[Callable[[
     )
 
 
-WORKLOADS: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker], ...]]]] = {
-    "orders": (Orders, PLAIN),
-    "due times": (DueTimes, (DueTimesKept,)),
-    "transactions": (Transactions, (TransactionsSettled,)),
-    "pop": (Pop, pop_checkers(TOPIC, GROUP, ORDERED_GROUP)),
-    "ordered": (ordered.Ordered, (*PLAIN, partial(OneWorkerPerQueue, ordered.GROUP))),
-    "offsets": (offsets.Offsets, (*PLAIN, partial(OffsetsKept, offsets.GROUP))),
-    mixed.Mixed.kind: (
-        mixed.Mixed,
-        tuple(
-            partial(Delivery, group, mixed_members.TOPIC, tag=tag, is_ordered=True, is_operated=True)
-            for group, tag in mixed.GROUPS.items()
+def workloads_with(prefix: str) -> Catalogue:
+    """Return the workloads that run everywhere, with checkers for topics and groups that begin with `prefix`."""
+    return {
+        "orders": (Orders, PLAIN),
+        "due times": (DueTimes, (DueTimesKept,)),
+        "transactions": (Transactions, (TransactionsSettled,)),
+        "pop": (Pop, pop_checkers(prefix + TOPIC, prefix + GROUP, prefix + ORDERED_GROUP)),
+        "ordered": (ordered.Ordered, (*PLAIN, partial(OneWorkerPerQueue, prefix + ordered.GROUP))),
+        "offsets": (offsets.Offsets, (*PLAIN, partial(OffsetsKept, prefix + offsets.GROUP))),
+        mixed.Mixed.kind: (
+            mixed.Mixed,
+            tuple(
+                partial(
+                    Delivery, prefix + group, prefix + mixed_members.TOPIC, tag=tag, is_ordered=True, is_operated=True
+                )
+                for group, tag in mixed.GROUPS.items()
+            ),
         ),
-    ),
-}
-SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker], ...]]]] = {
+    }
+
+
+WORKLOADS: Final = workloads_with("")
+SIMULATED: Final[Catalogue] = {
     **WORKLOADS,
     held.Held.kind: (held.Held, (*(partial(Delivery, *each, is_operated=True) for each in held.GROUPS.items()), Kept)),
     compaction.Compaction.kind: (

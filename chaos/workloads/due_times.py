@@ -31,7 +31,7 @@ class DueTimes(Workload):
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.consume, "calendar", TOPIC)
+            nursery.start_soon(self.consume, "calendar", self.topic)
             client = await nursery.start(self._connected)
             for number in range(SENDERS):
                 nursery.start_soon(self._send_forever, client, f"reminder-{number}", nursery)
@@ -61,8 +61,8 @@ class DueTimes(Workload):
         elif kind == "date" and self.context.are_wall_clocks_right:
             at = datetime.fromtimestamp(self.context.clock.wall_ms() / 1000 + seconds, UTC)
         delay = None if level or at is not None else seconds
-        history.add(Sending(history.now(), name, message, TOPIC, due_in=seconds))
-        sending = client.send(TOPIC, body, delay_level=level, delay=delay, at=at)
+        history.add(Sending(history.now(), name, message, self.topic, due_in=seconds))
+        sending = client.send(self.topic, body, delay_level=level, delay=delay, at=at)
         receipt = await self.send(name, message, sending, is_placed=False)
         if receipt is not None and receipt.recall_handle and rng.random() < RECALLED_SHARE:
             nursery.start_soon(self._recall, client, name, message, receipt, rng.random() * seconds * 1.1)

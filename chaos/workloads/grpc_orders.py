@@ -35,13 +35,13 @@ class GrpcOrders(Orders):
     topics: ClassVar[tuple[str, ...]] = (TOPIC,)
 
     @classmethod
-    async def prepare(cls, admin: Admin) -> None:
-        await admin.create_topic(TOPIC, queues=QUEUES, message_type="fifo")
-        await admin.create_group(ORDERED_GROUP, orderly=True)
-        await admin.create_group(GROUP)
+    async def prepare(cls, admin: Admin, prefix: str = "") -> None:
+        await admin.create_topic(prefix + TOPIC, queues=QUEUES, message_type="fifo")
+        await admin.create_group(prefix + ORDERED_GROUP, orderly=True)
+        await admin.create_group(prefix + GROUP)
 
     async def run(self) -> None:
-        async with connect(self.context, "grpc-shop", TOPIC) as (client, queues), trio.open_nursery() as nursery:
+        async with connect(self.context, "grpc-shop", self.topic) as (client, queues), trio.open_nursery() as nursery:
             for number in range(CONSUMERS):
                 for group in (ORDERED_GROUP, GROUP):
                     nursery.start_soon(self._consume, group, f"{group}-{number}")
@@ -57,10 +57,10 @@ class GrpcOrders(Orders):
             body_encoding=pb.Encoding.IDENTITY,
         )
         body = self.body_of(number, self.context.rng(customer))
-        message = pb.Message(topic=pb.Resource(name=TOPIC), system_properties=system, body=body)
+        message = pb.Message(topic=pb.Resource(name=self.topic), system_properties=system, body=body)
         # The response names no queue, so the checkers get the one that the broker's documented hash must choose.
         queue = queues[java_hash(customer) % len(queues)]
-        history.add(Sending(history.now(), customer, number, TOPIC, key=customer))
+        history.add(Sending(history.now(), customer, number, self.topic, key=customer))
         for _ in range(SEND_ATTEMPTS):
             with suppress(CallFailed):
                 sent, *_ = await client.call(
@@ -72,9 +72,10 @@ class GrpcOrders(Orders):
         history.add(Sent(history.now(), customer, number, "unknown"))
 
     async def _consume(self, group: str, name: str) -> None:
-        async with connect(self.context, name, TOPIC) as (client, queues), trio.open_nursery() as nursery:
-            consumer = GrpcConsumer(self.context, client, group, name, is_push=group == ORDERED_GROUP)
+        async with connect(self.context, name, self.topic) as (client, queues), trio.open_nursery() as nursery:
+            is_push = group == ORDERED_GROUP
+            consumer = GrpcConsumer(self.context, client, self.context.prefix + group, name, is_push=is_push)
             nursery.start_soon(consumer.send_heartbeats, queues[0])
             # A push consumer of an ordered group keeps one receive open per queue.
-            for queue in queues if group == ORDERED_GROUP else queues[:1]:
+            for queue in queues if is_push else queues[:1]:
                 nursery.start_soon(consumer.receive_forever, queue)

@@ -68,7 +68,7 @@ def validate_java_client(files: Files, jars: str) -> None:
 
 
 @contextmanager
-def java_client(files: Files, jars: str, folder: str, namesrv: str) -> Iterator[PipedProgram]:
+def java_client(files: Files, jars: str, folder: str, namesrv: str, prefix: str) -> Iterator[PipedProgram]:
     """Run the subprocess `Orders.java`, which uses Apache's Java client, until the `with` block ends. The subprocess
     writes its logs to `folder`."""
     files.make_dirs(folder)
@@ -76,7 +76,7 @@ def java_client(files: Files, jars: str, folder: str, namesrv: str) -> Iterator[
         argv = ["java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", f"-Duser.home={folder}"]
         # Otherwise the client picks up the logging configuration of the broker jars in the same directory.
         argv.append("-Drmq.logback.configurationFile=rmq.client.logback.xml")
-        argv += ["-cp", f"{jars}/*", str(source), namesrv, TOPIC, GROUP, str(CLERKS)]
+        argv += ["-cp", f"{jars}/*", str(source), namesrv, prefix + TOPIC, prefix + GROUP, str(CLERKS)]
         with piped_program(argv, f"{folder}/out.log") as program:
             yield program
 
@@ -124,7 +124,7 @@ class JavaOrders(Orders):
         """Send one order through the Java subprocess, and wait for its outcome."""
         history, key, completed = self.context.history, customer if is_in_sequence else "", trio.Event()
         nbytes = len(self.body_of(message, self._rng))
-        history.add(Sending(history.now(), customer, message, TOPIC, key=key))
+        history.add(Sending(history.now(), customer, message, self.topic, key=key))
         self._open[message] = customer, completed
         try:
             async with self._writing:
@@ -162,7 +162,8 @@ class JavaOrders(Orders):
                     self._errors[line.error] += 1
             case ReceivedLine():
                 place = line.topic, line.queue, line.offset
-                history.add(Received(history.now(), line.by, line.message, GROUP, *place, line.times))
+                group = self.context.prefix + GROUP
+                history.add(Received(history.now(), line.by, line.message, group, *place, line.times))
                 self._clerks.add(line.by)
                 if len(self._clerks) == CLERKS:
                     self.is_at_work.set()

@@ -49,7 +49,7 @@ class Mixed(Workload):
         operator = context.connect_admin() if context.connect_admin is not None else context.connect("operator")
         async with operator as client, context.connect("mixed-shop") as shop, trio.open_nursery() as nursery:
             admin = client.admin
-            await until_done(context, partial(admin.create_topic, TOPIC, queues=QUEUES))
+            await until_done(context, partial(admin.create_topic, self.topic, queues=QUEUES))
             await self._set_policies(admin)
             nursery.start_soon(self._resize, admin)
             if context.policies.purges:
@@ -66,9 +66,11 @@ class Mixed(Workload):
         context.history.add(Configured(context.history.now(), "operator", holds_unread, reserve_s, rate))
         if holds_unread or reserve_s:
             attributes = {"hold.unread": holds_unread, "reserve.time": f"{reserve_s / 3600:.9f}" if reserve_s else None}
-            await until_done(context, partial(admin.create_topic, TOPIC, attributes=attributes))
+            await until_done(context, partial(admin.create_topic, self.topic, attributes=attributes))
         for name in GROUPS if rate else ():
-            await until_done(context, partial(admin.create_group, name, attributes={"consume.rate": rate}))
+            await until_done(
+                context, partial(admin.create_group, context.prefix + name, attributes={"consume.rate": rate})
+            )
 
     async def _purge(self, admin: Admin) -> None:
         history, rng = self.context.history, self.context.rng("mixed-purge")
@@ -78,15 +80,15 @@ class Mixed(Workload):
                 return
             history.add(asked := Purging(history.now(), "operator"))
             with suppress(QuorateError):
-                await admin.purge_topic(TOPIC)
+                await admin.purge_topic(self.topic)
                 history.add(Purged(history.now(), "operator", asked.at))
 
     async def _send_while_busy(self, client: Client) -> None:
         history, rng = self.context.history, self.context.rng("mixed-shop")
 
         async def send(message: int, tag: str, body: bytes) -> None:
-            history.add(Sending(history.now(), "mixed-shop", message, TOPIC, tag=tag))
-            await self.send("mixed-shop", message, client.send(TOPIC, body, tag=tag))
+            history.add(Sending(history.now(), "mixed-shop", message, self.topic, tag=tag))
+            await self.send("mixed-shop", message, client.send(self.topic, body, tag=tag))
 
         async with trio.open_nursery() as nursery:
             while self.is_busy:
@@ -103,7 +105,7 @@ class Mixed(Workload):
             if not self.is_busy:
                 return
             with suppress(QuorateError):
-                await admin.create_topic(TOPIC, queues=rng.randint(1, QUEUES_MAX))
+                await admin.create_topic(self.topic, queues=rng.randint(1, QUEUES_MAX))
 
 
 async def until_done(context: WorkloadContext, request: Callable[[], Awaitable[T]]) -> T:
@@ -132,7 +134,8 @@ class _OperatedGroup:
         self._admin = admin
         self._rng = rng = workload.context.rng(name)
         self._group = Group(
-            name=name,
+            name=workload.context.prefix + name,
+            topic=workload.topic,
             tag=tag,
             is_busy=lambda: workload.is_busy,
             failure_share=rng.choice((0.0, 0.1, 0.3)),
@@ -220,7 +223,7 @@ class _OperatedGroup:
 
     async def _reset(self, _rng: Random) -> None:
         history, since, pulls = self._history, self._history.now(), self._pull_generations
-        resets = await self._admin.reset_offsets(self._group.name, TOPIC, "earliest")
+        resets = await self._admin.reset_offsets(self._group.name, self._group.topic, "earliest")
         # A running pull consumer may miss a reset if the leader changes, so nothing is expected of it.
         if pulls == self._pull_generations and pulls % 2 == 0:
             for reset in resets:

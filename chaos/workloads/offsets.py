@@ -59,7 +59,7 @@ class Offsets(Workload):
         async with self.context.connect("diary") as client, trio.open_nursery() as nursery:
             for number in range(WRITERS):
                 nursery.start_soon(self._write_forever, client, f"writer-{number}")
-            reader = client.pull_consumer(GROUP)
+            reader = client.pull_consumer(self.context.prefix + GROUP)
             for queue in await self._queues(reader):
                 nursery.start_soon(self._read_forever, reader, queue, f"reader-{queue.queue_id}")
 
@@ -67,7 +67,7 @@ class Offsets(Workload):
         """Return the topic's queues, waiting until the first send has created the topic."""
         while True:
             try:
-                return await reader.queues(TOPIC)
+                return await reader.queues(self.topic)
             except (NoRoute, Unavailable):
                 await self.context.clock.sleep(PAUSE_S)
 
@@ -78,8 +78,8 @@ class Offsets(Workload):
             if not self.is_busy:
                 continue
             message = history.next_message()
-            history.add(Sending(history.now(), name, message, TOPIC))
-            await self.send(name, message, client.send(TOPIC, self.body_of(message, rng)))
+            history.add(Sending(history.now(), name, message, self.topic))
+            await self.send(name, message, client.send(self.topic, self.body_of(message, rng)))
 
     async def _read_forever(self, reader: PullConsumer, queue: MessageQueue, name: str) -> None:
         """Consume one queue, as its only reader, until cancelled."""
@@ -102,13 +102,13 @@ class Offsets(Workload):
             return found.next_offset
         for message in found.messages:
             number, place = number_in(message.body), message.queue_offset
-            history.add(Received(history.now(), name, number, GROUP, TOPIC, queue.queue_id, place))
-        history.add(Acknowledging(history.now(), name, number, GROUP))
+            history.add(Received(history.now(), name, number, reader.group, self.topic, queue.queue_id, place))
+        history.add(Acknowledging(history.now(), name, number, reader.group))
         outcome: Outcome = "unknown"
         is_retried = False
         try:
             is_retried = await commit(reader, queue, found.next_offset)
             outcome = "done"
         finally:
-            history.add(Acknowledged(history.now(), name, number, GROUP, outcome, is_retried))
+            history.add(Acknowledged(history.now(), name, number, reader.group, outcome, is_retried))
         return found.next_offset

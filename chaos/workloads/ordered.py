@@ -41,8 +41,8 @@ class Ordered(Workload):
             if not self.is_busy:
                 continue
             message = history.next_message()
-            history.add(Sending(history.now(), thing, message, TOPIC, key=thing))
-            await self.send(thing, message, client.send(TOPIC, self.body_of(message, rng), order_key=thing))
+            history.add(Sending(history.now(), thing, message, self.topic, key=thing))
+            await self.send(thing, message, client.send(self.topic, self.body_of(message, rng), order_key=thing))
 
     async def _build_forever(self, place: str) -> None:
         """Repeatedly start a consumer and kill it after a random time. `place` is the prefix of these consumers' names.
@@ -63,18 +63,19 @@ class Ordered(Workload):
 
     async def _build(self, name: str) -> None:
         history, rng = self.context.history, self.context.rng(name)
+        topic, group = self.topic, self.context.prefix + GROUP
         async with (
             self.context.connect(name) as client,
-            client.subscribe(TOPIC, group=GROUP, orderly=True, start="first", rebalance_interval=REBALANCE_S) as inbox,
+            client.subscribe(topic, group=group, orderly=True, start="first", rebalance_interval=REBALANCE_S) as inbox,
         ):
             async for message in inbox:
                 number, queue = number_in(message.body), message.queue.queue_id
-                history.add(Received(history.now(), name, number, GROUP, TOPIC, queue, message.queue_offset))
+                history.add(Received(history.now(), name, number, group, topic, queue, message.queue_offset))
                 is_done = False
                 try:
                     await self.context.clock.sleep(rng.expovariate(1 / WORK_S))
                     is_done = True
                 finally:  # a killed consumer also stops processing
-                    history.add(Acknowledging(history.now(), name, number, GROUP))
+                    history.add(Acknowledging(history.now(), name, number, group))
                     outcome: Outcome = "done" if is_done else "unknown"
-                    history.add(Acknowledged(history.now(), name, number, GROUP, outcome))
+                    history.add(Acknowledged(history.now(), name, number, group, outcome))

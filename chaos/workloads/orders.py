@@ -52,12 +52,12 @@ class Orders(Workload):
     async def _order(self, client: Client, customer: str, message: int) -> None:
         history = self.context.history
         body = self.body_of(message, self.context.rng(customer))
-        history.add(Sending(history.now(), customer, message, TOPIC, key=customer))
-        await self.send(customer, message, client.send(TOPIC, body, order_key=customer, timeout=SEND_SECONDS))
+        history.add(Sending(history.now(), customer, message, self.topic, key=customer))
+        await self.send(customer, message, client.send(self.topic, body, order_key=customer, timeout=SEND_SECONDS))
 
     async def receive(self, clerk: str) -> None:
         """Run one consumer until cancelled."""
-        await self.consume(clerk, TOPIC, GROUP)
+        await self.consume(clerk, self.topic, GROUP)
 
 
 class Backlog(Orders):

@@ -80,10 +80,10 @@ class Pop(Workload):
 
     async def _send(self, client: Client, name: str, rng: Random) -> None:
         history, message = self.context.history, self.context.history.next_message()
-        history.add(Sending(history.now(), name, message, TOPIC))
+        history.add(Sending(history.now(), name, message, self.topic))
         body = self.body_of(message, rng)
         sending = client.send(
-            TOPIC, body, selector=lambda queues, _message: queues[message % min(QUEUES, len(queues))], timeout=3.0
+            self.topic, body, selector=lambda queues, _message: queues[message % min(QUEUES, len(queues))], timeout=3.0
         )
         await self.send(name, message, sending)
 
@@ -99,7 +99,8 @@ class Consumer:
         self._clock = workload.context.clock
         self._history = workload.context.history
         self._client = client
-        self._group = group
+        self._topic = workload.topic
+        self._group = workload.context.prefix + group
         self._name = name
         self._is_ordered = group == ORDERED_GROUP
         self._rng = workload.context.rng(name)
@@ -124,7 +125,7 @@ class Consumer:
         """
         history, client = self._history, self._client
         routes = client.routes
-        route = await (routes.refresh(TOPIC) if self._has_failed else routes.get(TOPIC))
+        route = await (routes.refresh(self._topic) if self._has_failed else routes.get(self._topic))
         broker_name = self._rng.choice(sorted(route.members))
         address = self._rng.choice(route.addresses(broker_name))
         asked_at = history.now()
@@ -134,9 +135,9 @@ class Consumer:
                 client,
                 address,
                 self._group,
-                TOPIC,
+                self._topic,
                 broker_name,
-                subscription_of(TOPIC, "*", 1),
+                subscription_of(self._topic, "*", 1),
                 max_messages=MESSAGES_MAX,
                 invisible_ms=int(INVISIBLE_S * 1000),
                 suspend_s=WAIT_S,
@@ -189,7 +190,7 @@ class Consumer:
             if len(messages) == 1:
                 await self._acknowledge_one(messages[0])
             elif messages:
-                await acknowledge(self._client, self._group, TOPIC, messages)
+                await acknowledge(self._client, self._group, self._topic, messages)
         except RequestRefused:
             outcome = "refused"
         except Unavailable as error:
@@ -207,7 +208,7 @@ class Consumer:
             "extraInfo": str(popped.info),
             "offset": popped.message.queue_offset,
         }
-        await self._client.call_group(queue.broker_name, TOPIC, RequestCode.ACK_MESSAGE, ext)
+        await self._client.call_group(queue.broker_name, self._topic, RequestCode.ACK_MESSAGE, ext)
 
     async def _prolong(self, popped: PoppedMessage) -> bool:
         """Change a message's invisible time, and sleep for part of that time. Return whether the message can still be
@@ -216,7 +217,7 @@ class Consumer:
         asked_at, seconds = history.now(), self._rng.choice((0.5, INVISIBLE_S, 2 * INVISIBLE_S))
         history.add(Prolonging(asked_at, self._name, number, self._group))
         try:
-            await change_invisible_time(self._client, self._group, TOPIC, popped, int(seconds * 1000))
+            await change_invisible_time(self._client, self._group, self._topic, popped, int(seconds * 1000))
         except (RequestRefused, Unavailable):
             # The request may have succeeded. Then the message has a new receipt handle, which we do not know.
             history.add(Prolonged(history.now(), self._name, number, self._group, "unknown"))

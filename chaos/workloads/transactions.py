@@ -50,7 +50,7 @@ class Transactions(Workload):
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.consume, "warehouse", TOPIC)
+            nursery.start_soon(self.consume, "warehouse", self.topic)
             for number in range(SHOPS):
                 nursery.start_soon(self._keep_open, f"shop-{number}")
 
@@ -60,7 +60,7 @@ class Transactions(Workload):
         while True:
             with trio.CancelScope() as life:
                 async with self.context.connect(name) as client, trio.open_nursery() as nursery:
-                    shop = client.transaction_producer("shops", self._what_became_of)
+                    shop = client.transaction_producer(self.context.prefix + "shops", self._what_became_of)
                     for number in range(SELLERS):
                         nursery.start_soon(self._sell_forever, shop, self.context.rng(f"{name}/{number}"), name)
                     await clock.sleep(rng.expovariate(1 / LIFE_S))
@@ -77,13 +77,13 @@ class Transactions(Workload):
 
     async def _sell(self, shop: TransactionProducer, rng: Random, name: str) -> None:
         history, message = self.context.history, self.context.history.next_message()
-        history.add(Sending(history.now(), name, message, TOPIC, is_half=True))
+        history.add(Sending(history.now(), name, message, self.topic, is_half=True))
         self._at_work[message] = None
         course = rng.choices(list(COURSES), list(COURSES.values()))[0]
         try:
             with trio.CancelScope() as silence:
                 async with shop.transaction(
-                    TOPIC, self.body_of(message, rng), max_duration=rng.choice((0.0, 0.0, 2.0))
+                    self.topic, self.body_of(message, rng), max_duration=rng.choice((0.0, 0.0, 2.0))
                 ) as transaction:
                     history.add(Sent(history.now(), name, message, "done"))
                     await self.context.clock.sleep(rng.expovariate(1 / WORK_S))

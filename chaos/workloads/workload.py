@@ -108,21 +108,28 @@ class WorkloadContext:
     """How to reach the cluster without `connect`."""
     connect_admin: Callable[[], AbstractAsyncContextManager[Client]] | None = None
     """Opens a client with an administrator's rights. None if those of `connect` have them."""
+    prefix: str = ""
+    """The beginning of the name of every topic and group, which sets them apart from those of the cluster's users."""
 
 
 class Workload(ABC):
     """A set of producers and consumers that exercise one feature. Topics are created on first use."""
 
     topics: ClassVar[tuple[str, ...]]
-    """The topics that the workload sends to."""
+    """The topics that the workload sends to, without the prefix."""
 
     def __init__(self, context: WorkloadContext) -> None:
         self.context = context
         self.is_busy = False
         """Whether producers start new operations. Consumers run until the end regardless."""
 
+    @property
+    def topic(self) -> str:
+        """The full name of the workload's first topic."""
+        return self.context.prefix + self.topics[0]
+
     @classmethod  # noqa: B027  # most workloads need nothing
-    async def prepare(cls, admin: Admin) -> None:
+    async def prepare(cls, admin: Admin, prefix: str = "") -> None:
         """Create the topics and consumer groups that need special settings. A live run calls this before `run`."""
 
     @abstractmethod
@@ -153,7 +160,7 @@ class Workload(ABC):
 
     async def consume(self, name: str, topic: str, group: str | None = None) -> None:
         """Run one consumer until cancelled, and record what it receives. `group` defaults to `name`."""
-        group = group or name
+        group = self.context.prefix + (group or name)
         history = self.context.history
         async with (
             self.context.connect(name) as client,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -10,12 +11,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import trio
 
 from chaos.live.undo import undo_file
-from quorate import connect
+from chaos.live.workloads import WORKLOADS
+from quorate.blocking import connect
 from quorate.cluster.layout import Layout
-from quorate.remoting.codes import RequestCode
 from tests.support.cluster.harness import QUORATE, Cluster, cluster, quorate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
@@ -56,18 +56,9 @@ def paused(scenario: Path, running: Cluster) -> Iterator[subprocess.Popen[str]]:
         kit.stdout.read()  # else it ends for want of a reader
 
 
-async def leave_in_routes(namesrv: str, topic: str) -> None:
-    """As after a deletion that a broker had not heard of when it registered."""
-    async with connect(namesrv) as mq:
-        await mq.admin.create_topic(topic)
-        await mq.admin._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
-        assert topic in await mq.admin.topics()
-
-
 def test_a_running_cluster_is_as_before_however_the_kit_ends(tmp_path: Path) -> None:
     with cluster(tmp_path / "data") as running:
         record = Path(undo_file(Layout(str(running.data))))
-        trio.run(leave_in_routes, running.namesrv, "orders")
 
         with paused(tmp_path / "pause.toml", running) as kit:
             kit.send_signal(signal.SIGINT)
@@ -78,7 +69,7 @@ def test_a_running_cluster_is_as_before_however_the_kit_ends(tmp_path: Path) -> 
             kit.kill()
         assert record.exists()
         healed = quorate("chaos", "heal", "--data", str(running.data)).stdout.splitlines()
-        assert "resumed, pid" in healed[0] and healed[1:] == ["topic orders deleted"]
+        assert "resumed, pid" in healed[0] and re.fullmatch(r"topic chaos-\w{8}-orders deleted", healed[1])
         assert not record.exists()
 
         (tmp_path / "kill.toml").write_text(SCENARIO.format(do="kill", chaos="4s", lasts="1s"))
@@ -87,3 +78,31 @@ def test_a_running_cluster_is_as_before_however_the_kit_ends(tmp_path: Path) -> 
         )
         assert "kill: VALID" in played.stdout, played.stdout
         assert quorate("topic", "list", "--data", str(running.data)).stdout == "no topics yet\n"
+
+
+def test_no_workload_touches_the_topics_and_groups_of_the_clusters_users(tmp_path: Path) -> None:
+    kinds = [kind for kind in WORKLOADS if kind != "backlog"]  # it shares the topic of "orders"
+    topics = [WORKLOADS[kind][0].topics[0] for kind in kinds]
+    groups = ["clerks", "calendar", "warehouse", "packers", "builders", "diarists", "mixed-a", "grpc-clerks", "readers"]
+    scenario = SCENARIO.format(do="transfer", chaos="8s", lasts="1s") + f"[workload]\nkinds = {kinds}\nrate = 80"
+    (tmp_path / "all.toml").write_text(scenario)
+    with cluster(tmp_path / "data") as running, connect(running.namesrv) as mq:
+        for topic in topics:
+            mq.send(topic, "the user's")
+        for group in groups:
+            mq.admin.create_group(group)
+
+        def contents() -> object:
+            queues = {topic: mq.admin.topic_stats(topic).offset_table.values() for topic in topics}
+            return (
+                {topic: sum(queue.max_offset for queue in each) for topic, each in queues.items()},
+                [topic for topic in mq.admin.topics() if topic in topics or "chaos" in topic],
+                {row.group: row.topics for row in mq.admin.group_lags()},
+            )
+
+        before = contents()
+        played = quorate(
+            "chaos", "run", str(tmp_path / "all.toml"), "--data", str(running.data), "--out", str(tmp_path)
+        )
+        assert "transfer: VALID" in played.stdout, played.stdout
+        assert contents() == before

@@ -60,6 +60,7 @@ async def test_a_stock_client_may_need_one_route_poll_longer(is_java: bool, outa
     cluster: Any = SimpleNamespace(
         env=env, brokers=lambda: ["n0", "n1", "n2"], leader=lambda: "n0", connect=None, access_point=lambda: None
     )
+    cluster.prefix = "chaos-"
     scenario = replace(scenarios.load("leader-kill"), expect=Expect(min_acknowledged=2, outage_max=Span(6)))
     run = Run(cluster, scenario, 1, History(env.clock.monotonic), nullcontext if is_java else None)
     run._start_workloads(cast(Any, SimpleNamespace(start_soon=lambda _task: None)), ())

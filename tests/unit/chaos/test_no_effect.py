@@ -24,6 +24,7 @@ class Unhurt:
     """A cluster to which no signal gets through. Its nodes all have the process of this test."""
 
     lost: frozenset[str] = frozenset()
+    prefix = "chaos-"
 
     def __init__(self) -> None:
         self.env = test_env()

@@ -17,11 +17,18 @@ from quorate.runtime.system.processes import own_process_id
 from tests.support.env import test_env
 
 
-def test_a_foreign_file_is_not_followed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", ['{"stopped": [1]}', '{"stopped": {}, "down": [], "prefix": "o"}'])
+def test_a_foreign_file_is_not_followed(tmp_path: Path, text: str) -> None:
     files, layout = test_env(tmp_path).files, Layout(str(tmp_path))
-    Path(undo_file(layout)).write_text('{"stopped": [1]}')
+    Path(undo_file(layout)).write_text(text)
     with pytest.raises(ClusterError, match="is not a valid undo log of the chaos kit"):
         Undo.read(files, layout)
+
+
+async def test_a_topic_that_an_older_release_has_recorded_is_not_deleted(tmp_path: Path) -> None:
+    env, layout = test_env(tmp_path), Layout(str(tmp_path))
+    env.files.write_atomic(undo_file(layout), b'{"stopped": {}, "down": [], "topics": ["orders"]}')
+    assert await Undo.read(env.files, layout).heal(env, target().state) == []
 
 
 def test_only_one_kit_works_on_a_cluster(tmp_path: Path) -> None:
@@ -60,9 +67,8 @@ def test_faults_that_a_running_cluster_cannot_have_are_refused() -> None:
     attached.validate_scenario(target(), kill, ["kill"])
 
 
-@pytest.mark.parametrize("name", scenarios.names())
-def test_the_topics_of_each_scenario_are_known_before_it_begins(name: str) -> None:
-    assert "; creates topic " in attached.touched(target(), scenarios.load(name))
+def test_the_names_of_a_run_are_announced_before_it_begins() -> None:
+    assert "; creates topics and groups named chaos-0123abcd-*," in attached.touched(target(), "chaos-0123abcd-")
 
 
 def test_a_dry_run_prints_the_steps_of_its_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
