@@ -353,6 +353,10 @@ class ReadToTheEnd(Event, tag="read to the end", frozen=True):
     topic: str
 
 
+class FaultsBegin(Event, tag="faults begin", frozen=True):
+    """Event: the fault phase of a live run begins. Scenarios, the terminal and the report count time from here."""
+
+
 class FaultBegan(Event, tag="fault began", frozen=True):
     """Event: a fault was injected. `by` is the kind of fault, such as "kill"."""
 

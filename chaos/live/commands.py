@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from chaos import scenarios
-from chaos.history import Event
+from chaos.history import Event, FaultsBegin
 from chaos.live import apache, attached
 from chaos.live.backends import BACKENDS, validate_backend
 from chaos.live.cluster import CHECKED_PORT_BASE, shape_config
@@ -151,7 +151,7 @@ def run_command(
             _show_steps(scenario, drawn, as_json=as_json)
             continue
         folder = given_folder or new_folder(env, absolute_path(out), scenario.name)
-        show = _show if not as_json else lambda _event: None
+        show = _Progress().show if not as_json else lambda _event: None
         options, client = list(run_target.options), None
         if minutes is not None:
             options += ["--minutes", f"{minutes:g}"]
@@ -205,7 +205,7 @@ class RunTarget:
     touches: str = ""
     """A warning for the user that lists what the run may affect in an already running cluster."""
     options: tuple[str, ...] = ()
-    """The command-line options that selected this cluster. The report repeats them in its rerun command."""
+    """The command-line options that selected this cluster. The report repeats them, and `command` adds --data."""
 
 
 def _run_target(
@@ -221,7 +221,6 @@ def _run_target(
             return RunTarget(
                 lambda _scenario, _data, history: attached.attached_cluster(env, target, prefix, history),
                 attached.touched(target, prefix),
-                ("--data", data_path),
             )
         if jars is not None:
             folder = absolute_path(jars)
@@ -298,10 +297,18 @@ def _failed(reason: BaseException | None, code: int = EXIT_KIT_FAILED) -> System
     return SystemExit(code)
 
 
-def _show(event: Event) -> None:
-    """Print a progress line if the event reports a fault's effect, a leader change, or a node going up or down."""
-    if text := progress_text(event):
-        click.echo(f"{event.at:7.2f}  {text}")
+class _Progress:
+    """Prints the notable events of a run. Times count from the beginning of the faults, so earlier lines have none."""
+
+    def __init__(self) -> None:
+        self._origin: float | None = None
+
+    def show(self, event: Event) -> None:
+        if type(event) is FaultsBegin:
+            self._origin = event.at
+        if text := progress_text(event):
+            at = "" if self._origin is None else f"{event.at - self._origin:.2f}"
+            click.echo(f"{at:>7}  {text}")
 
 
 def _scenario(env: Env, what: str) -> Scenario:

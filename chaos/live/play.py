@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from attrs import frozen
 
-from chaos.history import Event, Evidence, History, NodeChanged
+from chaos.history import Event, Evidence, FaultsBegin, History, NodeChanged
 from chaos.live.backends import make_links
 from chaos.live.cluster import PREFIX, Cluster, running_cluster
 from chaos.live.faults.catalogue import FAULTS
@@ -148,6 +148,8 @@ async def play(
 def progress_text(event: Event) -> str:
     """Describe a fault's effect, a leader change, or a node going up or down. Return "" for any other event."""
     match event:
+        case FaultsBegin():
+            return "the faults begin"
         case Evidence():
             return f"{event.by}: {event.what if event.is_there else f'NO EFFECT, {event.what}'}"
         case NodeChanged() if event.what in SHOWN_NODE_CHANGES:

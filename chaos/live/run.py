@@ -11,12 +11,12 @@ from random import Random
 from typing import Final, Literal
 
 import trio
-from attrs import frozen
+from attrs import evolve, frozen
 
 import quorate
 from chaos.checkers.leaders import OneLeaderPerTerm
 from chaos.checkers.verdict import Checker, Verdict
-from chaos.history import History, ReadToTheEnd, Sent, Stored
+from chaos.history import FaultsBegin, History, ReadToTheEnd, Sent, Stored
 from chaos.live.cluster import Cluster
 from chaos.live.expectations import ExpectationsMet
 from chaos.live.faults.catalogue import FAULTS
@@ -26,7 +26,7 @@ from chaos.live.latency import LatencyRecovers
 from chaos.live.nemesis import Nemesis
 from chaos.live.replication import watch_routes
 from chaos.live.scenario import Scenario, Step, draw_steps, unplayed_faults
-from chaos.live.workloads import WORKLOADS, workloads_with
+from chaos.live.workloads import WORKLOADS, group_of, workloads_with
 from chaos.sim.randomness import stream
 from chaos.workloads.java_orders import JavaOrders, StartJava
 from chaos.workloads.workload import Workload, WorkloadContext, number_in
@@ -89,6 +89,8 @@ class Run:
         self._java_orders: JavaOrders | None = None
         self._workloads: list[Workload] = []
         self._checkers: list[Checker] = []
+        self._groups: dict[Checker, str] = {}
+        """The consumer group of each checker that checks only one."""
         self._acknowledged = 0
         history.listeners.append(self._on_event)
 
@@ -117,6 +119,7 @@ class Run:
                 with clock.move_on_after(JAVA_AT_WORK_WITHIN_S):
                     await self._java_orders.is_at_work.wait()
             await clock.sleep(phases.warm.draw(rng))
+            self._history.add(FaultsBegin(self._history.now(), "run"))
             async with trio.open_nursery() as chaos:
                 chaos.start_soon(clock.sleep, chaos_seconds)
                 chaos.start_soon(self._nemesis.play, steps, chaos_seconds)
@@ -153,8 +156,10 @@ class Run:
         # Several workloads may have the same checker.
         catalogue = workloads_with(self._cluster.prefix)
         makers = dict.fromkeys(make_checker for name in wanted.kinds for make_checker in catalogue[name][1])
+        made = {make_checker(): group_of(make_checker) for make_checker in makers}
+        self._groups = {checker: group for checker, group in made.items() if group is not None}
         self._checkers = [
-            *(make_checker() for make_checker in makers),
+            *made,
             OneLeaderPerTerm(self._cluster.leader()),
             ExpectationsMet(self._scenario.expect, 0.0 if self._java_orders is None else JAVA_ROUTE_POLL_S),
         ]
@@ -214,12 +219,16 @@ class Run:
                 history.add(ReadToTheEnd(history.now(), "reader", topic))
         return stored
 
+    def _verdict_of(self, checker: Checker) -> Verdict:
+        verdict, group = checker.finish(), self._groups.get(checker)
+        return verdict if group is None else evolve(verdict, sentence=f"group {group}: {verdict.sentence}")
+
     def _conclude(
         self, steps: Sequence[Step], missing: str | None, compared: Sequence[Verdict], seconds: float
     ) -> Outcome:
         seen = [] if self._java_orders is None else [self._java_orders.seen()]
         observed = [broken(kind, sentence, {}) for kind, sentence in dict.fromkeys(self._nemesis.violations)]
-        verdicts = (*observed, *(checker.finish() for checker in self._checkers), *seen, *compared)
+        verdicts = (*observed, *map(self._verdict_of, self._checkers), *seen, *compared)
         violated = [verdict for verdict in verdicts if verdict.outcome == "broken"]
         unknown = [verdict for verdict in verdicts if verdict.outcome == "unknown"]
         outcome: Literal["valid", "broken", "unknown"] = "valid"

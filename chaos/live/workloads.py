@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from chaos.checkers.messages import PLAIN
+from chaos.checkers.verdict import Checker
 from chaos.workloads import catalogue
 from chaos.workloads.grpc_orders import GROUP, ORDERED_GROUP, TOPIC, GrpcOrders
 from chaos.workloads.orders import Backlog
@@ -21,3 +24,8 @@ def workloads_with(prefix: str) -> catalogue.Catalogue:
 
 
 WORKLOADS: Final = workloads_with("")
+
+
+def group_of(make_checker: Callable[[], Checker]) -> str | None:
+    """Return the consumer group that a checker of the catalogue is limited to, which is its first argument."""
+    return str(make_checker.args[0]) if isinstance(make_checker, partial) else None

@@ -13,6 +13,7 @@ from importlib import resources
 from typing import Final
 
 from attrs import frozen
+from msgspec.structs import replace
 
 from chaos.checkers.verdict import Verdict
 from chaos.report.recoveries import SHOWN_FROM_S, STAGES
@@ -45,7 +46,7 @@ class Report:
 
 
 def render(report: Report, timeline: Timeline) -> str:
-    axis = _Axis(timeline.began, max(timeline.ended, timeline.began + 1))
+    axis = _Axis(timeline.began, max(timeline.ended, timeline.began + 1), timeline.origin)
     parts = [
         f'<div class="verdict {report.outcome}"><h1>{escape(HEAD[report.outcome])}</h1>',
         f"<p><strong>{escape(report.title)}</strong>: {escape(report.sentence)}</p>",
@@ -59,7 +60,7 @@ def render(report: Report, timeline: Timeline) -> str:
         _recoveries(timeline),
         "<h2>Invariants</h2>",
         _invariants(report.verdicts),
-        *_violations(report.verdicts),
+        *_violations(report.verdicts, timeline.origin),
         _faults(timeline),
         f"<h2>Reproduce</h2><pre>{escape(report.repeat)}</pre>",
     ]
@@ -77,6 +78,8 @@ class _Axis:
 
     begin: float
     end: float
+    origin: float
+    """The time that is labelled 0."""
 
     def share(self, at: float) -> float:
         """Return the position of time `at` as a percentage of the chart's width, clamped to 0..100."""
@@ -90,8 +93,8 @@ class _Axis:
         length = self.end - self.begin
         step = next((step for step in ROUND_SECONDS if length / step <= TICKS), ROUND_SECONDS[-1])
         marks = (
-            f'<span style="left:{self.share(self.begin + at)}%">{_clock(at)}</span>'
-            for at in range(0, int(length) + 1, step)
+            f'<span style="left:{self.share(self.origin + at)}%">{_clock(at)}</span>'
+            for at in range(math.ceil((self.begin - self.origin) / step) * step, int(self.end - self.origin) + 1, step)
         )
         return f'<div class="axis">{"".join(marks)}</div>'
 
@@ -216,7 +219,7 @@ def _recoveries(timeline: Timeline) -> str:
         return ""
     rows = [
         [
-            _clock(round(each.at - timeline.began, 1)),
+            _clock(round(each.at - timeline.origin, 1)),
             f"{escape(each.fault)}, {escape(each.node)}",
             f"<strong>{each.seconds:.2f} s</strong>",
             *(f"{each.stages[stage]:.2f}" for stage in STAGES),
@@ -243,14 +246,15 @@ def _invariants(verdicts: Sequence[Verdict]) -> str:
     return _table(["checker", "", "result"], rows, 3)
 
 
-def _violations(verdicts: Sequence[Verdict]) -> list[str]:
+def _violations(verdicts: Sequence[Verdict], origin: float) -> list[str]:
     broken = [verdict for verdict in verdicts if verdict.violations]
     if not broken:
         return []
     parts = ["<h2>Violations</h2>"]
     for verdict in broken:
         for violation in verdict.violations:
-            events = "\n".join(escape(f"{event.at:9.3f} s  {event}") for event in violation.events)
+            shifted = (replace(event, at=round(event.at - origin, 3)) for event in violation.events)
+            events = "\n".join(escape(f"{event.at:9.3f} s  {event}") for event in shifted)
             parts.append(f"<p><strong>{escape(verdict.checker)}</strong>: {escape(violation.sentence)}</p>")
             parts.append(f"<pre>{events}</pre>" if events else "")
     return parts
@@ -261,10 +265,10 @@ def _faults(timeline: Timeline) -> str:
         return ""
     rows = [
         [
-            _clock(round(fault.begin - timeline.began, 1)),
+            _clock(round(fault.begin - timeline.origin, 1)),
             escape(fault.kind),
             escape(", ".join(fault.targets)),
-            escape("; ".join(fault.evidence)),
+            "<br>".join(map(escape, fault.evidence)),
         ]
         for _, fault in sorted(timeline.faults.items())
     ]

@@ -14,7 +14,7 @@ PERCENTILES: Final = {"p50": 0.5, "p99": 0.99}
 
 
 def measured(timeline: Timeline) -> dict[str, Any]:
-    """Return the throughput and outage figures for summary.json. Times are in seconds."""
+    """Return the throughput, the outages and the injected faults for summary.json. Times are in seconds."""
     acknowledged = sum(each.acknowledged for each in timeline.slices)
     seconds = max(timeline.ended - timeline.began, 0.001)
     return {
@@ -22,6 +22,15 @@ def measured(timeline: Timeline) -> dict[str, Any]:
         "failed": sum(each.failed for each in timeline.slices),
         "per_second": round(acknowledged / seconds, 1),
         "outages": _outages(timeline.recoveries),
+        "faults": [
+            {
+                "at": round(each.begin - timeline.origin, 2),
+                "do": each.kind,
+                "targets": each.targets,
+                "evidence": each.evidence,
+            }
+            for each in timeline.faults.values()
+        ],
     }
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from chaos.history import Event, Evidence, FaultBegan, FaultEnded, NodeChanged, RoleSeen, Sending, Sent
+from chaos.history import Event, Evidence, FaultBegan, FaultEnded, FaultsBegin, NodeChanged, RoleSeen, Sending, Sent
 from chaos.report.recoveries import Recoveries, Recovery
 
 SLICE_S: Final = 0.5
@@ -65,6 +65,8 @@ class Timeline:
         self.began = 0.0
         """The time of the first send. The charts omit the cluster's startup before it."""
         self.ended = 0.0
+        self.origin = 0.0
+        """The time at which the fault phase began. All times that users see count from it."""
         self._now: dict[str, tuple[float, str, int]] = {}
         self._sending: dict[int, float] = {}
         self._recoveries = Recoveries()
@@ -85,6 +87,8 @@ class Timeline:
                 self._enter(event.by, event.at, event.role.removeprefix("pre_"), event.term)
             case NodeChanged():
                 self._changed(event)
+            case FaultsBegin():
+                self.origin = event.at
             case FaultBegan():
                 self.faults[event.number] = ShownFault(event.by, event.targets, event.at)
             case FaultEnded():

@@ -49,6 +49,7 @@ _Followed = (
     history.Sending
     | history.Sent
     | history.Received
+    | history.FaultsBegin
     | history.FaultBegan
     | history.FaultEnded
     | history.Evidence
@@ -158,7 +159,10 @@ class Run:
         return self.state in ("running", "stopping")
 
     def snapshot(self) -> dict[str, Any]:
-        """Return the run's counters, chart data and latest events. Times are in seconds since the run began."""
+        """Return the run's counters, chart data and latest events.
+
+        Times are in seconds since the run began. The page shows them relative to `origin`, when the faults began.
+        """
         timeline, counts, now = self.progress.timeline, self.progress.counts, self.progress.at
         end = max(now, min(timeline.began + self.seconds, CHART_S_MAX) if self.is_active else 0.0, 1.0)
         begin = max(0.0, end - CHART_S_MAX)
@@ -167,6 +171,7 @@ class Run:
         term, leader = max(leaders) if leaders else (None, None)
         return {
             "at": now,
+            "origin": timeline.origin,
             "begin": begin,
             "end": end,
             "leader": leader,

@@ -77,6 +77,7 @@ def test_a_running_cluster_is_as_before_however_the_kit_ends(tmp_path: Path) -> 
             "chaos", "run", str(tmp_path / "kill.toml"), "--data", str(running.data), "--out", str(tmp_path)
         )
         assert "kill: VALID" in played.stdout, played.stdout
+        assert played.stdout.splitlines()[-1].count("--data") == 1
         assert quorate("topic", "list", "--data", str(running.data)).stdout == "no topics yet\n"
 
 

@@ -51,13 +51,13 @@ class _LinkFault(Fault):
         with clock.move_on_after(SHOWS_WITHIN_S):
             while True:
                 struck = [
-                    f"{source} -> {end}"
+                    f"from {source} to {end}"
                     for (source, end), count in before.items()
                     if self._strikes((source, end)) > count
                 ]
                 if struck:
                     what = "held back" if self._is_blocking else "slowed down"
-                    return f"{what} on {len(struck)} of {len(directions)} links, first on {struck[0]}"
+                    return f"traffic was {what} on {len(struck)} of {len(directions)} links, first {struck[0]}"
                 await clock.sleep(POLL_S)
         raise NoEffect(f"no traffic was affected within {SHOWS_WITHIN_S:g} s")
 
@@ -78,7 +78,7 @@ class _LinkFault(Fault):
         with clock.move_on_after(SHOWS_WITHIN_S):
             while sum(links.counts(direction).passed for direction in directions) == before:
                 await clock.sleep(POLL_S)
-            return "bytes pass again"
+            return "traffic passes again"
         raise NoEffect(f"no bytes passed the healed links within {SHOWS_WITHIN_S:g} s")
 
 

@@ -25,6 +25,9 @@ class _DiskFault(Fault):
 
     disks = HEALTHY
     faults: ClassVar[Mapping[str, Any]]
+    effect: ClassVar[str]
+    """The evidence that a node has met the fault. It follows the node's name."""
+    ended: ClassVar[str] = "the disk is healthy again"
 
     def settings(self) -> Mapping[str, Any]:
         """Return this fault's entries in the fault plan."""
@@ -44,8 +47,7 @@ class _DiskFault(Fault):
         with clock.move_on_after(STRIKES_WITHIN_S):
             while not all(len(self._disks.struck(name)) > count for name, count in before.items()):
                 await clock.sleep(POLL_S)
-            evidence = {name: self._disks.struck(name)[before[name] :] for name in self.targets}
-            return "; ".join(f"{name}'s disk: {', '.join(struck)}" for name, struck in evidence.items())
+            return "; ".join(f"{name}'s {self.effect}" for name in self.targets)
         raise NoEffect(f"no operation was affected within {STRIKES_WITHIN_S:g} s")
 
     async def end(self) -> str:
@@ -54,24 +56,27 @@ class _DiskFault(Fault):
         nodes = self.cluster.nodes()
         ended = [name for name in self.targets if nodes[name].state == "down"]
         await self.cluster.start(*ended)
-        return "the disk works" + (f", {', '.join(ended)} had exited and was restarted" if ended else "")
+        return self.ended + (f", {', '.join(ended)} had exited and was restarted" if ended else "")
 
 
 class DiskFull(_DiskFault):
     kind = "disk-full"
     sentence = "no file can grow any more"
+    effect = "disk rejected a write for lack of space"
     faults: ClassVar[Mapping[str, Any]] = {"free_bytes": 0}
 
 
 class DiskHang(_DiskFault):
     kind = "disk-hang"
     sentence = "writes and syncs block until the fault ends"
+    effect = "disk blocked a write or a sync"
     faults: ClassVar[Mapping[str, Any]] = {"stall_writes": True, "stall_syncs": True}
 
 
 class DiskSlow(_DiskFault):
     kind = "disk-slow"
     sentence = "each write takes 100 ms longer, or the given `delay`"
+    effect = "disk delayed a write"
     delay_s: float = 0.1
 
     def settings(self) -> Mapping[str, Any]:
@@ -81,6 +86,7 @@ class DiskSlow(_DiskFault):
 class SyncError(_DiskFault):
     kind = "sync-error"
     sentence = "syncs fail and lose their data; later syncs report success"
+    effect = "disk failed a sync"
     takes_data = True
     faults: ClassVar[Mapping[str, Any]] = {"sync_fails": "EIO"}
 
@@ -88,12 +94,16 @@ class SyncError(_DiskFault):
 class WallClock(_DiskFault):
     kind = "wall-clock"
     sentence = "the wall clock is an hour ahead until the fault ends"
+    effect = "wall clock is an hour ahead"
+    ended = "the wall clock is right again"
     faults: ClassVar[Mapping[str, Any]] = {"wall_clock_ms": 3_600_000}
 
 
 class WallClockBack(_DiskFault):
     kind = "wall-clock-back"
     sentence = "the wall clock is an hour behind until the fault ends"
+    effect = "wall clock is an hour behind"
+    ended = WallClock.ended
     faults: ClassVar[Mapping[str, Any]] = {"wall_clock_ms": -3_600_000}
 
 

@@ -50,7 +50,7 @@ class _Mistake(Fault):
         if self._leader is None:
             raise NoEffect("the mistake was not made")
         await self.cluster.start(self._leader)
-        return f"{self._leader} ready again"
+        return f"{self._leader} is running again"
 
 
 class FormatAgain(_Mistake):

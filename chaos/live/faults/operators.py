@@ -58,7 +58,7 @@ class Transfer(_OperatorFault):
         raise NoEffect(last_error or "the targets still lead")
 
     async def end(self) -> str:
-        return "nothing to undo"
+        return "the new leader stays"
 
 
 class Replace(_OperatorFault):

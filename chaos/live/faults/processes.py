@@ -56,7 +56,7 @@ class Kill(Fault):
 
     async def end(self) -> str:
         await self.cluster.start(*self.targets)
-        return f"{', '.join(self.targets)} ready again"
+        return ", ".join(f"{name} is running again" for name in self.targets)
 
 
 class KillForGood(Kill):
@@ -65,7 +65,7 @@ class KillForGood(Kill):
 
     async def end(self) -> str:
         self.cluster.lost |= set(self.targets)
-        return f"{', '.join(self.targets)} left down"
+        return ", ".join(f"{name} stays down" for name in self.targets)
 
 
 class FallBehind(Kill):
@@ -91,7 +91,7 @@ class Pause(Fault):
     async def end(self) -> str:
         hit = self.cluster.signal(self.targets, signal.SIGCONT)
         await see(self.cluster, hit.values(), lambda process: not is_stopped(process.pid), "running")
-        return f"{', '.join(hit)} running again"
+        return ", ".join(f"{name} is running again" for name in hit)
 
 
 class Starve(Pause):
@@ -129,4 +129,4 @@ class Restart(Fault):
         return f"{', '.join(self.targets)} restarted"
 
     async def end(self) -> str:
-        return "all run"
+        return "all targets are running"

@@ -68,3 +68,15 @@ async def test_a_stock_client_may_need_one_route_poll_longer(is_java: bool, outa
     checker.feed(Sent(1.0, "ann", 1, "done", 0, 0))
     checker.feed(Sent(1.0 + outage_s, "ann", 2, "done", 0, 1))
     assert checker.finish().outcome == outcome
+
+
+async def test_checkers_of_one_group_name_it() -> None:
+    env = make_env()
+    cluster: Any = SimpleNamespace(
+        env=env, brokers=lambda: ["n0"], leader=lambda: "n0", connect=None, access_point=lambda: None, prefix="chaos-"
+    )
+    run = Run(cluster, scenarios.load("pop-failover"), 1, History(env.clock.monotonic))
+    run._start_workloads(cast(Any, SimpleNamespace(start_soon=lambda _task: None)), ())
+    verdicts = run._conclude((), None, (), 1.0).verdicts
+    groups = [each.sentence.partition(":")[0] for each in verdicts if each.checker == "pop-delivery"]
+    assert groups == ["group chaos-packers", "group chaos-loaders"]

@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from chaos.checkers.verdict import Verdict, Violation
-from chaos.history import Event, Evidence, FaultBegan, FaultEnded, NodeChanged, RoleSeen, RouteSeen, Sending, Sent
+from chaos.history import (
+    Event,
+    Evidence,
+    FaultBegan,
+    FaultEnded,
+    FaultsBegin,
+    NodeChanged,
+    RoleSeen,
+    RouteSeen,
+    Sending,
+    Sent,
+)
+from chaos.live.commands import _Progress
 from chaos.report.page import Report, render
 from chaos.report.recoveries import STAGES, Recoveries
+from chaos.report.summary import measured
 from chaos.report.timeline import Timeline
 
 OUTAGE = (
@@ -16,6 +31,7 @@ OUTAGE = (
     RoleSeen(0.5, "n1", "follower", 1),
     Sending(1.0, "ann", 1, "orders"),
     Sent(1.1, "ann", 1, "done", 0, 0),
+    FaultsBegin(1.5, "run"),
     FaultBegan(2.0, "kill", 0, ("n0",)),
     Evidence(2.0, "kill", 0, True, "n0's pid 7 is gone"),
     NodeChanged(2.1, "n0", "killed", "n0 killed"),
@@ -81,3 +97,18 @@ def test_the_page_is_one_file_without_scripts_and_text_stays_text() -> None:
     assert "<script" not in page and "&lt;script&gt;" in page
     assert "http" not in page and "src=" not in page
     assert "An invariant was violated" in page and "n0&#x27;s pid 7 is gone" in page
+
+
+def test_the_terminal_the_json_and_the_report_count_time_from_the_beginning_of_the_faults(capsys) -> None:
+    progress = _Progress()
+    for event in (NodeChanged(0.5, "n0", "leader", "n0 leads"), *OUTAGE):
+        progress.show(event)
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[:3] == ["         n0 leads", "   0.00  the faults begin", "   0.50  kill: n0's pid 7 is gone"]
+    assert [fault["at"] for fault in measured(drawn())["faults"]] == [0.5]
+    verdict = Verdict("service", "broken", "", {}, (Violation("", (FaultBegan(2.0, "kill", 0, ()),)),))
+    report = Report(title="", summary="", outcome="broken", sentence="", facts="", repeat="", verdicts=(verdict,))
+    page = render(report, drawn())
+    assert re.findall(r"<td>([^<]*)</td><td>kill", page) == ["0.5 s", "0.5 s"]  # the recovery and the fault
+    assert "0.500 s  FaultBegan(at=0.5," in page
+    assert '<span style="left:26.316%">0 s</span>' in page  # 1.5, on an axis from 1.0 to 2.9

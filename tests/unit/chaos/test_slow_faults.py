@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trio
 
-from chaos.history import History
+from chaos.history import Evidence, History
 from chaos.live.faults.processes import Starve
 from chaos.live.nemesis import Nemesis
 from chaos.live.scenario import draw_steps, read_scenario
@@ -48,5 +48,9 @@ async def test_a_scenario_may_choose_the_delay_of_a_slow_disk(line: str, delay_m
         disks=SimpleNamespace(change=lambda _, **faults: changes.append(faults), struck=lambda _: ["x"] * len(changes)),
     )
     scenario = read_scenario(f'name = "mine"\nsummary = "Mine."\n[[fault]]\ndo = "disk-slow"\n{line}', "mine.toml")
-    await Nemesis(cluster, History(env.clock.monotonic), Random(1)).play(draw_steps(scenario, 1.0, Random(1)), 1.0)
+    history, events = History(env.clock.monotonic), []
+    history.listeners.append(events.append)
+    await Nemesis(cluster, history, Random(1)).play(draw_steps(scenario, 1.0, Random(1)), 1.0)
     assert changes == [{"write_delay_ms": delay_ms}, {"write_delay_ms": None}]
+    evidence = [event.what for event in events if isinstance(event, Evidence)]
+    assert evidence == ["n0's disk delayed a write", "the disk is healthy again"]
