@@ -384,6 +384,29 @@ class NodeChanged(Event, tag="node", frozen=True):
     text: str
 
 
+ProgramState = Literal["up", "down"]
+
+
+class ProgramChanged(Event, tag="program", frozen=True):
+    """Event: a copy of one of the scenario's programs, named `by`, started or ended."""
+
+    state: ProgramState
+    text: str
+
+
+class GroupSeen(Event, tag="group", frozen=True):
+    """Event: the brokers report the lag of the application's group `by`, and the age of its oldest message."""
+
+    lag: int
+    age_s: float
+
+
+class Judging(Event, tag="judging", frozen=True):
+    """Event: a step of the application's checks begins, such as the replay."""
+
+    text: str
+
+
 class RoleSeen(Event, tag="role", frozen=True):
     """Event: a node reports its Raft role. `by` is the node's name."""
 

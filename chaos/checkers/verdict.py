@@ -19,6 +19,8 @@ class Violation:
 
     sentence: str
     events: tuple[Event, ...]
+    detail: str = ""
+    """Lines that show it, such as a difference. They have no control characters."""
 
 
 @frozen

@@ -6,6 +6,7 @@ import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from itertools import count
+from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
 import attrs
@@ -15,6 +16,7 @@ import quorate
 from chaos.history import History, NodeChanged, RoleSeen
 from chaos.live.disks import Disks
 from chaos.live.links import Links
+from chaos.live.programs import ProgramCopy
 from chaos.live.scenario import Topology
 from chaos.workloads.workload import AccessPoint
 from quorate.cluster.config import (
@@ -60,6 +62,8 @@ class Cluster:
     """The beginning of the name of every topic and group of the workloads."""
     workload_credentials: quorate.Credentials | None = None
     """The keys of the workloads' own user, or None if the workloads connect like the rest of the kit."""
+    programs: Mapping[str, ProgramCopy] = MappingProxyType({})
+    """The copies of the scenario's programs. `signal` and `start` accept their names like those of nodes."""
     lost: frozenset[str] = frozenset()
     """The nodes that were killed for good. The final checks leave them out."""
     contained_report: str | None = None
@@ -126,8 +130,10 @@ class Cluster:
         down."""
         nodes, hit = self.nodes(), {}
         for name in names:
-            process = nodes[name].process
-            if process is not None and process.send_signal(number):
+            if name in self.programs:
+                if (process := self.programs[name].signal(number)) is not None:
+                    hit[name] = process
+            elif (process := nodes[name].process) is not None and process.send_signal(number):
                 hit[name] = process
         return hit
 
@@ -142,10 +148,14 @@ class Cluster:
     async def start(self, *names: str) -> None:
         """Restart nodes that were killed, and wait until they are ready."""
         for name in names:
-            await self.wait(name, "down")
-            self._supervisor.start_again(name)
+            if name in self.programs:
+                await self.programs[name].start_again()
+            else:
+                await self.wait(name, "down")
+                self._supervisor.start_again(name)
         for name in names:
-            await self.wait(name, "up")
+            if name not in self.programs:
+                await self.wait(name, "up")
 
 
 def shape_config(topology: Topology, base: int) -> ClusterConfig:

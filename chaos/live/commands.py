@@ -25,7 +25,7 @@ import trio
 from chaos import scenarios
 from chaos.history import Event, FaultsBegin
 from chaos.live import apache, attached
-from chaos.live.backends import BACKENDS, validate_backend
+from chaos.live.backends import BACKENDS, NAMESPACES, validate_backend
 from chaos.live.cluster import CHECKED_PORT_BASE, shape_config
 from chaos.live.doctor import examine
 from chaos.live.faults.catalogue import KINDS
@@ -43,7 +43,7 @@ from chaos.live.play import (
 from chaos.live.scenario import SEEDS, BadScenario, Scenario, Span, draw_steps, read_scenario
 from chaos.live.targets import TARGETS
 from chaos.live.undo import Undo, alone, new_prefix
-from chaos.live.validation import check_names
+from chaos.live.validation import NO_COMMANDS, ON_PROGRAMS, check_names
 from chaos.report.compare import LABELS, compare
 from chaos.sim.randomness import stream
 from chaos.workloads.java_orders import JavaOrders, validate_java_client
@@ -131,6 +131,8 @@ def run_command(
         raise click.UsageError(f"name a scenario; {command('chaos', 'list')} shows them")
     chosen = [(source, _scenario(env, source)) for source in sources]
     for source, scenario in chosen:
+        if scenario.has_commands:
+            _validate_commands(source, given_folder, data_path or jars, links)
         _validate_names(env, source, scenario, data_path)
     if java is not None:
         _validate_java(env, java, [scenario for _, scenario in chosen])
@@ -164,6 +166,16 @@ def run_command(
         _print_result(played, folder, as_json=as_json)
         outcomes.append(played.outcome.outcome)
     raise SystemExit(EXIT_CODES[max(outcomes, key=list(EXIT_CODES).index)] if outcomes else 0)
+
+
+def _validate_commands(source: str, console_folder: str | None, other_cluster: str | None, links: str | None) -> None:
+    """Raise UsageError if a scenario with commands cannot run with these options."""
+    if console_folder is not None:  # the file may have changed since the console read it
+        raise click.UsageError(f"{source}: {NO_COMMANDS}")
+    if other_cluster is not None:
+        raise click.UsageError(f"{source}: programs need a cluster of their own; leave out --data and --apache")
+    if links == NAMESPACES:
+        raise click.UsageError(f"{source}: programs run in the host's network; leave out --links {NAMESPACES}")
 
 
 def _validate_names(env: Env, source: str, scenario: Scenario, data_path: str | None) -> None:
@@ -252,6 +264,10 @@ def _print_result(played: Played, folder: str, *, as_json: bool) -> None:
     outcome, summary = played.outcome, played.summary
     for verdict in outcome.verdicts:
         click.echo(f"  {verdict.outcome:<8}{verdict.checker}: {verdict.sentence}")
+        for line in (line for violation in verdict.violations for line in violation.detail.splitlines()):
+            click.echo(f"{'':12}{line}")
+    for program in summary["programs"]:
+        click.echo(f"log of {program['name']}: {program['path']}")
     outages = summary["outages"]
     took = f"; {outages['count']} outages, the longest {outages['max']:.2f} s" if outages["count"] else ""
     click.echo(f"{summary['scenario']}: {outcome.outcome.upper()}  {outcome.sentence}{took}")
@@ -380,7 +396,7 @@ def list_command(is_of_faults: bool) -> None:
         return
     _columns({kind.kind: kind.sentence for kind in KINDS})
     click.echo("\nTargets:")
-    _columns(TARGETS)
+    _columns({**TARGETS, "PROGRAM": f"one copy of the [[program]] with that name, for {', '.join(ON_PROGRAMS)}"})
 
 
 def _columns(lines: dict[str, str]) -> None:

@@ -17,6 +17,7 @@ from chaos.history import Event, Evidence, FaultBegan, FaultEnded, History, Node
 from chaos.live.cluster import Cluster
 from chaos.live.faults.catalogue import FAULTS
 from chaos.live.faults.fault import Fault, NoEffect
+from chaos.live.programs import ProgramCopy
 from chaos.live.replication import are_caught_up
 from chaos.live.scenario import Step
 from chaos.live.targets import MANY, resolve
@@ -30,7 +31,8 @@ CHANGED_WITHIN_S: Final = 60.0
 class Nemesis:
     """Runs a fault schedule against a live cluster. A node never has two faults at once."""
 
-    def __init__(self, cluster: Cluster, history: History, rng: Random) -> None:
+    def __init__(self, cluster: Cluster, history: History, rng: Random, copies: Sequence[ProgramCopy] = ()) -> None:
+        self._copies = copies
         self._cluster = cluster
         self._history = history
         self._rng = rng
@@ -83,13 +85,20 @@ class Nemesis:
     def _busy(self) -> set[str]:
         return {name for fault in self._active.values() for name in fault.targets} | self._cluster.lost
 
+    def _free_copies(self, program: str) -> list[str] | None:
+        """Return the running copies of a program that have no fault, or None if there is no such program."""
+        copies = [copy for copy in self._copies if copy.line.name == program]
+        return [copy.name for copy in copies if copy.is_running and copy.name not in self._busy()] if copies else None
+
     async def _is_tolerable(self, step: Step) -> bool:
-        """Return whether the group tolerates this fault in addition to the active ones."""
+        """Return whether the group tolerates this fault in addition to the active ones. Programs do not count."""
+        if (free := self._free_copies(step.target)) is not None:
+            return bool(free)
         if step.target in MANY:
             return True
         is_safe = not FAULTS[step.do].takes_data or await are_caught_up(self._cluster)
         # Too many single-node faults at once would take down a majority.
-        return is_safe and not len(self._busy()) > self._losable - 1 >= 0
+        return is_safe and not len(self._busy() - {copy.name for copy in self._copies}) > self._losable - 1 >= 0
 
     async def _play_one(self, step: Step, until: float) -> None:
         clock = self._cluster.env.clock
@@ -97,8 +106,8 @@ class Nemesis:
             if clock.monotonic() > until:
                 return
             await clock.sleep(POLL_S)
-        busy = self._busy()
-        wanted = resolve(step.target, self._cluster, self.ex_leader, self._rng)
+        busy, free = self._busy(), self._free_copies(step.target)
+        wanted = [self._rng.choice(free)] if free else resolve(step.target, self._cluster, self.ex_leader, self._rng)
         targets = tuple(name for name in wanted if name not in busy)
         if not targets:
             return

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from importlib import metadata
 from typing import Any, Final
 
 import msgspec
-from attrs import frozen
+from attrs import asdict, frozen
 
-from chaos.history import Event, Evidence, FaultsBegin, History, NodeChanged
-from chaos.live.backends import make_links
+from chaos.history import Event, Evidence, FaultsBegin, History, Judging, NodeChanged, ProgramChanged
+from chaos.live.application import Application
+from chaos.live.backends import PROXIES, make_links
 from chaos.live.cluster import PREFIX, Cluster, running_cluster
 from chaos.live.faults.catalogue import FAULTS
 from chaos.live.faults.fault import Fault
@@ -27,6 +28,7 @@ from quorate.cluster.hints import command
 from quorate.cluster.layout import ClusterError
 from quorate.errors import QuorateError
 from quorate.runtime.env import Env
+from quorate.runtime.files import absolute_path, directory_of
 
 DISTRIBUTION: Final = "quorate-mq"
 HISTORY_FILE: Final = "history.jsonl"
@@ -34,6 +36,7 @@ SUMMARY_FILE: Final = "summary.json"
 REPORT_FILE: Final = "report.html"
 JUNIT_FILE: Final = "junit.xml"
 DATA_FOLDER: Final = "data"
+APPLICATION_FOLDER: Final = "application"
 JAVA_FOLDER: Final = "java"
 SHOWN_NODE_CHANGES: Final = frozenset({"leader", "no_leader", "killed", "exited", "ready"})
 _BUFFER_BYTES: Final = 1 << 16
@@ -111,12 +114,21 @@ async def play(
     data = f"{folder}/{DATA_FOLDER}"
     are_data_wanted = False
     try:
-        async with (open_cluster or partial(own_cluster, env))(scenario, data, history) as cluster:
+        async with (
+            (open_cluster or partial(own_cluster, env))(scenario, data, history) as cluster,
+            AsyncExitStack() as stack,
+        ):
+            application = None
+            if scenario.application is not None:
+                client = await stack.enter_async_context(cluster.connect())
+                folders = directory_of(absolute_path(source)), absolute_path(APPLICATION_FOLDER, folder)
+                application = Application(cluster, client, scenario, history, *folders)
             logs = f"{data}/{JAVA_FOLDER}"
             start_java = (
                 None if java is None else partial(java_client, env.files, java, logs, cluster.namesrv, cluster.prefix)
             )
-            outcome = await Run(cluster, scenario, seed, history, start_java).play()
+            outcome = await Run(cluster, scenario, seed, history, start_java, application).play()
+            timeline.logs = [] if application is None else application.logs()
             are_data_wanted = outcome.outcome != "valid"
     except* (ClusterError, QuorateError):
         are_data_wanted = True  # keep the nodes' logs
@@ -128,6 +140,7 @@ async def play(
     timeline.finish()
     repeat = command("chaos", "run", source, "--seed", str(seed), *options)
     summary = {**_summary(scenario, seed, outcome), **measured(timeline), "repeat": repeat}
+    summary["programs"] = [asdict(log) for log in timeline.logs]
     summary["ended_ms"] = env.clock.wall_ms()
     report = Report(
         title=scenario.name,
@@ -148,6 +161,8 @@ async def play(
 def progress_text(event: Event) -> str:
     """Describe a fault's effect, a leader change, or a node going up or down. Return "" for any other event."""
     match event:
+        case ProgramChanged() | Judging():
+            return event.text
         case FaultsBegin():
             return "the faults begin"
         case Evidence():
@@ -178,7 +193,8 @@ def own_cluster(
     """
     kinds = kinds_in(scenario)
     has_links = backend is not None or any(kind.needs_links for kind in kinds)
-    links = make_links(env, backend) if has_links else None
+    # Programs stay in the host's network, where their databases are, so only proxies can come between.
+    links = make_links(env, PROXIES if scenario.programs else backend) if has_links else None
     topics = sorted({PREFIX + topic for kind in scenario.workload.kinds for topic in WORKLOADS[kind][0].topics})
     return running_cluster(
         env,
@@ -221,6 +237,7 @@ def _summary(scenario: Scenario, seed: int, outcome: Outcome) -> dict[str, Any]:
                 "sentence": verdict.sentence,
                 "numbers": verdict.numbers,
                 "proofs": [violation.sentence for violation in verdict.violations],
+                "details": [violation.detail for violation in verdict.violations if violation.detail],
             }
             for verdict in outcome.verdicts
         ],

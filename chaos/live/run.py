@@ -17,6 +17,7 @@ import quorate
 from chaos.checkers.leaders import OneLeaderPerTerm
 from chaos.checkers.verdict import Checker, Verdict
 from chaos.history import FaultsBegin, History, ReadToTheEnd, Sent, Stored
+from chaos.live.application import Application
 from chaos.live.cluster import Cluster
 from chaos.live.expectations import ExpectationsMet
 from chaos.live.faults.catalogue import FAULTS
@@ -26,6 +27,7 @@ from chaos.live.latency import LatencyRecovers
 from chaos.live.nemesis import Nemesis
 from chaos.live.replication import watch_routes
 from chaos.live.scenario import Scenario, Step, draw_steps, unplayed_faults
+from chaos.live.stored import messages_in
 from chaos.live.workloads import WORKLOADS, group_of, workloads_with
 from chaos.sim.randomness import stream
 from chaos.workloads.java_orders import JavaOrders, StartJava
@@ -48,7 +50,6 @@ JAVA_ROUTE_POLL_S: Final = 30.0
 
 The client learns of a new leader only at a refresh, so an outage may last this much longer for it.
 """
-READ_AT_ONCE: Final = 32
 KNOWN_MAX: Final = 100_000
 """The maximum number of messages that are remembered so that the final checks can look them up by key."""
 
@@ -74,6 +75,7 @@ class Run:
         seed: int,
         history: History,
         start_java: StartJava | None = None,
+        application: Application | None = None,
     ) -> None:
         """Prepare a run of `scenario` on `cluster`.
 
@@ -84,7 +86,10 @@ class Run:
         self._scenario = scenario
         self._seed = seed
         self._history = history
-        self._nemesis = Nemesis(cluster, history, self._rng("nemesis"))
+        self._nemesis = Nemesis(cluster, history, self._rng("nemesis"), application.copies if application else ())
+        self._application = application
+        self._judged: list[Verdict] = []
+        """The verdicts on the application."""
         self._start_java = start_java
         self._java_orders: JavaOrders | None = None
         self._workloads: list[Workload] = []
@@ -118,12 +123,15 @@ class Run:
             if self._java_orders is not None:
                 with clock.move_on_after(JAVA_AT_WORK_WITHIN_S):
                     await self._java_orders.is_at_work.wait()
-            await clock.sleep(phases.warm.draw(rng))
-            self._history.add(FaultsBegin(self._history.now(), "run"))
-            async with trio.open_nursery() as chaos:
-                chaos.start_soon(clock.sleep, chaos_seconds)
-                chaos.start_soon(self._nemesis.play, steps, chaos_seconds)
-            missing = await self._settle(phases.settle.draw(rng))
+            warm_s, settle_s = phases.warm.draw(rng), phases.settle.draw(rng)
+            if self._application is None:
+                await clock.sleep(warm_s)
+                await self._inject(steps, chaos_seconds)
+            elif await self._application.start(nursery, warm_s):
+                await self._inject(steps, chaos_seconds)
+                # The workloads go on meanwhile, which tells an outage of the brokers from a stall of the application.
+                self._judged = await self._application.judge(settle_s)
+            missing = await self._settle(settle_s)
             nursery.cancel_scope.cancel()
         compared: list[Verdict] = []
         if not self._nemesis.violations:  # otherwise the run has failed, and the cluster may be unable to respond
@@ -133,6 +141,12 @@ class Run:
         if (report := self._cluster.contained_report) is not None:
             compared.append(check_exceptions(self._env.files, report, [FAULTS[step.do] for step in steps]))
         return self._conclude(steps, missing, compared, clock.monotonic() - begin)
+
+    async def _inject(self, steps: Sequence[Step], seconds: float) -> None:
+        self._history.add(FaultsBegin(self._history.now(), "run"))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._env.clock.sleep, seconds)
+            nursery.start_soon(self._nemesis.play, steps, seconds)
 
     def _start_workloads(self, nursery: trio.Nursery, steps: Sequence[Step]) -> None:
         wanted = self._scenario.workload
@@ -206,16 +220,11 @@ class Run:
         async with self._connect("reader") as client:
             reader = client.pull_consumer(self._cluster.prefix + "readers")
             for topic in {workload.topic for workload in self._workloads}:
-                for queue in await reader.queues(topic):
-                    offset, end = await reader.min_offset(queue), await reader.max_offset(queue)
-                    while offset < end:
-                        found = await reader.pull(queue, offset, max_messages=READ_AT_ONCE)
-                        for message in found.messages:
-                            place = queue.queue_id, message.queue_offset
-                            history.add(Stored(history.now(), "reader", number_in(message.body), topic, *place))
-                            if len(stored) < KNOWN_MAX:
-                                stored.append(Known(topic, message.unique_key, message.physical_offset))
-                        offset = found.next_offset
+                async for message in messages_in(reader, topic):
+                    place = message.queue_id, message.queue_offset
+                    history.add(Stored(history.now(), "reader", number_in(message.body), topic, *place))
+                    if len(stored) < KNOWN_MAX:
+                        stored.append(Known(topic, message.unique_key, message.physical_offset))
                 history.add(ReadToTheEnd(history.now(), "reader", topic))
         return stored
 
@@ -228,16 +237,18 @@ class Run:
     ) -> Outcome:
         seen = [] if self._java_orders is None else [self._java_orders.seen()]
         observed = [broken(kind, sentence, {}) for kind, sentence in dict.fromkeys(self._nemesis.violations)]
-        verdicts = (*observed, *map(self._verdict_of, self._checkers), *seen, *compared)
+        verdicts = (*observed, *map(self._verdict_of, self._checkers), *seen, *compared, *self._judged)
         violated = [verdict for verdict in verdicts if verdict.outcome == "broken"]
         unknown = [verdict for verdict in verdicts if verdict.outcome == "unknown"]
         outcome: Literal["valid", "broken", "unknown"] = "valid"
         sentence = f"{self._acknowledged:,} acknowledged, 0 lost"
+        if self._judged:
+            sentence = f"the application passed {', '.join(verdict.checker for verdict in self._judged)}"
         if violated:
             outcome, sentence = "broken", f"{violated[0].checker}: {violated[0].sentence}"
         elif missing is not None:
             outcome, sentence = "broken", f"not settled in time: {missing}"
-        elif doubt := self._nemesis.doubt():
+        elif doubt := (self._application and self._application.doubt) or self._nemesis.doubt():
             outcome, sentence = "unknown", doubt
         elif unplayed := unplayed_faults(self._scenario, steps, self._nemesis.played):
             outcome, sentence = "unknown", f"faults did not run: {', '.join(unplayed)}"

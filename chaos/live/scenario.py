@@ -56,6 +56,7 @@ class Span:
 Rate = Annotated[float, Meta(gt=0, le=1e9)]
 Count = Annotated[int, Meta(ge=0)]
 Kinds = Annotated[tuple[str, ...], Meta(min_length=1)]
+Command = Annotated[str, Meta(max_length=10_000)]
 
 
 class Topology(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -107,6 +108,30 @@ class NemesisLine(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True)
     lasts: Span = field(name="for", default=Span(0.5, 8.0))
 
 
+class ProgramLine(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """A `[[program]]` section: one of the user's programs, which runs until the end."""
+
+    name: Annotated[str, Meta(max_length=40)]
+    run: Command
+    copies: Annotated[int, Meta(ge=1, le=32)] = 1
+    load: bool = False
+    """Whether the program causes the application's messages, and so is stopped after the faults."""
+
+
+class ApplicationLine(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The `[application]` section: how the user's programs are judged."""
+
+    groups: tuple[str, ...] = ()
+    setup: Command | None = None
+    """Runs once, before the programs."""
+    state: Command | None = None
+    """Prints the application's state, which a replay of its messages must not change."""
+    check: Command | None = None
+    """Must exit with 0 after the application has finished its messages."""
+    timeout: Span = Span(60.0)
+    """The time limit for each of these commands, and for the programs to start."""
+
+
 class Expect(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """The `[expect]` section of a scenario: limits on a run's results.
 
@@ -127,6 +152,10 @@ class Expect(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     recovery_max: Span | None = None
     """How long after a fault begins the median send latency may exceed `max_slowdown` times its healthy value."""
     max_slowdown: Annotated[float, Meta(ge=1, le=1e6)] = 2.0
+    age_max: Span | None = None
+    """The longest time for which a message of the application's groups may be unfinished."""
+    max_dead_letters: Count | None = None
+    """The number of dead letters that the application's groups may have. None allows none."""
 
     def __post_init__(self) -> None:
         if self.max_leader_changes is not None and self.min_leader_changes > self.max_leader_changes:
@@ -145,7 +174,13 @@ class Scenario(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     phases: Phases = Phases()
     faults: tuple[FaultLine, ...] = field(name="fault", default=())
     nemesis: NemesisLine | None = None
+    programs: tuple[ProgramLine, ...] = field(name="program", default=())
+    application: ApplicationLine | None = None
     expect: Expect = Expect()
+
+    @property
+    def has_commands(self) -> bool:
+        return bool(self.programs) or self.application is not None
 
 
 class Step(Struct, frozen=True, kw_only=True):

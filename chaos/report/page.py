@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from chaos.checkers.verdict import Verdict
 from chaos.report.recoveries import SHOWN_FROM_S, STAGES
-from chaos.report.timeline import Slice, Timeline
+from chaos.report.timeline import ProgramLog, Slice, Timeline
 
 TICKS: Final = 8
 ROUND_SECONDS: Final = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200)
@@ -51,8 +51,10 @@ def render(report: Report, timeline: Timeline) -> str:
         f'<div class="verdict {report.outcome}"><h1>{escape(HEAD[report.outcome])}</h1>',
         f"<p><strong>{escape(report.title)}</strong>: {escape(report.sentence)}</p>",
         f'<p class="dim">{escape(report.summary)} {escape(report.facts)}</p></div>',
-        "<h2>Nodes</h2>",
+        *_violations(report.verdicts, timeline.origin),
+        f"<h2>Nodes{' and programs' if timeline.logs else ''}</h2>",
         _lanes(timeline, axis),
+        *(_lag(group, timeline, axis) for group in timeline.lags),
         "<h2>Throughput (acknowledged messages per second)</h2>",
         _load(timeline, axis),
         "<h2>Send latency</h2>",
@@ -60,8 +62,8 @@ def render(report: Report, timeline: Timeline) -> str:
         _recoveries(timeline),
         "<h2>Invariants</h2>",
         _invariants(report.verdicts),
-        *_violations(report.verdicts, timeline.origin),
         _faults(timeline),
+        *map(_log, timeline.logs),
         f"<h2>Reproduce</h2><pre>{escape(report.repeat)}</pre>",
     ]
     style = resources.files("chaos.report").joinpath("page.css").read_text(encoding="utf-8")
@@ -105,8 +107,10 @@ def _clock(seconds: float) -> str:
 
 def _lanes(timeline: Timeline, axis: _Axis) -> str:
     lanes = []
-    for node, spans in sorted(timeline.nodes.items()):
-        parts = [f'<span class="name">{escape(node)}</span>']
+    programs = [log.name for log in timeline.logs]
+    for node in (*sorted(timeline.nodes.keys() - programs), *programs):
+        spans = timeline.nodes.get(node, [])
+        parts = [f'<span class="{"program" if node in programs else "name"}">{escape(node)}</span>']
         for each in spans:
             if each.end <= axis.begin:
                 continue
@@ -121,7 +125,7 @@ def _lanes(timeline: Timeline, axis: _Axis) -> str:
         lanes.append(f'<div class="lane">{"".join(parts)}</div>')
     legend = _legend(
         ("leader", "leader"),
-        ("follower", "follower"),
+        ("follower", "follower or running" if programs else "follower"),
         ("candidate", "candidate"),
         ("starting", "starting"),
         ("down", "down"),
@@ -169,6 +173,25 @@ def _load(timeline: Timeline, axis: _Axis) -> str:
     first, last = points[0].split(",")[0], points[-1].split(",")[0]
     area = f'<polygon fill="var(--load)" opacity=".75" points="{first},100 {" ".join(points)} {last},100"/>'
     return _chart(120, [area], [(4, f"{top:,.0f}"), (100, "0")], timeline, axis)
+
+
+def _lag(group: str, timeline: Timeline, axis: _Axis) -> str:
+    samples = timeline.lags[group]
+    top = max(1, *(each.lag for each in samples))
+    points = " ".join(f"{axis.share(each.at) * 10:.1f},{99 - each.lag / top * 95:.1f}" for each in samples)
+    lines = [f'<polyline class="line" stroke="var(--load)" points="{points}"/>']
+    for x in (axis.share(step.at) * 10 for step in timeline.steps):
+        lines.append(
+            f'<polyline class="line" stroke="var(--dim)" stroke-dasharray="4" points="{x:.1f},0 {x:.1f},100"/>'
+        )
+    steps = " ".join(f"At {_clock(round(step.at - timeline.origin, 1))}, {step.text}." for step in timeline.steps)
+    chart = _chart(90, lines, [(4, f"{top:,}"), (100, "0")], timeline, axis)
+    return f'<h2>Unfinished messages of group {escape(group)}</h2>{chart}<p class="dim">{escape(steps)}</p>'
+
+
+def _log(log: ProgramLog) -> str:
+    output = f"<pre class=log>{escape(log.tail)}</pre>" if log.tail else "<p>It printed nothing.</p>"
+    return f'<h2>End of the log of {escape(log.name)}</h2><p class="dim">{escape(log.path)}</p>{output}'
 
 
 def _latency(timeline: Timeline, axis: _Axis) -> str:
@@ -256,7 +279,7 @@ def _violations(verdicts: Sequence[Verdict], origin: float) -> list[str]:
             shifted = (replace(event, at=round(event.at - origin, 3)) for event in violation.events)
             events = "\n".join(escape(f"{event.at:9.3f} s  {event}") for event in shifted)
             parts.append(f"<p><strong>{escape(verdict.checker)}</strong>: {escape(violation.sentence)}</p>")
-            parts.append(f"<pre>{events}</pre>" if events else "")
+            parts += [f"<pre>{lines}</pre>" for lines in (events, escape(violation.detail)) if lines]
     return parts
 
 
@@ -272,4 +295,4 @@ def _faults(timeline: Timeline) -> str:
         ]
         for _, fault in sorted(timeline.faults.items())
     ]
-    return f"<h2>Faults and their evidence</h2>{_table(['at', 'fault', 'nodes', 'evidence'], rows, 4)}"
+    return f"<h2>Faults and their evidence</h2>{_table(['at', 'fault', 'targets', 'evidence'], rows, 4)}"

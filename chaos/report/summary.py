@@ -57,7 +57,9 @@ def junit(scenario: str, verdicts: Sequence[Verdict], seconds: float) -> bytes:
         case = ElementTree.SubElement(suite, "testcase", classname=f"chaos.{scenario}", name=verdict.checker)
         if verdict.outcome == "broken":
             failure = ElementTree.SubElement(case, "failure", message=verdict.sentence)
-            failure.text = "\n".join(violation.sentence for violation in verdict.violations)
+            failure.text = "\n".join(
+                f"{violation.sentence}\n{violation.detail}".rstrip() for violation in verdict.violations
+            )
         elif verdict.outcome == "unknown":
             ElementTree.SubElement(case, "skipped", message=verdict.sentence)
     document: bytes = ElementTree.tostring(suite, encoding="utf-8", xml_declaration=True)

@@ -6,7 +6,20 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from chaos.history import Event, Evidence, FaultBegan, FaultEnded, FaultsBegin, NodeChanged, RoleSeen, Sending, Sent
+from chaos.history import (
+    Event,
+    Evidence,
+    FaultBegan,
+    FaultEnded,
+    FaultsBegin,
+    GroupSeen,
+    Judging,
+    NodeChanged,
+    ProgramChanged,
+    RoleSeen,
+    Sending,
+    Sent,
+)
 from chaos.report.recoveries import Recoveries, Recovery
 
 SLICE_S: Final = 0.5
@@ -23,6 +36,17 @@ class StateSpan:
     state: str
     """One of leader, follower, candidate, starting, up and down."""
     term: int
+
+
+@frozen
+class ProgramLog:
+    """The output of one copy of a program."""
+
+    name: str
+    exits: int
+    """How often it has exited by itself."""
+    path: str
+    tail: str
 
 
 @define
@@ -62,6 +86,10 @@ class Timeline:
         self.nodes: dict[str, list[StateSpan]] = {}
         self.faults: dict[int, ShownFault] = {}
         self.slices: list[Slice] = []
+        self.logs: list[ProgramLog] = []
+        self.lags: dict[str, list[GroupSeen]] = {}
+        """The samples of each of the application's groups."""
+        self.steps: list[Judging] = []
         self.began = 0.0
         """The time of the first send. The charts omit the cluster's startup before it."""
         self.ended = 0.0
@@ -87,6 +115,17 @@ class Timeline:
                 self._enter(event.by, event.at, event.role.removeprefix("pre_"), event.term)
             case NodeChanged():
                 self._changed(event)
+            case ProgramChanged():
+                self._enter(event.by, event.at, event.state, 0)
+            case GroupSeen():
+                samples = self.lags.setdefault(event.by, [])
+                samples.append(event)
+                if len(samples) > 2 * SLICES_MAX:
+                    samples[:] = [
+                        max(samples[at : at + 2], key=lambda each: each.lag) for at in range(0, len(samples), 2)
+                    ]
+            case Judging():
+                self.steps.append(event)
             case FaultsBegin():
                 self.origin = event.at
             case FaultBegan():

@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -29,6 +29,8 @@ class Settings:
     group: str = "shipping"
     backoff: tuple[float, ...] = (1, 5, 30)
     """The seconds before each retry. An event that still fails becomes a dead letter."""
+    handle: Callable[[Database, quorate.aio.ReceivedMessage], Awaitable[None]] | None = None
+    """Replaces `shipping.handle`."""
 
 
 class NewOrder(BaseModel):
@@ -50,7 +52,7 @@ async def lifespan(settings: Settings, app: FastAPI) -> AsyncIterator[dict[str, 
         ) as inbox,
         asyncio.TaskGroup() as tasks,
     ):
-        tasks.create_task(inbox.run_handler(partial(shipping.handle, database), timeout=30))
+        tasks.create_task(inbox.run_handler(partial(settings.handle or shipping.handle, database), timeout=30))
         relay = tasks.create_task(outbox.relay(database, mq, settings.topic))
         yield {"database": database, "mq": mq, "topic": settings.topic}
         relay.cancel()

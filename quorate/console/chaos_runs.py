@@ -20,7 +20,7 @@ from chaos.live.cluster import CHECKED_PORT_BASE, shape_config
 from chaos.live.doctor import Examination, examine
 from chaos.live.play import HISTORY_FILE, REPORT_FILE, SUMMARY_FILE, new_folder, progress_text
 from chaos.live.scenario import SEEDS, Scenario, read_scenario
-from chaos.live.validation import check_names
+from chaos.live.validation import NO_COMMANDS, check_names
 from chaos.report.timeline import SLICE_S, Timeline
 from quorate.cluster.checkup import nearest_existing
 from quorate.cluster.config import ConfigError
@@ -213,7 +213,8 @@ class ChaosRuns:
 
         def offer(name: str, source: str, scenario: Scenario) -> Offer:
             seconds = scenario.phases.chaos.longest
-            return Offer(name, source, scenario.summary, seconds, examination.missing_for(scenario))
+            problem = NO_COMMANDS if scenario.has_commands else examination.missing_for(scenario)
+            return Offer(name, source, scenario.summary, seconds, problem)
 
         found = []
         folder = f"{self.directory}/{SCENARIOS_FOLDER}"

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness import apache, java
+from tests.support.cluster.scenarios import run_scenario
+from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(120)]
 
@@ -48,3 +50,15 @@ def test_a_java_client_goes_through_a_leaders_death(tmp_path: Path) -> None:
     history = Path(summary["folder"], "history.jsonl").read_text()
     outcomes = [event["outcome"] for line in history.splitlines() if (event := json.loads(line))["event"] == "sent"]
     assert "refused" in outcomes  # nobody was there, and the client says so
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_the_scenario_of_the_java_example_passes(tmp_path: Path) -> None:
+    try:
+        jars = apache.jar_folder()
+    except java.ToolMissing as error:
+        pytest.skip(str(error))
+    summary = run_scenario(ROOT / "examples/java_consumer/chaos.toml", tmp_path, ROCKETMQ_LIB=str(jars))
+    assert summary["outcome"] == "valid", summary["sentence"]
+    assert summary["checkers"]["idempotent"]["numbers"]["replayed"] > 0

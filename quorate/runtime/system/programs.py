@@ -10,16 +10,20 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from typing import TypeVar
 
 import trio
 from attrs import frozen
 
+from quorate.runtime.system import keeper
 from quorate.runtime.system.processes import ProcessId, die_with_parent, process_id
+
+_KILLED_WITHIN_S = 10.0
 
 
 @frozen
@@ -99,6 +103,60 @@ def piped_program(argv: Sequence[str], log_path: str) -> Iterator[PipedProgram]:
                 yield PipedProgram(process_id(popen.pid), to_child, from_child, log_path)
         finally:
             popen.kill()
+
+
+@frozen
+class ShellCommand:
+    """A running shell command. `id` is the shell, which leads the command's process group."""
+
+    id: ProcessId
+    _keeper: trio.Process
+
+    async def wait(self) -> int:
+        """Wait until the command and all its processes have ended. Return its exit code, as a shell reports it."""
+        return await self._keeper.wait()
+
+    def send_signal(self, number: int) -> bool:
+        """Signal the command's process group, or return False if the command has ended."""
+        if not self.id.is_running:
+            return False
+        try:
+            os.killpg(self.id.pid, number)
+        except ProcessLookupError:
+            return False
+        return True
+
+
+@asynccontextmanager
+async def shell_command(
+    command: str, directory: str, variables: Mapping[str, str | None], log_path: str
+) -> AsyncIterator[ShellCommand]:
+    """Run a shell command for the duration of the block, and then kill all processes that it has started.
+
+    They are also killed if this process is. `variables` change the environment, and None removes a variable. All output
+    is appended to `log_path`. Raises OSError.
+    """
+    environment = {name: value for name, value in {**os.environ, **variables}.items() if value is not None}
+    with open(log_path, "ab") as log:  # noqa: ASYNC230 - a local file
+        process = await trio.lowlevel.open_process(
+            [sys.executable, "-I", "-S", keeper.__file__, command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            cwd=directory,
+            env=environment,
+            start_new_session=True,
+        )
+    assert process.stdin is not None and process.stdout is not None
+    try:
+        if not (pid := await process.stdout.receive_some()):
+            raise OSError(f"cannot start a shell; see {log_path}")
+        yield ShellCommand(process_id(int(pid)), process)
+    finally:
+        with trio.move_on_after(_KILLED_WITHIN_S, shield=True):
+            await process.stdin.aclose()
+            await process.stdout.aclose()
+            await process.wait()
 
 
 Item = TypeVar("Item")

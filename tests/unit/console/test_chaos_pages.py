@@ -47,11 +47,14 @@ async def test_reports_are_sandboxed_and_impossible_scenarios_say_why(
         (folder / "summary.json").write_text("{" if folder.name == "scenarios" else json.dumps(SUMMARY))
         (folder / "report.html").write_text("<p>report</p>")
     (out / "scenarios" / "mine.toml").write_text('name = "mine"\nsummary = ""\n[[fault]]\ndo = "kil"')
+    commands = '[[program]]\nname = "a"\nrun = "true"\n[application]\ncheck = "true"'
+    (out / "scenarios" / "commands.toml").write_text(f'name = "commands"\nsummary = ""\n{commands}')
     async with whole_cluster(tmp_path) as (mq, namesrv, _), console_of(mq.env, namesrv, chaos_out=str(out)) as web:
         page = await web.get("/chaos")
         assert "It cannot run here: links: no connection" in page.text and 'did you mean "kill"' in page.text
         for fields, text in (
             ({"scenario": "bridge"}, "cannot run on this machine"),
+            ({"scenario": "commands.toml"}, "the console runs no scenario that has commands"),
             ({"scenario": "--data=data"}, "Choose one of the listed scenarios"),
             ({"scenario": "calm", "seconds": "1"}, "from 6 to 3,600"),
         ):

@@ -1,0 +1,163 @@
+"""The verdicts on a user's application, from the brokers' view of its groups and from the output of its commands."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+from itertools import islice, zip_longest
+from typing import ClassVar, Final
+
+from attrs import frozen
+
+from chaos.checkers.verdict import Checker, Verdict, Violation
+from chaos.history import Event, GroupSeen
+from chaos.report.timeline import ProgramLog
+from quorate import DeadLetter, GroupLag
+from quorate.runtime.escaping import printable
+
+SHOWN_CHARACTERS: Final = 200
+SHOWN_LINES: Final = 30
+COMPARED_LINES: Final = 200
+NOT_RUN: Final = (126, 127)
+"""The shell's exit codes for a command that it cannot execute or find."""
+
+
+@frozen
+class Unfinished:
+    """The reason why an application does not count as drained."""
+
+    sentence: str
+    is_failure: bool = False
+    """Whether the application is to blame. Otherwise the run is inconclusive."""
+
+
+def unfinished_in(groups: Sequence[str], rows: Sequence[GroupLag]) -> Unfinished | None:
+    """Return why one of `groups` has not finished its messages according to `rows`, or None if all have."""
+    for row in rows:
+        if row.expired:
+            return Unfinished(f"{row.expired:,} messages expired before group {row.group} finished them", True)
+        if row.lag:
+            age = "" if row.age_ms is None else f", the oldest for {row.age_ms / 1000:.0f} s"
+            members = f"{row.members or 'no'} member{'' if row.members == 1 else 's'}"
+            return Unfinished(f"group {row.group} has {members}, and {row.lag:,} of its messages wait{age}", True)
+    known = {row.group for row in rows if row.lag is not None and row.topics}
+    for group in (group for group in groups if group not in known):
+        return Unfinished(f"the brokers do not know the progress of group {group}, which may broadcast")
+    return None
+
+
+def finished(unfinished: Unfinished | None, stored: int, during_faults: int, retries: int) -> Verdict:
+    """Judge the drain. `during_faults` of the `stored` messages arrived or were unfinished during the faults."""
+    numbers = {"stored": stored, "during_faults": during_faults, "retries": retries}
+    if unfinished is not None:
+        sentence = f"after the faults, {unfinished.sentence}"
+        if unfinished.is_failure:
+            return Verdict("finished", "broken", sentence, numbers, (Violation(sentence, ()),))
+        return Verdict("finished", "unknown", sentence, numbers)
+    if not during_faults:
+        return Verdict("finished", "unknown", "the application had no messages during the faults", numbers)
+    sentence = f"all {stored:,} messages of the application are finished or dead, after {retries:,} retries"
+    return Verdict("finished", "valid", sentence, numbers)
+
+
+class Recovery(Checker):
+    """Checks that no message of the application's groups waits for longer than `age_max_s`, if that is given."""
+
+    name: ClassVar[str] = "recovery"
+
+    def __init__(self, age_max_s: float | None) -> None:
+        super().__init__()
+        self._age_max_s = age_max_s
+        self._oldest: GroupSeen | None = None
+
+    def feed(self, event: Event) -> None:
+        if type(event) is GroupSeen and (self._oldest is None or event.age_s > self._oldest.age_s):
+            self._oldest = event
+
+    def finish(self) -> Verdict:
+        if (oldest := self._oldest) is None:
+            return self.verdict("", {}, has_evidence=False)
+        sentence = f"the longest wait of a message was {oldest.age_s:.1f} s, in group {oldest.by}"
+        if self._age_max_s is not None and oldest.age_s > self._age_max_s:
+            self.fail(f"{sentence}, and the scenario allows {self._age_max_s:g} s", oldest)
+        return self.verdict(sentence, {"longest_wait_s": oldest.age_s}, has_evidence=True)
+
+
+def dead_letters(count: int, allowed: int, letters: Sequence[DeadLetter]) -> Verdict:
+    """Judge the number of dead letters. `letters` are the first of them."""
+    numbers = {"dead_letters": count}
+    errors = [": ".join(filter(None, (each.error_type, each.error_text))) or "no exception" for each in letters]
+    sentence = f"{count:,} dead letter{'' if count == 1 else 's'}, and the scenario allows {allowed:,}"
+    sentence += f"; the first has {_short(errors[0])}" if errors else ""
+    if count <= allowed:
+        return Verdict("dead-letters", "valid", sentence, numbers)
+    lines = [
+        f"{each.group}, {each.message_id}: {error}; body {each.body[:SHOWN_CHARACTERS].decode(errors='replace')}"
+        for each, error in zip(letters, errors, strict=True)
+    ]
+    return Verdict("dead-letters", "broken", sentence, numbers, (Violation(sentence, (), _detail(lines)),))
+
+
+def command_problem(key: str, code: int | None, output: str) -> str:
+    """Describe the failure of the scenario's command `key`. `code` is None if it timed out."""
+    ended = "did not end within the application's timeout" if code is None else f"exited with code {code}"
+    return f"the {key} command {ended}{_last_line(output)}"
+
+
+def checked(code: int | None, output: str) -> Verdict:
+    """Judge the result of the user's `check` command."""
+    if code == 0:
+        return Verdict("check", "valid", f"the check command passed{_last_line(output)}")
+    sentence = command_problem("check", code, output)
+    if code is None or code in NOT_RUN:
+        return Verdict("check", "unknown", sentence)
+    detail = _detail(output.split("\n")[-SHOWN_LINES:]) if "\n" in output else ""
+    return Verdict("check", "broken", sentence, {}, (Violation(sentence, (), detail),))
+
+
+def idempotent(before: bytes, after: bytes, replayed: int) -> Verdict:
+    """Compare the application's state before and after it has handled `replayed` messages a second time."""
+    numbers, replay = {"replayed": replayed}, f"a replay of {replayed:,} messages"
+    old, new = before.splitlines(), after.splitlines()
+    first = next((at for at, pair in enumerate(zip_longest(old, new)) if pair[0] != pair[1]), None)
+    if first is None:
+        if not before.strip():
+            return Verdict("idempotent", "unknown", "the state command printed nothing", numbers)
+        return Verdict("idempotent", "valid", f"{replay} left the state of {len(old):,} lines unchanged", numbers)
+    parts = [[line.decode(errors="replace") for line in each[first : first + COMPARED_LINES]] for each in (old, new)]
+    # In a long line, such as a JSON document, show the part that differs.
+    pairs = zip_longest(*(part[0] if part else "" for part in parts))
+    column = next((at for at, pair in enumerate(pairs) if pair[0] != pair[1]), 0)
+    skipped = column - SHOWN_CHARACTERS // 4 if column >= SHOWN_CHARACTERS else 0
+    was, now = (f'"{"..." if skipped else ""}{_short(part[0][skipped:])}"' if part else "absent" for part in parts)
+    sentence = f"{replay} changed the state: line {first + 1} was {was}, and is now {now}"
+    changes = list(islice(difflib.unified_diff(*parts, n=0), 2, None))
+    lines = [f"--- before the replay: {len(old):,} lines", f"+++ after the replay: {len(new):,} lines"]
+    lines += [line for line in changes if not line.startswith("@@")]
+    return Verdict("idempotent", "broken", sentence, numbers, (Violation(sentence, (), _detail(lines)),))
+
+
+def programs_ran(logs: Sequence[ProgramLog], failing: ProgramLog | None) -> Verdict:
+    """Report the exits that no fault has caused. `failing` is a program that could not start."""
+    numbers = {log.name: float(log.exits) for log in logs}
+    if failing is not None:
+        sentence = f"{failing.name} exited {failing.exits} times soon after its start{_last_line(failing.tail)}"
+        return Verdict("programs", "unknown", sentence, numbers)
+    exits = ", ".join(f"{log.name}: {log.exits}" for log in logs if log.exits)
+    sentence = (
+        f"programs exited by themselves, and were restarted ({exits})" if exits else "no program exited by itself"
+    )
+    return Verdict("programs", "valid", sentence, numbers)
+
+
+def _short(text: str) -> str:
+    return printable(text if len(text) <= SHOWN_CHARACTERS else f"{text[:SHOWN_CHARACTERS]}...")
+
+
+def _last_line(output: str) -> str:
+    line = output.rpartition("\n")[2].strip()
+    return f": {_short(line)}" if line else ""
+
+
+def _detail(lines: Sequence[str]) -> str:
+    return "\n".join([*map(_short, lines[:SHOWN_LINES]), *(["..."] if len(lines) > SHOWN_LINES else [])])
