@@ -131,7 +131,7 @@ def idempotent(before: bytes, after: bytes, replayed: int) -> Verdict:
     skipped = column - SHOWN_CHARACTERS // 4 if column >= SHOWN_CHARACTERS else 0
     was, now = (f'"{"..." if skipped else ""}{_short(part[0][skipped:])}"' if part else "absent" for part in parts)
     sentence = f"{replay} changed the state: line {first + 1} was {was}, and is now {now}"
-    changes = list(islice(difflib.unified_diff(*parts, n=0), 2, None))
+    changes = list(islice(difflib.unified_diff(parts[0], parts[1], n=0), 2, None))
     lines = [f"--- before the replay: {len(old):,} lines", f"+++ after the replay: {len(new):,} lines"]
     lines += [line for line in changes if not line.startswith("@@")]
     return Verdict("idempotent", "broken", sentence, numbers, (Violation(sentence, (), _detail(lines)),))

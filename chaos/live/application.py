@@ -32,6 +32,8 @@ from quorate.remoting.message import own_properties
 from quorate.remoting.names import is_system
 
 POLL_S: Final = 0.5
+HEAD_START_S: Final = 10.0
+"""The longest time for which the load waits for the consumers. They may need its first message to create a topic."""
 QUIET_S: Final = 2.0
 """An application has drained if it has no unfinished message, and has sent none for this long."""
 PENDING_AT_ONCE: Final = 100
@@ -98,11 +100,14 @@ class Application:
         try:
             if self._line.setup is not None:
                 await self._run("setup", self._line.setup)
-            for is_load, missing in ((False, self._missing_member), (True, self._missing_message)):
-                for copy in self.copies:
-                    if copy.line.load == is_load:
-                        nursery.start_soon(copy.run)
-                await self._wait_until_started(missing)
+            for copy in (copy for copy in self.copies if not copy.line.load):
+                nursery.start_soon(copy.run)
+            with self._clock.move_on_after(HEAD_START_S):
+                await self._wait_until_started(self._missing_member)
+            for copy in (copy for copy in self.copies if copy.line.load):
+                nursery.start_soon(copy.run)
+            await self._wait_until_started(self._missing_member)
+            await self._wait_until_started(self._missing_message)
             nursery.start_soon(self._watch)
             await self._clock.sleep(warm_s)
             rows = await self._lags()
@@ -124,8 +129,7 @@ class Application:
         joined = {row.group for row in await self._lags() if row.members}
         for group in (group for group in self._groups if group not in joined):
             others = [row.group for row in await self._admin.group_lags() if row.members and self._is_own(row.group)]
-            hint = f"these groups have one: {', '.join(others)}" if others else "create its topic in `setup`"
-            return f"group {group} has no member; {hint}"
+            return f"group {group} has no member" + (f"; these groups have one: {', '.join(others)}" if others else "")
         return None
 
     async def _missing_message(self) -> str | None:

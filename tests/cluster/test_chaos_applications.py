@@ -37,6 +37,7 @@ APPLICATIONS = {
         expect = { min_acknowledged = 20 }
         [application]
         groups = ["billing"]
+        setup = "python shop.py create_topic"
         state = 'cd "$QUORATE_RUN"; wc -l invoice-*'
         """,
     ),
@@ -66,7 +67,10 @@ APPLICATIONS = {
         ]
         fault = [{ do = "kill", target = "leader", for = "3s" }]
         expect = { min_acknowledged = 20 }
-        application = { groups = ["billing"], check = "python shop.py all_are_billed" }
+        [application]
+        groups = ["billing"]
+        setup = "python shop.py create_topic"
+        check = "python shop.py all_are_billed"
         """,
     ),
     "drops-a-failed-send": (
@@ -89,7 +93,10 @@ APPLICATIONS = {
         ]
         fault = [{ do = "clients-cut", target = "all", for = "1s" }]
         expect = { min_acknowledged = 20, max_dead_letters = 1 }
-        application = { groups = ["billing"], check = "python shop.py all_are_billed" }
+        [application]
+        groups = ["billing"]
+        setup = "python shop.py create_topic"
+        check = "python shop.py all_are_billed"
         """,
     ),
 }
@@ -137,6 +144,7 @@ def test_the_report_shows_why_the_faulty_variant_of_the_service_fails(tmp_path: 
 def test_a_run_that_proves_nothing_is_inconclusive(tmp_path: Path, worker: str, state: str, says: str) -> None:
     project = shutil.copytree(TESTS / "support/applications", tmp_path / "project")
     text = APPLICATIONS["not-idempotent"][2].replace("python shop.py not_idempotent", worker)
-    (project / "mine.toml").write_text(f'{COMMON}{text.rpartition("state =")[0]}state = "{state}"')
+    without_setup = text.rpartition("setup =")[0]  # the first send creates the topic
+    (project / "mine.toml").write_text(f'{COMMON}{without_setup}state = "{state}"')
     summary = run_scenario(project / "mine.toml", tmp_path, "--secure")
     assert summary["outcome"] == "unknown" and says in summary["sentence"], summary["sentence"]

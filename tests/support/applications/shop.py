@@ -41,6 +41,10 @@ def bill(order):
     (RUN / f"invoice-{order}").write_text("10\n")
 
 
+def create_topic(mq):
+    mq.admin.create_topic("orders")
+
+
 def customers(mq):
     for order in orders():
         send_until_stored(mq, str(order))
