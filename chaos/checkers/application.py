@@ -56,7 +56,7 @@ def finished(unfinished: Unfinished | None, stored: int, during_faults: int, ret
         return Verdict("finished", "unknown", sentence, numbers)
     if not during_faults:
         return Verdict("finished", "unknown", "the application had no messages during the faults", numbers)
-    sentence = f"all {stored:,} messages of the application are finished or dead, after {retries:,} retries"
+    sentence = f"all {stored:,} messages are finished or dead, after {retries:,} retr{'y' if retries == 1 else 'ies'}"
     return Verdict("finished", "valid", sentence, numbers)
 
 
@@ -115,12 +115,18 @@ def checked(code: int | None, output: str) -> Verdict:
     return Verdict("check", "broken", sentence, {}, (Violation(sentence, (), detail),))
 
 
-def idempotent(before: bytes, after: bytes, replayed: int) -> Verdict:
-    """Compare the application's state before and after it has handled `replayed` messages a second time."""
+def idempotent(before: bytes, after: bytes, replayed: int, failed: int = 0) -> Verdict:
+    """Compare the application's state before and after it has handled `replayed` messages a second time.
+
+    `failed` of them became dead letters only then.
+    """
     numbers, replay = {"replayed": replayed}, f"a replay of {replayed:,} messages"
     old, new = before.splitlines(), after.splitlines()
     first = next((at for at, pair in enumerate(zip_longest(old, new)) if pair[0] != pair[1]), None)
     if first is None:
+        if failed > 0:
+            sentence = f"in {replay}, {failed:,} that had succeeded before became dead letters"
+            return Verdict("idempotent", "broken", sentence, numbers, (Violation(sentence, ()),))
         if not before.strip():
             return Verdict("idempotent", "unknown", "the state command printed nothing", numbers)
         return Verdict("idempotent", "valid", f"{replay} left the state of {len(old):,} lines unchanged", numbers)

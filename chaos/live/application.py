@@ -58,6 +58,10 @@ def _variables(cluster: Cluster) -> dict[str, str | None]:
     }
 
 
+def _dead_in(rows: Sequence[quorate.GroupLag]) -> int:
+    return sum(row.dead_letters or 0 for row in rows)
+
+
 class Application:
     """The programs and consumer groups of a scenario with an `[application]` section."""
 
@@ -246,8 +250,7 @@ class Application:
         letters: list[quorate.DeadLetter] = []
         for row in (row for row in rows if row.dead_letters):
             letters += await self._admin.dead_letters(row.group, max_messages=LETTERS_SHOWN)
-        count = sum(row.dead_letters or 0 for row in rows)
-        return verdicts.dead_letters(count, self._expect.max_dead_letters or 0, letters)
+        return verdicts.dead_letters(_dead_in(rows), self._expect.max_dead_letters or 0, letters)
 
     async def _write_stored(self) -> None:
         """Write the messages of all the application's topics to stored.jsonl, for the user's `check`."""
@@ -290,7 +293,8 @@ class Application:
             before, replayed = await self._state(command, "state-before.txt", seconds), 0
             self._announce("the application's groups get all their messages again")
             self._is_replaying = True
-            for row in await self._lags():
+            rows = await self._lags()
+            for row in rows:
                 repeated = 0
                 for topic in await self._topics([row]):
                     repeated += sum(
@@ -301,6 +305,8 @@ class Application:
                 replayed += repeated
             if (unfinished := await self._drain(seconds)) is not None:
                 raise _Inconclusive(f"after the replay, {unfinished.sentence}")
-            return verdicts.idempotent(before, await self._state(command, "state-after.txt", seconds), replayed)
+            # A message that was a dead letter before the replay may well become one again.
+            failed = _dead_in(await self._lags()) - 2 * _dead_in(rows)
+            return verdicts.idempotent(before, await self._state(command, "state-after.txt", seconds), replayed, failed)
         except _Inconclusive as reason:
             return Verdict("idempotent", "unknown", str(reason))

@@ -16,7 +16,7 @@ from chaos.live.undo import undo_file
 from chaos.live.workloads import WORKLOADS
 from quorate.blocking import connect
 from quorate.cluster.layout import Layout
-from tests.support.cluster.harness import QUORATE, Cluster, cluster, quorate
+from tests.support.cluster.harness import QUORATE, Cluster, cluster, config_with, quorate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 
@@ -87,7 +87,8 @@ def test_no_workload_touches_the_topics_and_groups_of_the_clusters_users(tmp_pat
     groups = ["clerks", "calendar", "warehouse", "packers", "builders", "diarists", "mixed-a", "grpc-clerks", "readers"]
     scenario = SCENARIO.format(do="transfer", chaos="8s", lasts="1s") + f"[workload]\nkinds = {kinds}\nrate = 80"
     (tmp_path / "all.toml").write_text(scenario)
-    with cluster(tmp_path / "data") as running, connect(running.namesrv) as mq:
+    config = config_with(transaction_check_interval_ms=2000, transaction_timeout_ms=2000)
+    with cluster(tmp_path / "data", config=config) as running, connect(running.namesrv) as mq:
         for topic in topics:
             mq.send(topic, "the user's")
         for group in groups:

@@ -21,7 +21,7 @@ def row(**figures):
 @pytest.mark.parametrize(
     ("rows", "during_faults", "outcome", "says"),
     [
-        ([row()], 5, "valid", "all 9 messages of the application are finished or dead, after 2 retries"),
+        ([row()], 5, "valid", "all 9 messages are finished or dead, after 2 retries"),
         ([row()], 0, "unknown", "no messages during the faults"),
         ([row(lag=3, age_ms=7000, members=0)], 5, "broken", "no members, and 3 of its messages wait, the oldest for 7"),
         ([row(expired=2)], 5, "broken", "2 messages expired"),
@@ -78,6 +78,10 @@ def test_a_check_that_did_not_run_is_inconclusive(code, outcome):
 def test_a_replay_must_leave_the_state_unchanged(before, after, outcome, says):
     verdict = application.idempotent(before, after, 7)
     assert verdict.outcome == outcome and says in verdict.sentence
+
+
+def test_a_handler_that_fails_on_a_repeat_is_not_idempotent():
+    assert application.idempotent(b"a", b"a", 7, failed=7).outcome == "broken"
 
 
 def test_a_program_that_cannot_start_makes_the_run_inconclusive():
