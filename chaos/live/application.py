@@ -24,8 +24,7 @@ from chaos.live.scenario import Scenario
 from chaos.live.stored import messages_in
 from chaos.report.timeline import ProgramLog
 from quorate._admin.search import MessageSearch, group_of_copies
-from quorate.access.credentials import ACCESS_KEY_VARIABLE, CA_VARIABLE, FILE_VARIABLE, SECRET_KEY_VARIABLE
-from quorate.cluster.credentials import cluster_credentials
+from quorate.cluster.credentials import cluster_credentials, credential_variables
 from quorate.errors import QuorateError
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import own_properties
@@ -47,13 +46,10 @@ class _Inconclusive(Exception):
 
 def _variables(cluster: Cluster) -> dict[str, str | None]:
     """Return the variables that lead a program to `cluster`. None removes one that may lead to another cluster."""
-    keys = cluster_credentials(cluster.env.files, cluster.config)
     return {
         **dict.fromkeys(("QUORATE_NAMESRV", "NAMESRV_ADDR"), cluster.namesrv),
-        **dict.fromkeys(("QUORATE_DATA", "QUORATE_CONFIG", FILE_VARIABLE)),
-        ACCESS_KEY_VARIABLE: keys.access_key,
-        SECRET_KEY_VARIABLE: keys.secret_key,
-        CA_VARIABLE: None if keys.tls is None else keys.tls.ca,
+        **dict.fromkeys(("QUORATE_DATA", "QUORATE_CONFIG")),
+        **credential_variables(cluster_credentials(cluster.env.files, cluster.config)),
         "PYTHONUNBUFFERED": "1",  # a kill must not take the end of a log with it
     }
 

@@ -6,7 +6,14 @@ from contextlib import suppress
 
 from attrs import evolve
 
-from quorate.access.credentials import Credentials, load_credentials
+from quorate.access.credentials import (
+    ACCESS_KEY_VARIABLE,
+    CA_VARIABLE,
+    FILE_VARIABLE,
+    SECRET_KEY_VARIABLE,
+    Credentials,
+    load_credentials,
+)
 from quorate.cluster.config import ClusterConfig, path_for
 from quorate.runtime.env import Files
 from quorate.runtime.tls.config import ClientTls
@@ -32,6 +39,16 @@ def cluster_credentials(files: Files, config: ClusterConfig) -> Credentials:
     if is_certificate_missing and (node := _first_with_file(files, tls.key, nodes)) is not None:
         client = evolve(client, cert=path_for(tls.cert, node), key=path_for(tls.key, node))
     return evolve(admin, tls=client)
+
+
+def credential_variables(credentials: Credentials) -> dict[str, str | None]:
+    """Return the environment variables that give a client these keys and this CA. None means unset."""
+    return {
+        ACCESS_KEY_VARIABLE: credentials.access_key,
+        SECRET_KEY_VARIABLE: credentials.secret_key,
+        CA_VARIABLE: None if credentials.tls is None else credentials.tls.ca,
+        FILE_VARIABLE: None,
+    }
 
 
 def _first_with_file(files: Files, path: str, nodes: list[str]) -> str | None:
