@@ -4,6 +4,7 @@ from quorate.testing_chaos import (
     pytest_configure,
     pytest_generate_tests,
     pytest_pyfunc_call,
+    quorate_memory_cluster,
     quorate_own_cluster,
     quorate_simulation,
 )
@@ -12,6 +13,7 @@ __all__ = [
     "pytest_configure",
     "pytest_generate_tests",
     "pytest_pyfunc_call",
+    "quorate_memory_cluster",
     "quorate_own_cluster",
     "quorate_simulation",
 ]

@@ -610,10 +610,13 @@ async def connect(
     calls raise AccessDenied if the cluster rejects the keys or a permission is missing, and CertificateError if the
     nodes' certificates cannot be verified.
     """
+    from quorate._bridge.hosted import ADDRESS, current_host
     from quorate.runtime.logs import get_logger
     from quorate.runtime.real import environment_variables, real_env
 
     addresses = name_server_addresses(namesrv)
+    if host := current_host() if ADDRESS in addresses else None:
+        addresses, env = [host.namesrv], host.env
     if env is None:
         from quorate.runtime.simulated import simulated_env
 
@@ -644,6 +647,8 @@ async def connect(
         credentials=resolved,
         shutdown_timeout=shutdown_timeout,
     )
+    if host:
+        host.clients.add(client)
     async with _served_by(client.run), outlasting_loops(client), client.buffer.flushed():
         yield client
 

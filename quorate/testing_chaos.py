@@ -4,7 +4,7 @@ pytest loads this plugin automatically wherever Quorate is installed. To keep th
 module until a fixture is used.
 
 The plugin is in the `quorate` package rather than in `chaos`, because a user's project may have its own package named
-`chaos`. docs/guides/chaos.md has an example of each fixture.
+`chaos`. docs/guides/testing.md compares the fixtures.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, cast
 import pytest
 
 if TYPE_CHECKING:
+    from chaos.sim.full.memory_cluster import MemoryCluster
     from chaos.sim.full.user_program import SimulatedCluster
     from quorate.cluster.own_cluster import OwnCluster
 
@@ -26,6 +27,9 @@ SIMULATION: Final = "quorate_simulation"
 SIMULATOR_PACKAGES: Final = ("chaos", "broker", "dledger", "namesrv")
 HISTORY_LINES: Final = 30
 USAGE: Final = "a test with a simulated cluster is an `async def` marked with @pytest.mark.chaos(seeds=50)"
+ONLY_TRIO: Final = f"{SIMULATION} runs only trio programs: for asyncio, blocking and Celery, use quorate_memory_cluster"
+NOT_TRIO: Final = ("trio runs here", "no running event loop", "unrecognized yield message")
+"""Parts of the errors that Quorate, asyncio and trio raise when a program for another event loop runs in trio."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -43,7 +47,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     mark = metafunc.definition.get_closest_marker("chaos")
     seeds = None if mark is None else mark.kwargs.get("seeds")
     if seeds is None or not inspect.iscoroutinefunction(metafunc.function):
-        pytest.fail(f"{metafunc.function.__name__}: {USAGE}", pytrace=False)
+        pytest.fail(f"{metafunc.function.__name__}: {USAGE}. {ONLY_TRIO}", pytrace=False)
     numbers = range(seeds) if isinstance(seeds, int) else seeds
     metafunc.parametrize(SIMULATION, numbers, indirect=True, ids=[f"seed{number}" for number in numbers])
 
@@ -54,13 +58,27 @@ def quorate_simulation(request: pytest.FixtureRequest) -> SimulatedCluster:
 
     Pass its `namesrv` to `connect`. `await quorate_simulation.heal()` ends all faults.
     """
-    _check_not_shadowed()
+    _check_not_shadowed(SIMULATION)
     from chaos.sim.full.user_program import SimulatedCluster
 
     return SimulatedCluster(request.param)
 
 
-def _check_not_shadowed() -> None:
+@pytest.fixture
+def quorate_memory_cluster() -> Iterator[MemoryCluster]:
+    """A cluster in the test's own process, for asyncio, blocking and Celery programs.
+
+    Pass its `namesrv` to `connect`. `kill()` crashes the leader, and `skip(seconds)` moves the cluster's clock forward.
+    """
+    _check_not_shadowed("quorate_memory_cluster")
+    from chaos.sim.full.memory_cluster import MemoryCluster
+
+    cluster = MemoryCluster()
+    yield cluster
+    cluster.close()
+
+
+def _check_not_shadowed(fixture: str) -> None:
     """Fail if a module in the user's project has the same name as one of Quorate's server packages, such as `broker`.
 
     The simulator must import those packages into this process.
@@ -70,7 +88,7 @@ def _check_not_shadowed() -> None:
     for name in SIMULATOR_PACKAGES:
         if origin := hiding_module(name):
             pytest.fail(
-                f"{SIMULATION} needs Quorate's own package `{name}`, but {origin} hides it; rename that, or use "
+                f"{fixture} needs Quorate's own package `{name}`, but {origin} hides it; rename that, or use "
                 "quorate_own_cluster, which runs the servers in other processes",
                 pytrace=False,
             )
@@ -88,6 +106,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     try:
         run.play(partial(test, **arguments))
     except Exception as error:
+        if any(part in repr(error) for part in NOT_TRIO):
+            raise RuntimeError(ONLY_TRIO) from error
         error.add_note(_what_happened(run, pyfuncitem.nodeid))
         raise
     except pytest.fail.Exception as error:

@@ -19,7 +19,7 @@ def add_up(prices_in_cents: list[int]) -> int:
     return sum(prices_in_cents)
 
 
-@app.task(autoretry_for=[OSError], retry_backoff=True)
+@app.task(autoretry_for=[OSError], retry_backoff=60, retry_jitter=False)
 def write_receipt(cents: int, order: str) -> None:
     """Delivery is at least once, so a second run must change nothing: it writes the same file."""
     RECEIPTS.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Tests of the service against a real cluster. `quorate_cluster` and `quorate_topic` come with Quorate."""
+"""Tests of the service against real brokers. The fixtures whose names begin with `quorate_` come with Quorate."""
 
 import asyncio
 import json
@@ -122,3 +122,28 @@ def test_an_invalid_event_becomes_a_dead_letter_with_its_exception(settings: Set
         (letter,) = eventually(lambda: mq.admin.dead_letters(settings.group))
     assert "ValidationError" in letter.error_type
     assert "placed.item" in letter.error_text
+
+
+def test_a_failed_event_is_retried_after_a_failover_and_its_back_off(
+    quorate_memory_cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = Settings(quorate_memory_cluster.namesrv, str(tmp_path / "orders.db"), backoff=(3600,))
+    with quorate.blocking.connect(settings.namesrv) as mq:
+        mq.admin.create_topic(settings.topic)
+    handle, has_failed = shipping.handle, threading.Event()
+
+    async def fail_once(database: Database, message: quorate.aio.ReceivedMessage) -> None:
+        if not has_failed.is_set():
+            has_failed.set()
+            raise ConnectionError("the warehouse does not respond")
+        await handle(database, message)
+
+    monkeypatch.setattr(shipping, "handle", fail_once)
+    with serving(settings) as call:
+        quorate_memory_cluster.kill("leader")
+        order = call("POST", "/orders", item="pears")[1]["order"]
+        eventually(has_failed.is_set)
+        quorate_memory_cluster.skip(3000)
+        assert call("GET", f"/shipments/{order}")[0] == 404
+        quorate_memory_cluster.skip(600)
+        wait_for_shipment(call, order, "planned")

@@ -198,6 +198,8 @@ class _FlushBeforeIoWait(trio.abc.Instrument):
 
     def before_io_wait(self, timeout: float) -> None:
         self._portal.flush_callbacks()
+        if self._portal.has_ended:  # the loop of an in-process cluster outlives its clients
+            trio.lowlevel.remove_instrument(self)
 
 
 _cancelled: WeakSet[asyncio.Task[None]] = WeakSet()

@@ -22,6 +22,7 @@ from weakref import WeakSet
 import trio
 
 from quorate._bridge.detect import check_monkey_patches
+from quorate._bridge.hosted import NeedsHost
 from quorate._bridge.thread_events import ThreadEvent
 from quorate.runtime.forks import LoopDescriptors, after_fork, close_in_children, notice_fork
 from quorate.runtime.greenlets import RealThread, ThreadRLock, real_socketpair, run_trio
@@ -51,8 +52,8 @@ def ending_of(kind: type[BaseException] | None) -> Ending:
 class Closed(RuntimeError):
     """Raised by a call on a client that has been closed."""
 
-    def __init__(self) -> None:
-        super().__init__("the client is closed")
+    def __init__(self, reason: str = "") -> None:
+        super().__init__("the client is closed" + (reason and f": {reason}"))
 
 
 class Call(ABC):
@@ -127,6 +128,8 @@ class Portal(ABC, Generic[T]):
         self.failure: BaseException | None = None
         """The exception that ended the trio loop before `stop` was called."""
         self._failed_at: TracebackType | None = None
+        self.close_reason = ""
+        """Why the client was closed, if its in-process cluster did that and not the program."""
         self.exit_wait_s = _AT_EXIT_S
         self.calls: set[Call] = set()
         self.linger: Callable[[], Awaitable[None]] | None = None
@@ -193,7 +196,7 @@ class Portal(ABC, Generic[T]):
             return RuntimeError("this was opened before the process forked: open it again in the new process")
         if self.failure is not None:
             return self.failure.with_traceback(self._failed_at)  # drop the frames of earlier raises
-        return Closed()
+        return Closed(self.close_reason)
 
     def check_fork(self) -> None:
         """Raise RuntimeError in a forked child process, where the trio thread does not exist."""
@@ -240,7 +243,10 @@ class Portal(ABC, Generic[T]):
         """The background thread's main function: run the trio event loop, and then fail any calls that are
         unfinished."""
         try:
-            run_trio(self._keep_open)
+            try:
+                run_trio(self._keep_open)
+            except NeedsHost as needed:
+                needed.host.serve(self, self._keep_open)
         except BaseException as error:
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
@@ -280,7 +286,7 @@ class Portal(ABC, Generic[T]):
         """Fail a call without waiting for this thread to end, which may in turn wait for the calling handler."""
         if self._is_stopped:
             self.calls.discard(call)
-            call.error = Closed()
+            call.error = Closed(self.close_reason)
             call.finish()
 
     def run_posted(self) -> None:

@@ -18,6 +18,7 @@ app.conf.broker_url = "quorate://127.0.0.1:9876"
     _malformed.py   the failure boundary of one message
     _worker.py      the checks at the start of a worker
     _consumer.py    the additions to a worker's consumer
+    _skipped_time.py  Celery's clock in tests that skip time
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Warns about the options of other brokers that Quorate cannot honour. docs/guides/celery.md lists them all."""
+"""Warns about the options of other brokers that Quorate cannot honour. docs/reference/celery-options.md lists them."""
 
 from __future__ import annotations
 

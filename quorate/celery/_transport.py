@@ -63,6 +63,9 @@ class Transport(virtual.Transport):
     def session(self) -> Session:
         """The connection's client. A forked process gets its own."""
         session = self._sessions.get(self._new_session)
+        if session.close_reason:  # kombu's pool has kept this connection from an earlier test
+            self._close_session()
+            session = self._sessions.get(self._new_session)
         session.open()
         return session
 

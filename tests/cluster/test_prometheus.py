@@ -1,4 +1,4 @@
-"""The Grafana board and the alert rules, evaluated by a real Prometheus that scrapes a real cluster."""
+"""The Grafana board, the alert rules and the scaling queries, in a real Prometheus that scrapes a real cluster."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import trio
 import yaml
+from celery import Celery
 
 import quorate
+import quorate.celery
 from tests.support.cluster import harness
 from tests.support.cluster.harness import Cluster, wait_for
+from tests.support.procedures.guides import section
 
 pytestmark = [
     pytest.mark.cluster,
@@ -36,6 +39,7 @@ BOARD = json.loads((DEPLOY / "grafana" / "quorate.json").read_text())
 VARIABLES = {"cluster": "DefaultCluster", "group": ".*", "topic": ".*", "consumer_group": ".*", "__rate_interval": "1m"}
 METRICS_PORTS = (60, 61, 62, 63)
 """The metrics ports of the name server and the brokers, counted from the port base."""
+SECOND_METRICS_PORT = 64
 PROMETHEUS_PORT = 70
 ROCKETMQ_QUERIES = [
     'sum by (topic, message_type) (rate(rocketmq_messages_in_total{node_type="broker", is_system="false"}[1m])) > 0',
@@ -83,9 +87,9 @@ class Prometheus:
         values = (float(series["value"][1]) for series in self.get("query", query=query)["result"])
         return [value for value in values if not math.isnan(value)]
 
-    def has_scraped_all(self) -> bool:
+    def has_scraped(self, targets: int) -> bool:
         try:
-            return self.values("sum(up)") == [len(METRICS_PORTS)]
+            return self.values("sum(up)") == [targets]
         except URLError:
             return False  # it is still starting
 
@@ -97,7 +101,7 @@ class Prometheus:
 
 
 @contextmanager
-def scraped_cluster(folder: Path, base: int) -> Iterator[tuple[Cluster, Prometheus]]:
+def scraped_cluster(folder: Path, base: int, *, second_group: bool = False) -> Iterator[tuple[Cluster, Prometheus]]:
     """Run a cluster of one name server and three brokers, and a Prometheus that scrapes them every second."""
     targets = [f"127.0.0.1:{base + port}" for port in METRICS_PORTS]
     text = f'[[namesrv]]\nname = "ns0"\nlisten = "127.0.0.1:{base}"\nmetrics = "{targets[0]}"\n'
@@ -105,6 +109,10 @@ def scraped_cluster(folder: Path, base: int) -> Iterator[tuple[Cluster, Promethe
     for number, name in enumerate(harness.BROKERS):
         text += f'[[group.node]]\nname = "{name}"\nmetrics = "{targets[1 + number]}"\n'
         text += f'listen = "127.0.0.1:{base + 10 + 10 * number}"\npeer = "127.0.0.1:{base + 15 + 10 * number}"\n'
+    if second_group:
+        targets.append(f"127.0.0.1:{base + SECOND_METRICS_PORT}")
+        text += '[[group]]\nname = "broker-b"\nsegment_bytes = 16777216\n[[group.node]]\nname = "n3"\n'
+        text += f'metrics = "{targets[-1]}"\nlisten = "127.0.0.1:{base + 40}"\npeer = "127.0.0.1:{base + 45}"\n'
     settings = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [str(RULES)],
@@ -118,7 +126,7 @@ def scraped_cluster(folder: Path, base: int) -> Iterator[tuple[Cluster, Promethe
     ):
         try:
             prometheus = Prometheus(base + PROMETHEUS_PORT)
-            wait_for(prometheus.has_scraped_all, 60, "the first scrapes", 0.25)
+            wait_for(partial(prometheus.has_scraped, len(targets)), 60, "the first scrapes", 0.25)
             yield running, prometheus
         finally:
             process.kill()
@@ -183,3 +191,58 @@ async def test_every_query_finds_data_and_only_faults_raise_alerts(tmp_path: Pat
         assert "QuorateNoLeader" not in prometheus.alerts()
         running.stop(second)
         await raised("QuorateNoLeader")
+
+
+def scaling_queries() -> tuple[str, str]:
+    """Return the Celery guide's query for KEDA, and the one that the Prometheus adapter would make for its HPA."""
+    recipes = section("guides/celery.md", "Scaling workers on queue length").blocks("yaml")
+    keda, adapter, hpa = map(yaml.safe_load, recipes)
+    (trigger,), (rule,), (metric,) = keda["spec"]["triggers"], adapter["externalRules"], hpa["spec"]["metrics"]
+    wanted = metric["external"]["metric"]
+    assert wanted["name"] == rule["name"]["as"]
+    labels = ",".join(f'{name}="{value}"' for name, value in wanted["selector"]["matchLabels"].items())
+    query = rule["metricsQuery"].replace("<<.Series>>", rule["seriesQuery"]).replace("<<.LabelMatchers>>", labels)
+    return trigger["metadata"]["query"], query
+
+
+def test_the_scaling_queries_count_each_due_and_unfinished_task_once(tmp_path: Path, other_ports: int) -> None:
+    queries, lags = scaling_queries(), 'rocketmq_consumer_lag_messages{topic="shop-queue-celery"} > 0'
+    with (
+        scraped_cluster(tmp_path, other_ports, second_group=True) as (running, prometheus),
+        Celery(broker=f"quorate://{running.namesrv}/shop", set_as_current=False) as app,
+        app.connection() as connection,
+    ):
+
+        def lengths() -> list[list[float]]:
+            return [prometheus.values(query) for query in queries]
+
+        def wait_for_length(count: int) -> None:
+            wait_for(lambda: lengths() == [[count]] * 2, 120, f"a length of {count}", 0.25)
+
+        def leaders() -> dict[str, str]:
+            series = prometheus.get("query", query=lags)["result"]
+            return {each["metric"]["group"]: each["metric"]["node_id"] for each in series}
+
+        def has_new_leader() -> bool:
+            found = leaders().get("broker-a", leader)
+            assert lengths() == [[20]] * 2
+            return found != leader
+
+        assert lengths() == [[], []]
+        app.send_task("later", countdown=3600, connection=connection)
+        wait_for_length(0)
+        for _ in range(20):  # no worker has ever run
+            app.send_task("now", connection=connection)
+        wait_for_length(20)
+        assert leaders().keys() == {"broker-a", "broker-b"}
+
+        running.kill(leader := leaders()["broker-a"])
+        wait_for(has_new_leader, 120, "the new leader's metrics", 0.1)
+
+        take = partial(wait_for, partial(connection.default_channel.basic_get, "celery"), 120, "a task")
+        in_flight = [take() for _ in range(20)]
+        app.send_task("now", connection=connection)
+        wait_for_length(21)
+        for message in [*in_flight, take()]:
+            message.ack()
+        wait_for_length(0)

@@ -106,5 +106,6 @@ def test_the_higher_priority_comes_first(project: Path) -> None:
     assert run("urgent.py") == "2 password reset\n0 weekly report\n"
 
 
-def test_a_test_runs(project: Path) -> None:
-    assert "1 passed" in run("-m", "pytest", "-p", "no:cacheprovider", "test_shop.py")
+def test_every_test_of_the_testing_guide_passes(project: Path) -> None:
+    count = PAGE.count("\ndef test_")
+    assert f"{count} passed" in run("-m", "pytest", "-p", "no:cacheprovider")

@@ -22,6 +22,7 @@ SECTIONS = {
         "Hooks": "Hooks hooks.Sending hooks.Handling telemetry.OpenTelemetryHooks telemetry.context_of",
         "Test fixtures": """
             testing.quorate_cluster testing.Cluster testing.quorate_topic
+            testing_chaos.quorate_memory_cluster chaos.sim.full.memory_cluster.MemoryCluster
             testing_chaos.quorate_own_cluster cluster.own_cluster.OwnCluster
             testing_chaos.quorate_simulation chaos.sim.full.user_program.SimulatedCluster""",
         "The replicated log": """
@@ -49,6 +50,7 @@ ONLY = {
     },
     "GroupConfig": set(),
     "OpenTelemetryHooks": set(),
+    "MemoryCluster": {"kill", "namesrv", "skip", "skip_async"},
     "SimulatedCluster": {"heal", "namesrv"},
 }
 """The public members of classes that have others for Quorate's own use."""

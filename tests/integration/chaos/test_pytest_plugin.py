@@ -25,6 +25,22 @@ import pytest
 def test_plain(quorate_simulation):
     pass
 """
+NOT_TRIO = """
+import asyncio, pytest, quorate.aio, quorate.blocking
+
+pytestmark = pytest.mark.chaos(seeds=1)
+
+async def test_asyncio_client(quorate_simulation):
+    async with quorate.aio.connect(quorate_simulation.namesrv):
+        pass
+
+async def test_blocking_client(quorate_simulation):
+    with quorate.blocking.connect(quorate_simulation.namesrv):
+        pass
+
+async def test_asyncio_call(quorate_simulation):
+    await asyncio.sleep(1)
+"""
 WITHOUT_A_CLUSTER = """
 import trio
 from chaos.sim.full.user_program import SimulatedCluster
@@ -89,3 +105,9 @@ def test_plugins_for_event_loops_do_not_get_in_the_way(tmp_path: Path, is_trio_m
     assert "1 failed, 4 passed, 1 skipped" in printed, printed
     assert "To replay this run: pytest 'test_shop.py::test_failing[seed0]'" in printed
     assert "conftest.py" not in printed, "only the test's own part of the traceback is shown"
+
+
+def test_a_program_that_does_not_use_trio_is_told_the_fixture_for_it(tmp_path: Path) -> None:
+    printed = run_pytest(tmp_path, NOT_TRIO, "--tb=short")
+    assert "3 failed" in printed
+    assert len(re.findall(r"^E +RuntimeError: .* use quorate_memory_cluster$", printed, re.MULTILINE)) == 3, printed

@@ -9,7 +9,9 @@ from attrs import frozen
 
 from tests.support.trees import ROOT
 
-PYTHON_GUIDES = tuple(f"docs/guides/{name}.md" for name in ("python", "order-by-key", "python-jobs", "python-patterns"))
+PYTHON_GUIDES = tuple(
+    f"docs/guides/{name}.md" for name in ("python", "order-by-key", "python-jobs", "python-patterns", "testing")
+)
 """The guides whose Python programs the tests run."""
 
 _BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.DOTALL | re.MULTILINE)

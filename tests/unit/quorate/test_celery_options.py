@@ -23,7 +23,7 @@ KEY = r"""(?:transport_op\w+|connection_kwargs)(?:\.get\(|\[)\s*['"](\w+)"""
 
 
 def listed(heading):
-    return set(re.findall(r"`([\w-]+)`", section("guides/celery.md", heading).text))
+    return set(re.findall(r"`([\w-]+)`", section("reference/celery-options.md", heading).text))
 
 
 @pytest.fixture
