@@ -616,7 +616,7 @@ async def connect(
 
     addresses = name_server_addresses(namesrv)
     if host := current_host() if ADDRESS in addresses else None:
-        addresses, env = [host.namesrv], host.env
+        env = host.env
     if env is None:
         from quorate.runtime.simulated import simulated_env
 

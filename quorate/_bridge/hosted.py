@@ -65,8 +65,6 @@ class Host:
     def __init__(self, clock: trio.abc.Clock, skipped_s: Callable[[], float]) -> None:
         self.token: trio.lowlevel.TrioToken
         self.env: Env
-        self.namesrv: str
-        """The name server's address in the simulated network."""
         self.clients: WeakSet[Client] = WeakSet()
         self._clock = clock
         self._skipped_s = skipped_s

@@ -99,11 +99,13 @@ class MemoryCluster:
         self._time = time = _PacedTime()
         self._world = world = _World(PLAN, time)
         self._servers = ServerSystem(world, (PROGRAM,))
+        name_server = world.machines[NAME_SERVER]
+        name_server.host = ADDRESS.partition(":")[0]
+        world.network.hosts[name_server.host] = name_server
         for machine in world.machines.values():
             machine.clock.step_wall(RealClock().wall_ms() - EPOCH_MS - int(time.target * 1000))
         program = Process(world.machines[PROGRAM], world.network)
         self._host = host = Host(time, lambda: time.skipped_s)
-        host.namesrv = self._servers.namesrv
         host.env = evolve(real_env(), clock=_ClientClock(time, program.machine.clock), net=program.env.net)
         self._stuck: set[object] = set()
         """The messages in flight that a skip has waited for in vain."""
