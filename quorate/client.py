@@ -648,9 +648,13 @@ async def connect(
         shutdown_timeout=shutdown_timeout,
     )
     if host:
-        host.clients.add(client)
+        host.clients[client] = partial(_in_flight, client.inboxes)
     async with _served_by(client.run), outlasting_loops(client), client.buffer.flushed():
         yield client
+
+
+def _in_flight(inboxes: Mapping[str, Inbox]) -> list[object]:
+    return [ticket for inbox in inboxes.values() for ticket in inbox._subscription.dispatcher.tickets]
 
 
 def name_server_addresses(namesrv: str | Sequence[str]) -> list[str]:

@@ -5,24 +5,18 @@ Such a client uses the cluster's simulated network and its clock, so a test can 
 
 from __future__ import annotations
 
-import sys
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
-from weakref import WeakSet
+from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
 
 import trio
 
 from quorate._bridge.detect import Loop, running_loop
 from quorate.errors import InvalidArgument
+from quorate.runtime.env import Env
 from quorate.runtime.forks import PerProcess
-
-if TYPE_CHECKING:
-    from quorate._bridge.portal import Portal
-    from quorate.client import Client
-    from quorate.runtime.env import Env
 
 T = TypeVar("T")
 
@@ -62,15 +56,16 @@ def current_host() -> Host:
 class Host:
     """The thread of an in-process cluster's event loop, and the clients in that loop."""
 
-    def __init__(self, clock: trio.abc.Clock, skipped_s: Callable[[], float]) -> None:
+    def __init__(self, clock: trio.abc.Clock, on_call: Callable[[], None]) -> None:
+        """`on_call` runs in the event loop whenever a client or the test enters it."""
         self.token: trio.lowlevel.TrioToken
         self.env: Env
-        self.clients: WeakSet[Client] = WeakSet()
+        self.clients: WeakKeyDictionary[object, Callable[[], Iterable[object]]] = WeakKeyDictionary()
+        """For each client, a function that returns its messages in flight."""
         self._clock = clock
-        self._skipped_s = skipped_s
-        self._portals: dict[Portal[Any], threading.Thread] = {}
-        self._patches = ExitStack()
-        self._celery_tasks: Callable[[], set[object]] | None = None
+        self._on_call = on_call
+        self._portals: dict[threading.Thread, Callable[[str], None]] = {}
+        """The thread of each open client, and the function that stops it."""
         self._is_closed = False
 
     def start(self, main: Callable[[trio.Event], Awaitable[None]]) -> None:
@@ -93,24 +88,22 @@ class Host:
         _current.pop()
         self._is_closed = True
         portals = self._portals.copy()
-        for portal in portals:
-            portal.close_reason = ENDED
-            portal.stop()
-        for thread in portals.values():
+        for stop in portals.values():
+            stop(ENDED)
+        for thread in portals:
             thread.join(_END_S)
-        self._patches.close()
         self.token.run_sync_soon(self._end.set)
         self._thread.join(_END_S)
         if self._thread.is_alive():
             raise RuntimeError("a message handler is still running: let it return before the test ends")
 
-    def serve(self, portal: Portal[Any], main: Callable[[], Awaitable[None]]) -> None:
+    def serve(self, main: Callable[[], Awaitable[None]], stop: Callable[[str], None]) -> None:
         """Run a portal's main function in the cluster's event loop, and block the portal's thread meanwhile."""
-        self._portals[portal] = threading.current_thread()
+        self._portals[threading.current_thread()] = stop
         try:
             self.call(main)
         finally:
-            del self._portals[portal]
+            del self._portals[threading.current_thread()]
 
     def call(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function` in the cluster's event loop, and return its result."""
@@ -118,11 +111,7 @@ class Host:
             raise RuntimeError(ENDED)
         if running_loop() == "trio":
             raise RuntimeError(_FOR_TRIO)
-        if self._celery_tasks is None and "quorate.celery" in sys.modules:  # a test may import it at any time
-            from quorate.celery._skipped_time import following_skips
-
-            self._celery_tasks = set  # before the patches, so that no other thread applies them too
-            self._celery_tasks = self._patches.enter_context(following_skips(self._skipped_s))
+        self.token.run_sync_soon(self._on_call)
         return trio.from_thread.run(function, trio_token=self.token)
 
     def call_blocking(self, function: Callable[[], Awaitable[None]]) -> None:
@@ -138,9 +127,7 @@ class Host:
 
     def in_flight(self) -> set[object]:
         """Return what the program has received and not finished. Call it in the cluster's event loop."""
-        inboxes = [inbox for client in self.clients for inbox in client.inboxes.values()]
-        tickets = {ticket for inbox in inboxes for ticket in inbox._subscription.dispatcher.tickets}
-        return tickets | (self._celery_tasks or set)()
+        return {message for messages in self.clients.values() for message in messages()}
 
 
 def _expect(loop: Loop | None) -> None:

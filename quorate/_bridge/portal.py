@@ -179,6 +179,10 @@ class Portal(ABC, Generic[T]):
         self._posted.append((self._cancel, ()))
         self._wake_at_once()
 
+    def _stop_because(self, reason: str) -> None:
+        self.close_reason = reason
+        self.stop()
+
     def join(self, timeout: float | None = None) -> None:
         """Wait until the trio thread has ended."""
         if self._thread is not None and not self._is_forked:
@@ -246,7 +250,7 @@ class Portal(ABC, Generic[T]):
             try:
                 run_trio(self._keep_open)
             except NeedsHost as needed:
-                needed.host.serve(self, self._keep_open)
+                needed.host.serve(self._keep_open, self._stop_because)
         except BaseException as error:
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]

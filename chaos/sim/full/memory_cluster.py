@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -105,10 +108,12 @@ class MemoryCluster:
         for machine in world.machines.values():
             machine.clock.step_wall(RealClock().wall_ms() - EPOCH_MS - int(time.target * 1000))
         program = Process(world.machines[PROGRAM], world.network)
-        self._host = host = Host(time, lambda: time.skipped_s)
+        self._host = host = Host(time, self._patch_celery)
         host.env = evolve(real_env(), clock=_ClientClock(time, program.machine.clock), net=program.env.net)
         self._stuck: set[object] = set()
         """The messages in flight that a skip has waited for in vain."""
+        self._patches = ExitStack()
+        self._celery_tasks: Callable[[], set[object]] | None = None
         host.start(self._run)
         host.call(self._leader)
 
@@ -137,7 +142,7 @@ class MemoryCluster:
 
     async def _run(self, end: trio.Event) -> None:
         world = self._world
-        with world.scope:
+        with self._patches, world.scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(world.watch, world.event_queue.run)
                 for name in (*INITIAL_MEMBERS, NAME_SERVER):
@@ -145,6 +150,15 @@ class MemoryCluster:
                 await end.wait()
                 world.end()
         self._time.is_over = True
+
+    def _patch_celery(self) -> None:
+        if self._celery_tasks is None and "quorate.celery" in sys.modules:  # a test may import it at any time
+            from quorate.celery._skipped_time import following_skips
+
+            self._celery_tasks = self._patches.enter_context(following_skips(lambda: self._time.skipped_s))
+
+    def _in_flight(self) -> set[object]:
+        return self._host.in_flight() | (self._celery_tasks or set)()
 
     async def _leader(self) -> str:
         """Wait until a broker leads, and the name server knows its Raft group."""
@@ -185,10 +199,10 @@ class MemoryCluster:
 
     async def _wait_for_handlers(self) -> None:
         """Let time pass at its real speed while messages are in flight, or it would outrun their handlers."""
-        while waiting := self._host.in_flight() - self._stuck:
+        while waiting := self._in_flight() - self._stuck:
             with trio.move_on_at(self._time.target + HANDLER_S):
-                await until(lambda: waiting.isdisjoint(self._host.in_flight()), 0.005)
-            self._stuck = (self._stuck | waiting) & self._host.in_flight()
+                await until(lambda: waiting.isdisjoint(self._in_flight()), 0.005)
+            self._stuck = (self._stuck | waiting) & self._in_flight()
 
 
 def _seconds_of(duration: float | timedelta) -> float:
