@@ -60,8 +60,9 @@ def test_a_skip_makes_a_delayed_message_due_and_no_later_one(quorate_memory_clus
     with quorate.blocking.connect(quorate_memory_cluster.namesrv) as mq:
         mq.send("reminders", "later", delay=seconds + 3600)
         mq.send("reminders", "due", at=datetime.now(UTC) + timedelta(seconds=seconds))
+        before = cluster_seconds(mq)
         quorate_memory_cluster.skip(timedelta(seconds=seconds))
-        assert cluster_seconds(mq) >= time.time() + seconds - HANG_S / 10
+        assert cluster_seconds(mq) >= before + seconds
         with mq.subscribe("reminders", group="phone", start="earliest") as inbox:
             assert inbox.receive(HANG_S).body == b"due"
             assert inbox.receive(0.2) is None
