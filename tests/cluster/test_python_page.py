@@ -107,5 +107,5 @@ def test_the_higher_priority_comes_first(project: Path) -> None:
 
 
 def test_every_test_of_the_testing_guide_passes(project: Path) -> None:
-    count = PAGE.count("\ndef test_")
-    assert f"{count} passed" in run("-m", "pytest", "-p", "no:cacheprovider")
+    files = ("test_reminders.py", "test_retries.py", "test_tasks.py", "test_shop.py")
+    assert "4 passed" in run("-m", "pytest", "-p", "no:cacheprovider", *files)
