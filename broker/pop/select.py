@@ -161,6 +161,17 @@ class Selector:
             at for at, queue in queues.items() if queue.min_offset < queue.next_offset != offset_of(at) and at < count
         ]
 
+    def backlog(self, group: str, topic: str, count: int) -> int:
+        """Return, cheaply, the number of messages after the group's committed offsets in the first `count` queues."""
+        offset_of, queues = self._state.offsets.row_of(group, topic).get, self._queues.pending.get(topic.encode(), {})
+        return sum(
+            [
+                queue.max_offset - max(queue.min_offset, offset)
+                for at, queue in queues.items()
+                if (offset := offset_of(at, 0)) < queue.max_offset and at < count
+            ]
+        )
+
     def drained_queues(self, group: str, topic: str) -> set[int]:
         """Return, cheaply, queues in which the group's offset is at the end, and is not about to change."""
         offsets = self._state.offsets

@@ -675,9 +675,11 @@ class PopService:
         pop.done(Popped(pop_ms, remaining, batches, pop.is_owned))
 
     def _remaining(self, request: PopRequest) -> int:
-        queues = self._queues_of(request.group, request.topic, request.queue_id)
-        drained = self._drained(request)
-        return sum([self._batcher.remaining(request.group, *queue) for queue in queues if queue[1] not in drained])
+        """Return how many messages wait for the group. For all queues, that includes those of uncommitted pops."""
+        if request.queue_id != ANY_QUEUE:
+            return self._batcher.remaining(request.group, request.topic, request.queue_id)
+        config = self._state.topics.get_pending(request.topic)
+        return self._selector.backlog(request.group, request.topic, 0 if config is None else config.read_queue_nums)
 
     # ------------------------------------------------------------------------------------------------- long polling
 
@@ -696,7 +698,9 @@ class PopService:
         is_readable = config is not None and bool(config.perm & self._settings.broker_permission & PERM_READ)
         if is_readable and self._attempt(pop):
             return True
-        if is_in_the_way := is_readable and pop.wanted.own is not None and self._remaining(pop.request) > 0:
+        request, is_filtered = pop.request, is_readable and pop.wanted.own is not None
+        queues = self._queues_of(request.group, request.topic, request.queue_id) if is_filtered else ()
+        if is_in_the_way := any(self._batcher.remaining(request.group, *queue) for queue in queues):
             self._complete_empty(pop)  # a pop that waits behind this one may want the next task
         return is_in_the_way
 
