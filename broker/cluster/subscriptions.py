@@ -5,7 +5,7 @@ Until all of them have responded once for a held topic, that topic keeps all of 
 In an ordinary topic with a history, the members choose the start, and a poll limits it (`OffsetTable.latest_start`).
 
 A send, a dead letter or a stock tool can create a topic that another Raft group holds. So a topic that is created
-without a hold inherits the attributes that it lacks, and counts as held until a poll is complete (`Holds.maybe_held`).
+without a hold inherits one, and counts as held until a poll is complete (`Holds.maybe_held`).
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import has_hold, is_subscribable
 from dledger.wake_up import WakeUp
+from quorate.remoting.attributes import HOLD_UNREAD, WORK_QUEUE
 from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, TopicConfig, decode_body
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
@@ -48,6 +49,8 @@ PAUSE_PER_POLL: Final = 20
 """Changes cause further polls, after `PAUSE_S` or this many times the duration of the last one."""
 JUST_DELETED_S: Final = 60.0
 """For this long, a deleted group is not learned again, because it is deleted from each Raft group in turn."""
+_HOLDS: Final = WORK_QUEUE.name, HOLD_UNREAD.name
+"""The attributes that a new topic inherits. An inherited limit could delete its messages."""
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
 """The number of claimed topics, and of new ones, that one poll asks about."""
@@ -75,7 +78,7 @@ class SubscribedList(Body):
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
     attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    """The attributes of those of the request's `new` topics that have any."""
+    """The attributes that make a hold, for those of the request's `new` topics that are held."""
 
 
 class SubscriptionExchange:
@@ -172,7 +175,11 @@ class SubscriptionExchange:
         topics = self._state.topics
         claims, names = ((each or "").split(maxsplit=CLAIMS_PER_POLL)[:CLAIMS_PER_POLL] for each in (claimed, new))
         configs = filter(None, map(topics.get_pending, names))
-        attributes = {each.topic_name: each.attributes for each in configs if each.attributes}
+        attributes = {
+            each.topic_name: {name: each.attributes[name] for name in _HOLDS if name in each.attributes}
+            for each in configs
+            if has_hold(each.attributes)
+        }
         return SubscribedList(
             version=self.version, unheld=self.unheld(claims), is_draining=topics.is_draining, attributes=attributes
         )
@@ -210,7 +217,10 @@ class SubscriptionExchange:
         if not self._is_subscribable(topic):
             return []
         ops: list[tuple[Any, ...]] = [] if is_used else [("topic_gained", topic)]
-        if (old := state.topics.get_pending(topic)) is None and not has_hold(config.attributes):
+        # A Raft group that was down may have missed a deletion since the last poll, and still have the former topic.
+        deleted_at = state.tables.fences.get_pending(topic)
+        was_deleted = deleted_at is not None and deleted_at >= self._polled_at
+        if (old := state.topics.get_pending(topic)) is None and not has_hold(config.attributes) and not was_deleted:
             ops.append(("topic_inherits", topic))
         elif old is not None and old.attributes.keys() - config.attributes.keys():
             ops.append(("attributes_known", [topic]))  # or it would inherit the removed ones

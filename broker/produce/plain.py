@@ -230,10 +230,10 @@ class PlainSender:
         limit_bytes = self._config.batch_bytes_max
         total_bytes = 0
         limit = self._config.max_properties_bytes - len(self._suffix)
-        keyed, wall_ms = self._completer.keyed, self._state.env.clock.wall_ms()
+        keyed = self._completer.keyed
         messages: list[_Message] = []
         for flag, content, given in iter_batch(body):
-            properties, unique, facts = keyed(given, wall_ms)
+            properties, unique, facts = keyed(given)
             if not content or not unique or len(properties) > limit:
                 raise BodyError("a message of the batch is empty, or its properties are too long or broken")
             if not facts[2] and _is_delayed(pairs_of_send(properties)):

@@ -25,34 +25,26 @@ class PropertyCompleter:
         ).encode()
         """The bytes that end the properties of every stored message."""
         self._facts = state.facts
-        self._keyless: tuple[bytes, bytes, Facts] | None = None
-        """The last properties without a UNIQ_KEY: as they were sent, completed up to the key, and their `Facts`."""
         ids = state.env.ids
         self._unique_keys = UniqKeyGenerator(state.store_host[:-4], ids.pid, ids.salt(4))
         self._wall_ms = state.env.clock.wall_ms
 
-    def keyed(self, properties: bytes, wall_ms: int = 0) -> tuple[bytes, bytes, Facts]:
+    def keyed(self, properties: bytes) -> tuple[bytes, bytes, Facts]:
         """Parse a send's properties, and add a generated UNIQ_KEY if there is none.
 
         Returns (the properties with their UNIQ_KEY, the UNIQ_KEY, `Facts`). `Facts` holds values derived from the
-        properties, such as the tag hash. A batch passes `wall_ms`, to read the clock only once.
+        properties, such as the tag hash.
         """
         # Consecutive messages usually differ only in their unique key, so the last parsed properties can be reused.
         before_key, key_start, after_key, key_end, facts = self._facts.shape
         unique = properties[key_start:key_end]
         if properties[:key_start] == before_key and properties[key_end:] == after_key and unique.isalnum():
             return properties, unique, facts
-        if self._keyless is not None and properties == self._keyless[0]:
-            unique = self._unique_keys.next(wall_ms or self._wall_ms()).encode()
-            return self._keyless[1] + unique + b"\x02", unique, self._keyless[2]
         found = self._facts.keyed(properties)
         if found is not None:
             return properties, *found
-        completed, unique, rest = self.complete(properties)
-        facts = self._facts.of(rest)
-        if len(completed) > len(rest):
-            self._keyless = properties, completed[: -len(unique) - 1], facts
-        return completed, unique, facts
+        properties, unique, rest = self.complete(properties)
+        return properties, unique, self._facts.of(rest)
 
     def new_key(self) -> bytes:
         """Generate a UNIQ_KEY."""

@@ -128,7 +128,7 @@ class ReplicatedTables:
         self.gained = self.add("gained_topics", UnpolledTopics("topic_gained", "subscribers_known"))
         """The topics that have been empty since the last complete poll, and may be read elsewhere."""
         self.inheriting = self.add("inheriting_topics", UnpolledTopics("topic_inherits", "attributes_known"))
-        """The topics that were created without a hold, and take the attributes that they have in other Raft groups."""
+        """The topics that were created without a hold, and take the one that they have in another Raft group."""
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)

@@ -132,8 +132,7 @@ class TopicAdmin(AdminRequests):
         if read_queues is not None:
             closing = [before[name] for name in names if name in before and before[name].read_queue_nums > read_queues]
             await map_concurrently(partial(self._check_drained, topic, read_queues), closing)
-
-        further = {"raftGroups": "\n".join(names)} if cluster is None and raft_groups is None else {}
+        put = partial(self._put_topic, raftGroups=None if raft_groups else "\n".join(names))
 
         async def change(name: str) -> None:
             # The route may lack queues, or the whole topic if its name server has just started.
@@ -146,12 +145,10 @@ class TopicAdmin(AdminRequests):
             new = wanted[name] = replace(old or default, **changes)
             new.read_queue_nums = max(new.read_queue_nums, write or 0)
             if old is not None and read_queues is None and new.read_queue_nums < old.read_queue_nums:
-                await self._shrink(
-                    name, new, old.read_queue_nums, partial(self._put_topic, name, new, patch, **further)
-                )
+                await self._shrink(name, new, old.read_queue_nums, partial(put, name, new, patch))
             else:
                 inherited = [] if old else [f"+{key}={text}" for key, text in declared_attributes(default).items()]
-                await self._put_topic(name, new, ",".join(filter(None, [*inherited, patch])) or None, **further)
+                await put(name, new, ",".join(filter(None, [*inherited, patch])) or None)
 
         errors = await self._try_each_group(names, change)
         names = [name for name in names if name not in errors]

@@ -1,4 +1,4 @@
-"""A topic that a Raft group gains without a hold takes the attributes that it has in the others."""
+"""A topic that a Raft group gains without a hold takes the one that it has in the others."""
 
 from contextlib import asynccontextmanager
 
@@ -109,7 +109,7 @@ async def test_more_topics_than_one_poll_covers_inherit_and_ordinary_ones_are_re
             for name in (*(f"t{number}" for number in range(CLAIMS_PER_POLL)), "z"):
                 nursery.start_soon(update_topic, mq, b, name)
         await wait_until(lambda: not state.holds.maybe_held, limit=3 * POLL_S)
-        assert state.topics.attributes_of("z") == {"hold.unread": "true", "reserve.time": "999"}
+        assert state.topics.attributes_of("z") == {"hold.unread": "true"}, "a limit is not inherited"
         assert list(state.holds.topics) == ["z"]
 
 
@@ -122,3 +122,16 @@ async def test_a_hold_that_is_removed_in_one_raft_group_after_the_other_stays_re
             await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
             await trio.sleep(3 * POLL_S)
             assert "jobs" not in cluster.nodes["n0"].state.holds
+
+
+async def test_a_recreated_topic_inherits_nothing_from_a_raft_group_that_missed_its_deletion(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+        await trio.sleep(POLL_S)
+        await b.kill("n0")
+        await trio.sleep(5)
+        await mq.admin.delete_topic("jobs")
+        await mq.admin.create_topic("jobs", queues=1)
+        await b.start("n0")
+        await trio.sleep(6 * POLL_S)
+        assert a.nodes["n0"].state.topics.attributes_of("jobs") == {}

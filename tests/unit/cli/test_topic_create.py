@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 import quorate
 from quorate._admin.topics import TopicAdmin
@@ -76,11 +77,11 @@ async def test_a_message_that_arrives_during_the_change_stays_readable(
 ) -> None:
     async with whole_cluster(tmp_path) as (mq, _, _):
         await mq.admin.create_topic("jobs", queues=4)
-        put = type(mq.admin)._put_topic
+        put, late = type(mq.admin)._put_topic, ["late"]
 
         async def send_and_put(*arguments: Any, **fields: Any) -> None:
-            monkeypatch.setattr(type(mq.admin), "_put_topic", put)
-            await mq.send("jobs", "late", queue=quorate.MessageQueue("jobs", "broker-a", 3))
+            if late:
+                await mq.send("jobs", late.pop(), queue=quorate.MessageQueue("jobs", "broker-a", 3))
             await put(*arguments, **fields)
 
         monkeypatch.setattr(type(mq.admin), "_put_topic", send_and_put)
@@ -232,3 +233,13 @@ async def test_doctor_warns_of_a_topic_that_a_new_raft_group_does_not_hold(tmp_p
             assert finding.text == f"topic jobs has {attribute} in some Raft groups, but not in broker-b"
             await invoke_async(*finding.next_step.split()[1:], "-n", namesrv)
             assert await hold_findings(mq) == []
+
+
+async def test_a_hold_is_rejected_while_a_raft_group_would_miss_it(tmp_path: Path) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as second:
+        await mq.admin.create_topic("jobs")
+        await trio.sleep(10)
+        await second.kill("n0")
+        await trio.sleep(5)
+        with pytest.raises(quorate.QuorateError, match="broker-b is down"):
+            await invoke_async("topic", "create", "jobs", "--hold-unread", "-n", namesrv)
