@@ -161,7 +161,8 @@ def run_command(
             options += ["--java", java]
             client = absolute_path(java)
         played = _run(
-            partial(play, env, scenario, source, drawn, folder, show, run_target.open_cluster, options, client)
+            partial(play, env, scenario, source, drawn, folder, show, run_target.open_cluster, options, client),
+            interrupted=f"interrupted, so there is no verdict; the run's files are in {folder}",
         )
         _print_result(played, folder, as_json=as_json)
         outcomes.append(played.outcome.outcome)
@@ -262,7 +263,11 @@ def _print_result(played: Played, folder: str, *, as_json: bool) -> None:
         click.echo(json.dumps({**played.summary, "folder": folder}))
         return
     outcome, summary = played.outcome, played.summary
+    if summary["programs"]:
+        click.echo("the brokers, under the tool's own traffic:")
     for verdict in outcome.verdicts:
+        if verdict.checker == "programs":
+            click.echo("your application:")
         click.echo(f"  {verdict.outcome:<8}{verdict.checker}: {verdict.sentence}")
         for line in (line for violation in verdict.violations for line in violation.detail.splitlines()):
             click.echo(f"{'':12}{line}")
@@ -275,7 +280,7 @@ def _print_result(played: Played, folder: str, *, as_json: bool) -> None:
     click.echo(f"repeat: {summary['repeat']}")
 
 
-def _run(body: Callable[[], Awaitable[T]]) -> T:
+def _run(body: Callable[[], Awaitable[T]], interrupted: str = "interrupted") -> T:
     """Run `body` under trio. On an expected error, print a one-line message and raise SystemExit.
 
     A termination signal cancels `body`, so that it can undo the injected faults before the process exits.
@@ -292,7 +297,7 @@ def _run(body: Callable[[], Awaitable[T]]) -> T:
     try:
         return trio.run(until_signalled)
     except* KeyboardInterrupt:
-        ended_by = SystemExit(EXIT_INTERRUPTED)
+        ended_by = _failed(interrupted, EXIT_INTERRUPTED)
     except* (ConfigError, ClusterError, QuorateError, NoFreePorts) as group:
         ended_by = _failed(leaves(group)[0])
     except* OSError as group:  # writing the output failed, as in `quorate chaos run leader-kill | head`
@@ -307,7 +312,7 @@ async def _interrupt_on_signals(task_status: trio.TaskStatus[None] = trio.TASK_S
             raise KeyboardInterrupt
 
 
-def _failed(reason: BaseException | None, code: int = EXIT_KIT_FAILED) -> SystemExit:
+def _failed(reason: BaseException | str | None, code: int = EXIT_KIT_FAILED) -> SystemExit:
     """Print the reason to stderr, and return the SystemExit to raise."""
     click.echo(f"quorate: {reason}", err=True)
     return SystemExit(code)

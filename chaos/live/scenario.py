@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Container, Iterator, Sequence
+from difflib import get_close_matches
 from random import Random
 from typing import Annotated, Any, Final, Literal
 
@@ -208,7 +209,16 @@ def read_scenario(text: str, source: str) -> Scenario:
     except tomllib.TOMLDecodeError as error:
         raise BadScenario(f"{source}: not TOML: {error}") from None
     except msgspec.ValidationError as error:
-        raise BadScenario(f"{source}: {error}") from None
+        raise BadScenario(f"{source}: {error}{_similar_key(str(error))}") from None
+
+
+def _similar_key(problem: str) -> str:
+    """Return a hint if `problem` names an unknown key that resembles a known one."""
+    unknown = re.search("unknown field `(.*?)`", problem)
+    sections = Scenario, Topology, Workload, Phases, FaultLine, NemesisLine, ProgramLine, ApplicationLine, Expect
+    keys = {key for section in sections for key in section.__struct_encode_fields__}
+    close = get_close_matches(unknown[1], sorted(keys - {unknown[1]}), n=1, cutoff=0.7) if unknown else []
+    return f'; did you mean "{close[0]}"?' if close else ""
 
 
 def _convert(kind: type, value: Any) -> Any:

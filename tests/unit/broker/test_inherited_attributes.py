@@ -71,6 +71,14 @@ async def test_no_limit_takes_a_retry_before_the_hold_is_inherited(tmp_path, pop
         assert await finish_all(mq, "g", pop=pop) == [b"task"]
 
 
+async def test_a_retry_outlasts_a_change_of_filter_before_the_hold_is_inherited(tmp_path):
+    async with sent_during_outage(tmp_path, WORK, "g") as (mq, _node, _end_outage):
+        async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+            await (await receive(inbox, within_s=60)).nak(delay=10)
+        await trio.sleep(60)
+        assert await finish_all(mq, "g", filter="mail", pop=True) == [b"task"]
+
+
 async def test_attributes_do_not_change_while_a_raft_group_would_miss_that(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs", queues=1)

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from chaos import scenarios
 from chaos.live.commands import run_command
+from chaos.live.scenario import BadScenario, read_scenario
 from tests.support.trees import ROOT
 
 HEAD = 'name = "mine"\nsummary = "Mine."\n'
@@ -99,3 +100,8 @@ def test_the_scenarios_of_the_examples_and_the_guide_are_valid(tmp_path: Path) -
     paths = [tmp_path / "guide.toml", *ROOT.glob("examples/*/chaos*.toml")]
     done = CliRunner().invoke(run_command, [*map(str, paths), "--dry-run"])
     assert done.exit_code == 0 and done.output.count("Seed") == 5, done.output
+
+
+def test_a_misspelt_key_gets_a_suggestion() -> None:
+    with pytest.raises(BadScenario, match=r'mine.toml: .*`copys`.*did you mean "copies"'):
+        read_scenario('name = "a"\nsummary = "b"\nprogram = [{ name = "c", run = "d", copys = 2 }]', "mine.toml")
