@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice, zip_longest
 from typing import ClassVar, Final
 
@@ -46,22 +46,33 @@ def unfinished_in(groups: Sequence[str], rows: Sequence[GroupLag]) -> Unfinished
     return None
 
 
-def finished(unfinished: Unfinished | None, stored: int, during_faults: int, retries: int) -> Verdict:
-    """Judge the drain. `during_faults` of the `stored` messages arrived or were unfinished during the faults."""
-    numbers = {"stored": stored, "during_faults": during_faults, "retries": retries}
+def idle_in(rows: Sequence[GroupLag], then: Mapping[str, int], now: Mapping[str, int]) -> Unfinished | None:
+    """Return why nothing shows a recovery, given each topic's number of messages at the end of the faults and now."""
+    grown = {topic for topic, count in now.items() if count > then.get(topic, 0)}
+    if not grown:
+        return Unfinished("no program sent a message: the load hangs, or has ended; it must send until it is stopped")
+    for row in (row for row in rows if grown.isdisjoint(row.topics)):
+        return Unfinished(f"no message was sent to the topics of group {row.group}, so nothing shows that it recovered")
+    return None
+
+
+def finished(unfinished: Unfinished | None, stored: int, retries: int) -> Verdict:
+    """Judge whether the application has sent and finished messages after the faults."""
+    numbers: dict[str, float] = {"stored": stored, "retries": retries}
     if unfinished is not None:
         sentence = f"after the faults, {unfinished.sentence}"
         if unfinished.is_failure:
             return Verdict("finished", "broken", sentence, numbers, (Violation(sentence, ()),))
         return Verdict("finished", "unknown", sentence, numbers)
-    if not during_faults:
-        return Verdict("finished", "unknown", "the application had no messages during the faults", numbers)
     sentence = f"all {stored:,} messages are finished or dead, after {retries:,} retr{'y' if retries == 1 else 'ies'}"
     return Verdict("finished", "valid", sentence, numbers)
 
 
 class Recovery(Checker):
-    """Checks that no message of the application's groups waits for longer than `age_max_s`, if that is given."""
+    """Checks that no message of the application's groups waits for longer than `age_max_s`, if that is given.
+
+    The wait of a retry or a delayed message begins when it is due.
+    """
 
     name: ClassVar[str] = "recovery"
 
@@ -77,7 +88,8 @@ class Recovery(Checker):
     def finish(self) -> Verdict:
         if (oldest := self._oldest) is None:
             return self.verdict("", {}, has_evidence=False)
-        sentence = f"the longest wait of a message was {oldest.age_s:.1f} s, in group {oldest.by}"
+        wait = f"{oldest.age_s:.1f} s, in group {oldest.by}"
+        sentence = f"the longest wait of a message, not counting delays and back-off, was {wait}"
         if self._age_max_s is not None and oldest.age_s > self._age_max_s:
             self.fail(f"{sentence}, and the scenario allows {self._age_max_s:g} s", oldest)
         return self.verdict(sentence, {"longest_wait_s": oldest.age_s}, has_evidence=True)
@@ -115,10 +127,19 @@ def checked(code: int | None, output: str) -> Verdict:
     return Verdict("check", "broken", sentence, {}, (Violation(sentence, (), detail),))
 
 
-def idempotent(before: bytes, after: bytes, replayed: int, failed: int = 0) -> Verdict:
+def idempotent(
+    before: bytes,
+    after: bytes,
+    replayed: int,
+    failed: int = 0,
+    *,
+    initial: bytes | None = None,
+    omitted: Sequence[tuple[str, str]] = (),
+) -> Verdict:
     """Compare the application's state before and after it has handled `replayed` messages a second time.
 
-    `failed` of them became dead letters only then.
+    `failed` of them became dead letters only then. `initial` is the state before the load, if it could be read.
+    `omitted` has the group and the topic of messages that could not be replayed.
     """
     numbers, replay = {"replayed": replayed}, f"a replay of {replayed:,} messages"
     old, new = before.splitlines(), after.splitlines()
@@ -127,8 +148,14 @@ def idempotent(before: bytes, after: bytes, replayed: int, failed: int = 0) -> V
         if failed > 0:
             sentence = f"in {replay}, {failed:,} that had succeeded before became dead letters"
             return Verdict("idempotent", "broken", sentence, numbers, (Violation(sentence, ()),))
+        for group, topic in omitted:
+            sentence = f"topic {topic} could not be replayed to group {group}; for a work queue, use `check`"
+            return Verdict("idempotent", "unknown", sentence, numbers)
         if not before.strip():
             return Verdict("idempotent", "unknown", "the state command printed nothing", numbers)
+        if before == initial:
+            sentence = "the state is the same as before the load: no handler ran, or `state` omits what handlers change"
+            return Verdict("idempotent", "unknown", sentence, numbers)
         return Verdict("idempotent", "valid", f"{replay} left the state of {len(old):,} lines unchanged", numbers)
     parts = [[line.decode(errors="replace") for line in each[first : first + COMPARED_LINES]] for each in (old, new)]
     # In a long line, such as a JSON document, show the part that differs.

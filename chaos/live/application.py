@@ -1,6 +1,7 @@
 """Runs the user's application during a scenario, and gathers the facts for the verdicts on it.
 
-setup -> programs -> load -> faults -> stop the load -> drain -> check -> state -> replay -> drain -> state
+setup -> programs -> state -> load -> faults -> further messages -> stop the load -> drain -> check
+-> state -> replay -> drain -> state
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -22,6 +24,7 @@ from chaos.live.cluster import Cluster
 from chaos.live.programs import ProgramCopy, Shell
 from chaos.live.scenario import Scenario
 from chaos.live.stored import messages_in
+from chaos.live.workloads import WORKLOADS
 from chaos.report.timeline import ProgramLog
 from quorate._admin.search import MessageSearch, group_of_copies
 from quorate.cluster.credentials import cluster_credentials, credential_variables
@@ -29,13 +32,17 @@ from quorate.errors import QuorateError
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import own_properties
 from quorate.remoting.names import is_system
+from quorate.runtime.clock import Clock
 
 POLL_S: Final = 0.5
 HEAD_START_S: Final = 10.0
 """The longest time for which the load waits for the consumers. They may need its first message to create a topic."""
 QUIET_S: Final = 2.0
 """An application has drained if it has no unfinished message, and has sent none for this long."""
-PENDING_AT_ONCE: Final = 100
+CHECK_AGAIN_S: Final = 2.0
+CHECK_STALL_S: Final = 10.0
+"""A failing check is repeated until its output has not changed for this long."""
+PAGE_SIZE: Final = 100
 LETTERS_SHOWN: Final = 10
 STATE_BYTES_MAX: Final = 64 << 20
 
@@ -54,8 +61,17 @@ def _variables(cluster: Cluster) -> dict[str, str | None]:
     }
 
 
-def _dead_in(rows: Sequence[quorate.GroupLag]) -> int:
-    return sum(row.dead_letters or 0 for row in rows)
+async def patient_check(check: Callable[[], Awaitable[Verdict]], clock: Clock, seconds: float) -> Verdict:
+    """Repeat a failing `check` for up to `seconds`, because a handler may still work on what it has acknowledged."""
+    changed_at = began = clock.monotonic()
+    last = None
+    while True:
+        started_at = clock.monotonic()
+        if (verdict := await check()) != last:
+            last, changed_at = verdict, started_at
+        if verdict.outcome != "broken" or started_at - changed_at >= CHECK_STALL_S or started_at - began >= seconds:
+            return verdict
+        await clock.sleep(CHECK_AGAIN_S)
 
 
 class Application:
@@ -77,6 +93,9 @@ class Application:
         self._env, self._clock = cluster.env, cluster.env.clock
         self._client, self._admin = client, client.admin
         self._prefix = cluster.prefix
+        self._workload_topics = {
+            cluster.prefix + topic for kind in scenario.workload.kinds for topic in WORKLOADS[kind][0].topics
+        }
         self._history = history
         self._shell = Shell(cluster.env, directory, folder, _variables(cluster))
         self.copies = [
@@ -88,7 +107,9 @@ class Application:
         """The reason why the application did not start, or could not be judged."""
         self._recovery = Recovery(None if self._expect.age_max is None else self._expect.age_max.longest)
         self._is_replaying = False
-        self._done_before_faults = 0
+        self._initial_state: bytes | None = None
+        self._counts_after_faults: dict[str, int] | None = None
+        """The number of messages in each topic once the last fault was over."""
         cluster.programs = {copy.name: copy for copy in self.copies}
 
     def logs(self) -> list[ProgramLog]:
@@ -104,14 +125,15 @@ class Application:
                 nursery.start_soon(copy.run)
             with self._clock.move_on_after(HEAD_START_S):
                 await self._wait_until_started(self._missing_member)
+            if self._line.state is not None:
+                with suppress(_Inconclusive):  # the programs may create their tables only for the first message
+                    self._initial_state = await self._read_state(self._line.state, "state-initial")
             for copy in (copy for copy in self.copies if copy.line.load):
                 nursery.start_soon(copy.run)
             await self._wait_until_started(self._missing_member)
             await self._wait_until_started(self._missing_message)
             nursery.start_soon(self._watch)
             await self._clock.sleep(warm_s)
-            rows = await self._lags()
-            self._done_before_faults = await self._stored(rows) - max((row.lag or 0 for row in rows), default=0)
         except (_Inconclusive, QuorateError) as reason:
             self.doubt = f"the application did not start: {reason}"
         return self.doubt is None
@@ -128,21 +150,25 @@ class Application:
     async def _missing_member(self) -> str | None:
         joined = {row.group for row in await self._lags() if row.members}
         for group in (group for group in self._groups if group not in joined):
-            others = [row.group for row in await self._admin.group_lags() if row.members and self._is_own(row.group)]
+            others = [
+                row.group for row in await self._admin.group_lags() if row.members and self._is_own_group(row.group)
+            ]
             return f"group {group} has no member" + (f"; these groups have one: {', '.join(others)}" if others else "")
         return None
 
     async def _missing_message(self) -> str | None:
         return None if await self._stored(await self._lags()) else "no program has sent a message to its topics"
 
-    def _is_own(self, name: str) -> bool:
+    def _is_own_group(self, name: str) -> bool:
         return not name.startswith(self._prefix) and not is_system(name)
 
     async def _lags(self) -> list[quorate.GroupLag]:
         return await self._admin.group_lags(self._groups, with_ages=True) if self._groups else []
 
     async def _all_topics(self) -> list[str]:
-        return [topic for topic in await self._admin.topics() if self._is_own(topic)]
+        return [
+            each for each in await self._admin.topics() if each not in self._workload_topics and not is_system(each)
+        ]
 
     async def _topics(self, rows: Sequence[quorate.GroupLag]) -> list[str]:
         """Return the topics of the groups in `rows`, or those of the whole application if it has no groups."""
@@ -173,8 +199,10 @@ class Application:
 
     async def judge(self, settle_s: float) -> list[Verdict]:
         """Stop the load, and return the verdicts. Each wait for the application may take `settle_s`."""
-        self._announce("the load stops, and the application finishes its messages")
         load = [copy for copy in self.copies if copy.line.load]
+        self._announce("the faults are over, and the load runs on until further messages are stored")
+        await self._wait_for_messages(load, settle_s)
+        self._announce("the load stops, and the application finishes its messages")
         for copy in load:
             copy.signal(signal.SIGTERM)
         for copy in load:
@@ -185,18 +213,34 @@ class Application:
             rows = await self._lags()
             stored = await self._stored(rows)
             retries = await self._count([each for each in await self._admin.topics() if self._is_retry(each)])
-            found.append(verdicts.finished(unfinished, stored, stored - self._done_before_faults, retries))
+            found.append(verdicts.finished(unfinished or await self._idle(rows), stored, retries))
             if self._groups:
                 found += [self._recovery.finish(), await self._dead_letters(rows)]
             if unfinished is None and self._line.check is not None:  # before the replay, which may repair a loss
-                await self._write_stored()
-                code = await self._shell.run(self._line.check, "check.log", self._line.timeout.longest)
-                found.append(verdicts.checked(code, self._shell.tail("check.log")))
+                found.append(await patient_check(partial(self._check, self._line.check), self._clock, settle_s))
             if unfinished is None and self._line.state is not None:
                 found.append(await self._replay(self._line.state, settle_s))
         except QuorateError as error:
             self.doubt = f"the application could not be judged: {error}"
         return [self._programs_ran(), *found]
+
+    async def _wait_for_messages(self, load: Sequence[ProgramCopy], seconds: float) -> None:
+        """Wait until every group has a message from after the faults. Only that shows that the programs recovered."""
+        with self._clock.move_on_after(seconds):
+            while True:
+                await self._clock.sleep(POLL_S)  # first, so that a send that a fault has held back does not count
+                with suppress(QuorateError):  # there may be no leader yet
+                    if self._counts_after_faults is None:
+                        self._counts_after_faults = await self._counts()
+                    if await self._idle(await self._lags()) is None or (load and all(c.has_finished for c in load)):
+                        return
+
+    async def _counts(self) -> dict[str, int]:
+        return {topic: await self._count([topic]) for topic in await self._all_topics()}
+
+    async def _idle(self, rows: Sequence[quorate.GroupLag]) -> Unfinished | None:
+        now = await self._counts()
+        return verdicts.idle_in(rows, now if self._counts_after_faults is None else self._counts_after_faults, now)
 
     def _announce(self, text: str) -> None:
         self._history.add(Judging(self._history.now(), "application", text))
@@ -234,7 +278,7 @@ class Application:
         for kind, transactions in (("a retry or a delayed message is not due", False), ("a transaction is open", True)):
             after = None
             while True:
-                page = await search.pending(transactions=transactions, limit=PENDING_AT_ONCE, after=after)
+                page = await search.pending(transactions=transactions, limit=PAGE_SIZE, after=after)
                 for _, each in page.messages:
                     if not each.is_cancelled and (each.topic in topics or self._is_retry(each.topic)):
                         return Unfinished(f"{kind} in topic {each.topic}; raise `settle` in [phases]")
@@ -246,7 +290,25 @@ class Application:
         letters: list[quorate.DeadLetter] = []
         for row in (row for row in rows if row.dead_letters):
             letters += await self._admin.dead_letters(row.group, max_messages=LETTERS_SHOWN)
-        return verdicts.dead_letters(_dead_in(rows), self._expect.max_dead_letters or 0, letters)
+        count = sum(row.dead_letters or 0 for row in rows)
+        return verdicts.dead_letters(count, self._expect.max_dead_letters or 0, letters)
+
+    async def _dead_ids(self) -> set[tuple[str, str]]:
+        """Return the group and the message id of each dead letter."""
+        found: set[tuple[str, str]] = set()
+        for row in (row for row in await self._lags() if row.dead_letters):
+            after = None
+            while page := await self._admin.dead_letters(row.group, max_messages=PAGE_SIZE, after=after):
+                found.update((row.group, each.message_id) for each in page)
+                after = page[-1]
+        return found
+
+    async def _check(self, command: str) -> Verdict:
+        for name in ("stored.jsonl", "check.log"):  # drop what an earlier attempt has written
+            self._env.files.write_atomic(f"{self._shell.folder}/{name}", b"")
+        await self._write_stored()
+        code = await self._shell.run(command, "check.log", self._line.timeout.longest)
+        return verdicts.checked(code, self._shell.tail("check.log"))
 
     async def _write_stored(self) -> None:
         """Write the messages of all the application's topics to stored.jsonl, for the user's `check`."""
@@ -268,15 +330,20 @@ class Application:
         if code != 0:
             raise _Inconclusive(verdicts.command_problem(key, code, self._shell.tail(f"{key}.log")))
 
+    async def _read_state(self, command: str, name: str) -> bytes:
+        """Run the `state` command, and return its output, which the file `name`.txt keeps."""
+        self._env.files.write_atomic(f"{self._shell.folder}/state.log", b"")  # an earlier error would mislead
+        await self._run("state", f'exec >"$QUORATE_RUN/{name}.txt"; {command}')
+        with closing(self._env.files.open(f"{self._shell.folder}/{name}.txt", create=True)) as file:
+            if file.size() > STATE_BYTES_MAX:
+                raise _Inconclusive(f"the state command printed more than {STATE_BYTES_MAX >> 20} MiB")
+            return file.pread(file.size(), 0)
+
     async def _state(self, command: str, name: str, seconds: float) -> bytes:
-        """Run the `state` command until it prints the same twice, and return that. The file `name` keeps it."""
+        """Read the state until it is the same twice, and return it."""
         deadline, last = self._clock.monotonic() + seconds, None
         while True:
-            await self._run("state", f'exec >"$QUORATE_RUN/{name}"; {command}')
-            with closing(self._env.files.open(f"{self._shell.folder}/{name}", create=True)) as file:
-                if file.size() > STATE_BYTES_MAX:
-                    raise _Inconclusive(f"the state command printed more than {STATE_BYTES_MAX >> 20} MiB")
-                state = file.pread(file.size(), 0)
+            state = await self._read_state(command, name)
             if state == last:
                 return state
             if last is not None and self._clock.monotonic() > deadline:
@@ -286,23 +353,20 @@ class Application:
 
     async def _replay(self, command: str, seconds: float) -> Verdict:
         try:
-            before, replayed = await self._state(command, "state-before.txt", seconds), 0
+            before, dead_before = await self._state(command, "state-before", seconds), await self._dead_ids()
             self._announce("the application's groups get all their messages again")
             self._is_replaying = True
-            rows = await self._lags()
-            for row in rows:
-                repeated = 0
+            replayed, omitted = 0, []
+            for row in await self._lags():
                 for topic in await self._topics([row]):
-                    repeated += sum(
-                        each.repeated for each in await self._admin.reset_offsets(row.group, topic, "earliest")
-                    )
-                if not repeated:
-                    raise _Inconclusive(f"group {row.group} has nothing to replay; for a work queue, use `check`")
-                replayed += repeated
+                    resets = await self._admin.reset_offsets(row.group, topic, "earliest")
+                    replayed += (repeated := sum(each.repeated for each in resets))
+                    if not repeated and await self._count([topic]):
+                        omitted.append((row.group, topic))
             if (unfinished := await self._drain(seconds)) is not None:
                 raise _Inconclusive(f"after the replay, {unfinished.sentence}")
-            # A message that was a dead letter before the replay may well become one again.
-            failed = _dead_in(await self._lags()) - 2 * _dead_in(rows)
-            return verdicts.idempotent(before, await self._state(command, "state-after.txt", seconds), replayed, failed)
+            failed = len(await self._dead_ids() - dead_before)
+            after = await self._state(command, "state-after", seconds)
+            return verdicts.idempotent(before, after, replayed, failed, initial=self._initial_state, omitted=omitted)
         except _Inconclusive as reason:
             return Verdict("idempotent", "unknown", str(reason))

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 from attrs import asdict, frozen
 
+from chaos.checkers.verdict import Verdict
 from chaos.history import Event, Evidence, FaultsBegin, History, Judging, NodeChanged, ProgramChanged
 from chaos.live.application import Application
 from chaos.live.backends import PROXIES, make_links
@@ -154,7 +155,8 @@ async def play(
     files = env.files
     files.write_atomic(f"{folder}/{REPORT_FILE}", render(report, timeline).encode())
     files.write_atomic(f"{folder}/{SUMMARY_FILE}", msgspec.json.format(msgspec.json.encode(summary)))
-    files.write_atomic(f"{folder}/{JUNIT_FILE}", junit(scenario.name, outcome.verdicts, outcome.seconds))
+    overall = Verdict("outcome", outcome.outcome, outcome.sentence)
+    files.write_atomic(f"{folder}/{JUNIT_FILE}", junit(scenario.name, overall, outcome.verdicts, outcome.seconds))
     return Played(outcome=outcome, summary=summary)
 
 

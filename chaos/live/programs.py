@@ -63,6 +63,8 @@ class ProgramCopy:
         self.name = line.name if line.copies == 1 else f"{line.name}.{number}"
         self.exits = 0
         """How often it has exited by itself, and was restarted."""
+        self.has_finished = False
+        """Whether it is a load program that has succeeded."""
         self._number = number
         self._shell = shell
         self._clock = shell.env.clock
@@ -91,6 +93,7 @@ class ProgramCopy:
             if self._may_start is not None:
                 self._record("down", "has stopped")
             elif self.line.load and code == 0:
+                self.has_finished = True
                 self._record("down", "has finished")
                 return
             else:
@@ -119,7 +122,7 @@ class ProgramCopy:
         self._history.add(ProgramChanged(self._history.now(), self.name, state, f"{self.name} {text}"))
 
     def signal(self, number: signal.Signals) -> ProcessId | None:
-        """Signal the program's process group, and return its leader, or None if the program is not running."""
+        """Signal all the program's processes, and return its shell, or None if the program is not running."""
         if number in (signal.SIGKILL, signal.SIGTERM) and self._may_start is None:
             self._may_start = trio.Event()
         return self._command.id if self._command is not None and self._command.send_signal(number) else None

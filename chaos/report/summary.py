@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 from xml.etree import ElementTree
@@ -11,6 +12,7 @@ from chaos.report.recoveries import Recovery
 from chaos.report.timeline import Timeline
 
 PERCENTILES: Final = {"p50": 0.5, "p99": 0.99}
+_NOT_IN_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 
 def measured(timeline: Timeline) -> dict[str, Any]:
@@ -42,15 +44,20 @@ def _outages(recoveries: Sequence[Recovery]) -> dict[str, Any]:
     return {"count": len(lengths), **named, "max": round(lengths[-1], 3)}
 
 
-def junit(scenario: str, verdicts: Sequence[Verdict], seconds: float) -> bytes:
-    """Return a JUnit XML document with one test case per checker."""
+def junit(scenario: str, overall: Verdict, checkers: Sequence[Verdict], seconds: float) -> bytes:
+    """Return a JUnit XML document with one test case per checker, and one for the `overall` outcome.
+
+    An inconclusive run is an error, because CI servers show a skipped test case as a success.
+    """
+    verdicts, errors = [*checkers, overall], int(overall.outcome == "unknown")
     counts = {outcome: sum(verdict.outcome == outcome for verdict in verdicts) for outcome in ("broken", "unknown")}
     suite = ElementTree.Element(
         "testsuite",
         name=f"chaos.{scenario}",
         tests=str(len(verdicts)),
         failures=str(counts["broken"]),
-        skipped=str(counts["unknown"]),
+        errors=str(errors),
+        skipped=str(counts["unknown"] - errors),
         time=f"{seconds:.1f}",
     )
     for verdict in verdicts:
@@ -61,6 +68,7 @@ def junit(scenario: str, verdicts: Sequence[Verdict], seconds: float) -> bytes:
                 f"{violation.sentence}\n{violation.detail}".rstrip() for violation in verdict.violations
             )
         elif verdict.outcome == "unknown":
-            ElementTree.SubElement(case, "skipped", message=verdict.sentence)
-    document: bytes = ElementTree.tostring(suite, encoding="utf-8", xml_declaration=True)
-    return document
+            ElementTree.SubElement(case, "error" if verdict is overall else "skipped", message=verdict.sentence)
+    document = ElementTree.tostring(suite, encoding="unicode")
+    escaped = _NOT_IN_XML.sub(lambda found: f"\\u{ord(found[0]):04x}", document)
+    return f"<?xml version='1.0' encoding='utf-8'?>\n{escaped}".encode()

@@ -175,6 +175,9 @@ class MemoryCluster:
         return leader
 
     async def _kill(self, node: str) -> str:
+        if node == "follower":
+            with trio.move_on_at(self._time.now + LEADER_S):  # both followers may be restarting
+                await until(lambda: len(self._servers.running()) > 1)
         if node in ("leader", "follower"):
             leader = await self._leader()
             node = leader if node == "leader" else next(each for each in self._servers.running() if each != leader)

@@ -99,6 +99,20 @@ def is_stopped(pid: int) -> bool:
     return _stat_fields(pid)[:1] == ["T"]
 
 
+def process_groups_under(leader: int) -> set[int]:
+    """Return the other process groups in the session of `leader` and among its descendants. Empty without /proc."""
+    children: dict[int, list[tuple[int, int]]] = {}
+    for path in Path("/proc").glob("[0-9]*"):
+        if fields := _stat_fields(pid := int(path.name)):
+            parent, group, session = map(int, fields[1:4])
+            if pid != leader:  # the session still identifies the descendants of a leader that has died
+                children.setdefault(leader if session == leader else parent, []).append((pid, group))
+    found = children.pop(leader, [])
+    for pid, _ in found:
+        found.extend(children.pop(pid, []))
+    return {group for _, group in found} - {leader}
+
+
 def process_id(pid: int) -> ProcessId:
     return ProcessId(pid, started_ticks(pid))
 

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -21,7 +21,7 @@ import trio
 from attrs import frozen
 
 from quorate.runtime.system import keeper
-from quorate.runtime.system.processes import ProcessId, die_with_parent, process_id
+from quorate.runtime.system.processes import ProcessId, die_with_parent, process_groups_under, process_id
 
 _KILLED_WITHIN_S = 10.0
 
@@ -117,14 +117,18 @@ class ShellCommand:
         return await self._keeper.wait()
 
     def send_signal(self, number: int) -> bool:
-        """Signal the command's process group, or return False if the command has ended."""
+        """Signal all the command's processes, or return False if the command has ended."""
         if not self.id.is_running:
             return False
-        try:
-            os.killpg(self.id.pid, number)
-        except ProcessLookupError:
-            return False
+        _signal_groups(self._keeper.pid, self.id.pid, number)
         return True
+
+
+def _signal_groups(keeper_pid: int, shell_pid: int, number: int) -> None:
+    """Signal the shell's process group, and those that its descendants have formed, as `timeout` does."""
+    for group in {shell_pid} | process_groups_under(keeper_pid):
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, number)
 
 
 @asynccontextmanager
@@ -148,6 +152,7 @@ async def shell_command(
             start_new_session=True,
         )
     assert process.stdin is not None and process.stdout is not None
+    pid = b""
     try:
         if not (pid := await process.stdout.receive_some()):
             raise OSError(f"cannot start a shell; see {log_path}")
@@ -157,6 +162,8 @@ async def shell_command(
             await process.stdin.aclose()
             await process.stdout.aclose()
             await process.wait()
+        if pid and (process.returncode is None or process.returncode < 0):  # the keeper hangs, or was killed
+            _signal_groups(process.pid, int(pid), signal.SIGKILL)
 
 
 Item = TypeVar("Item")

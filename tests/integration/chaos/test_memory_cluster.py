@@ -55,6 +55,11 @@ def test_other_nodes_can_be_killed_and_the_largest_message_fits(quorate_memory_c
         assert mq.send("orders", os.urandom(4 << 20), timeout=HANG_S).queue_offset == 0
 
 
+def test_a_kill_waits_for_a_follower_if_both_are_down(quorate_memory_cluster):
+    first, second, third = (quorate_memory_cluster.kill("follower") for _ in range(3))
+    assert first != second and third in ("n0", "n1", "n2")
+
+
 @pytest.mark.parametrize("seconds", [20, 7 * 86_400])
 def test_a_skip_makes_a_delayed_message_due_and_no_later_one(quorate_memory_cluster, seconds):
     with quorate.blocking.connect(quorate_memory_cluster.namesrv) as mq:

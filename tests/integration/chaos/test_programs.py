@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 
@@ -47,13 +48,23 @@ async def test_no_process_outlives_a_killed_kit_even_if_it_is_paused(tmp_path):
     await wait_until(lambda: not any(each.is_running for each in family), what="the end of the processes")
 
 
+async def test_no_process_outlives_a_killed_keeper(tmp_path):
+    run = "echo $PPID > keeper; timeout 600 sh -c 'echo $1 $PPID $$ > x; mv x pids; exec sleep 600' - $$; true"
+    async with shell_in(tmp_path).start(run, "log") as command:
+        family = await family_in(tmp_path)
+        os.kill(int((tmp_path / "keeper").read_text()), signal.SIGKILL)
+        await command.wait()
+    await wait_until(lambda: not any(each.is_running for each in family), what="the end of the processes")
+
+
 async def test_faults_reach_the_children_of_a_program(tmp_path):
     shell = shell_in(tmp_path)
     copy = ProgramCopy(ProgramLine(name="a", run=FAMILY), 0, shell, History(shell.env.clock.monotonic))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(copy.run)
         first = await family_in(tmp_path)
-        await wait_until(lambda: copy.signal(signal.SIGSTOP) and is_stopped(first[1].pid), what="the pause")
+        await wait_until(lambda: copy.signal(signal.SIGSTOP), what="the start")
+        await wait_until(lambda: all(is_stopped(each.pid) for each in first), what="the pause")
         (tmp_path / "pids").unlink()
         copy.signal(signal.SIGKILL)
         await copy.start_again()

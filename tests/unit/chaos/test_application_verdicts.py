@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from xml.etree import ElementTree
 
 import pytest
+import trio
 
 from chaos.checkers import application
 from chaos.checkers.application import Recovery, Unfinished
+from chaos.checkers.verdict import Verdict
 from chaos.history import GroupSeen, Judging, ProgramChanged, Sending, Sent
+from chaos.live.application import patient_check
 from chaos.report.page import Report, render
+from chaos.report.summary import junit
 from chaos.report.timeline import SLICES_MAX, ProgramLog, Timeline
 
 
@@ -19,10 +24,16 @@ def row(**figures):
 
 
 @pytest.mark.parametrize(
-    ("rows", "during_faults", "outcome", "says"),
+    ("rows", "further", "outcome", "says"),
     [
         ([row()], 5, "valid", "all 9 messages are finished or dead, after 2 retries"),
-        ([row()], 0, "unknown", "no messages during the faults"),
+        ([row()], 0, "unknown", "after the faults, no program sent a message"),
+        (
+            [row(), row(group="mail", topics=("mails",))],
+            5,
+            "unknown",
+            "no message was sent to the topics of group mail",
+        ),
         ([row(lag=3, age_ms=7000, members=0)], 5, "broken", "no members, and 3 of its messages wait, the oldest for 7"),
         ([row(expired=2)], 5, "broken", "2 messages expired"),
         ([row(lag=None)], 5, "unknown", "do not know the progress of group billing"),
@@ -30,13 +41,14 @@ def row(**figures):
         ([], 5, "unknown", "do not know the progress of group billing"),
     ],
 )
-def test_only_known_progress_under_faults_counts_as_finished(rows, during_faults, outcome, says):
-    verdict = application.finished(application.unfinished_in(["billing"], rows), 9, during_faults, 2)
+def test_only_known_progress_after_the_faults_counts_as_finished(rows, further, outcome, says):
+    idle = application.idle_in(rows, {"orders": 3, "mails": 1}, {"orders": 3 + further, "mails": 1})
+    verdict = application.finished(application.unfinished_in(["billing"], rows) or idle, 9, 2)
     assert verdict.outcome == outcome and says in verdict.sentence
 
 
 def test_a_retry_that_is_not_due_is_no_failure_and_no_pass():
-    assert application.finished(Unfinished("a retry is not due"), 9, 5, 1).outcome == "unknown"
+    assert application.finished(Unfinished("a retry is not due"), 9, 1).outcome == "unknown"
 
 
 @pytest.mark.parametrize(
@@ -82,6 +94,50 @@ def test_a_replay_must_leave_the_state_unchanged(before, after, outcome, says):
 
 def test_a_handler_that_fails_on_a_repeat_is_not_idempotent():
     assert application.idempotent(b"a", b"a", 7, failed=7).outcome == "broken"
+
+
+@pytest.mark.parametrize(
+    ("facts", "says"),
+    [
+        ({"initial": b"0"}, "same as before the load"),
+        ({"omitted": [("g", "charges")]}, "charges could not be replayed"),
+    ],
+)
+def test_an_unchanged_state_proves_nothing_about_handlers_that_did_not_run(facts, says):
+    verdict = application.idempotent(b"0", b"0", 7, **facts)
+    assert verdict.outcome == "unknown" and says in verdict.sentence
+    assert application.idempotent(b"0", b"1", 7, **facts).outcome == "broken"
+    assert application.idempotent(b"1", b"1", 7, initial=b"0").outcome == "valid"
+
+
+@pytest.mark.parametrize(
+    ("result_at", "outcome", "seconds"),
+    [
+        (lambda now: (int(now < 5), "lost"), "valid", 6),
+        (lambda now: (int(now < 30), f"{30 - now} lost"), "valid", 30),
+        (lambda now: (1, "lost"), "broken", 10),
+        (lambda now: (1, f"lost at {now}"), "broken", 90),
+        (lambda now: (127, "not found"), "unknown", 0),
+    ],
+)
+async def test_a_failing_check_is_repeated_while_its_output_changes(autojump_clock, result_at, outcome, seconds):
+    async def check():
+        return application.checked(*result_at(trio.current_time()))
+
+    verdict = await patient_check(check, SimpleNamespace(monotonic=trio.current_time, sleep=trio.sleep), 90)
+    assert (verdict.outcome, trio.current_time()) == (outcome, seconds)
+
+
+@pytest.mark.parametrize(("outcome", "tags"), [("valid", []), ("broken", ["failure"]), ("unknown", ["error"])])
+def test_junit_has_the_outcome_of_the_run_even_if_all_checkers_pass(outcome, tags):
+    suite = ElementTree.fromstring(junit("s", Verdict("outcome", outcome, "why"), [Verdict("a", "valid", "")], 1))
+    assert [each.tag for each in suite.iterfind("testcase/*")] == tags
+    assert int(suite.get("failures")) + int(suite.get("errors")) == len(tags) and suite.get("skipped") == "0"
+
+
+def test_junit_escapes_what_xml_forbids():
+    suite = ElementTree.fromstring(junit("s", Verdict("outcome", "broken", "\uffff\x00\ud800\xe9"), [], 1))
+    assert suite.find("testcase/failure").get("message") == "\\uffff\\u0000\\ud800\xe9"
 
 
 def test_a_program_that_cannot_start_makes_the_run_inconclusive():
