@@ -274,7 +274,8 @@ def _print_result(played: Played, folder: str, *, as_json: bool) -> None:
     for program in summary["programs"]:
         click.echo(f"log of {program['name']}: {program['path']}")
     outages = summary["outages"]
-    took = f"; {outages['count']} outages, the longest {outages['max']:.2f} s" if outages["count"] else ""
+    counted = "1 outage of" if outages["count"] == 1 else f"{outages['count']} outages, the longest"
+    took = f"; {counted} {outages['max']:.2f} s" if outages["count"] else ""
     click.echo(f"{summary['scenario']}: {outcome.outcome.upper()}  {outcome.sentence}{took}")
     click.echo(f"report: {folder}/{REPORT_FILE}")
     click.echo(f"repeat: {summary['repeat']}")
