@@ -32,7 +32,7 @@ from quorate.errors import QuorateError
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import own_properties
 from quorate.remoting.names import is_system
-from quorate.runtime.clock import Clock
+from quorate.runtime.env import Clock
 
 POLL_S: Final = 0.5
 HEAD_START_S: Final = 10.0
