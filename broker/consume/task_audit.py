@@ -166,7 +166,7 @@ class TaskAudit:
         """Count the tasks that no group has received, and return that with the offset at which the count has stopped.
 
         It stops at a task that cannot be read now. It also stops at one that a deleted group would have received, which
-        waits for a while, unless a subscriber with a matching filter has succeeded that group.
+        waits for that group's successor for a while.
         """
         state, count = self._state, 0
         groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
@@ -174,7 +174,6 @@ class TaskAudit:
         now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None) or 0
         is_awaited = now_ms < self._table.deleted_ms.get(topic, 0) + SUCCESSOR_WAIT_MS
         departed = [AnyFilter(self._table.filter_of(each, topic)) for each in state.holds.departed(topic) if is_awaited]
-        present = [AnyFilter(self._table.filter_of(each, topic)) for each in state.holds.subscribers(topic) if departed]
         step = max(1, COMPARISONS_AT_ONCE // (1 + sum(each.size for each in readers)))
         for offset in offsets:
             if not offset % step:
@@ -187,8 +186,7 @@ class TaskAudit:
                 return count, offset
             properties = data, properties_start(data, 0), len(data)
             if not any(each.matches(*properties) for each in used):
-                has_successor = any(each.matches(*properties) for each in present)
-                if not has_successor and any(each.matches(*properties) for each in departed):
+                if any(each.matches(*properties) for each in departed):
                     return count, offset
                 count += 1
         return count, offsets.stop
