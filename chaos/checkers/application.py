@@ -65,7 +65,7 @@ def finished(unfinished: Unfinished | None, stored: int, retries: int) -> Verdic
             return Verdict("finished", "broken", sentence, numbers, (Violation(sentence, ()),))
         return Verdict("finished", "unknown", sentence, numbers)
     sentence = f"all {stored:,} messages are finished or dead, after {retries:,} retr{'y' if retries == 1 else 'ies'}"
-    return Verdict("finished", "valid", sentence, numbers)
+    return Verdict("finished", "valid", f"{sentence}; repeats after a kill are not counted", numbers)
 
 
 class Recovery(Checker):

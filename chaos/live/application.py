@@ -118,6 +118,8 @@ class Application:
     async def start(self, nursery: trio.Nursery, warm_s: float) -> bool:
         """Start the programs in `nursery`, and let them work for `warm_s`. Return False if they do not get that far."""
         self._env.files.make_dirs(f"{self._shell.folder}/logs")
+        if not any(copy.line.load for copy in self.copies):
+            self._announce("no program has `load = true`, so none is stopped; the run needs the sends to end")
         try:
             if self._line.setup is not None:
                 await self._run("setup", self._line.setup)
@@ -125,6 +127,8 @@ class Application:
                 nursery.start_soon(copy.run)
             with self._clock.move_on_after(HEAD_START_S):
                 await self._wait_until_started(self._missing_member)
+            if (missing := await self._missing_member()) is not None:
+                self._announce(f"waiting up to {self._line.timeout}, because {missing}")
             if self._line.state is not None:
                 with suppress(_Inconclusive):  # the programs may create their tables only for the first message
                     self._initial_state = await self._read_state(self._line.state, "state-initial")
@@ -354,7 +358,7 @@ class Application:
     async def _replay(self, command: str, seconds: float) -> Verdict:
         try:
             before, dead_before = await self._state(command, "state-before", seconds), await self._dead_ids()
-            self._announce("the application's groups get all their messages again")
+            self._announce("the application's groups get all their messages again, so their logs may show a reset")
             self._is_replaying = True
             replayed, omitted = 0, []
             for row in await self._lags():
