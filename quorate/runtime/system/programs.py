@@ -152,7 +152,7 @@ async def shell_command(
             start_new_session=True,
         )
     assert process.stdin is not None and process.stdout is not None
-    pid = b""
+    pid: bytes | bytearray = b""
     try:
         if not (pid := await process.stdout.receive_some()):
             raise OSError(f"cannot start a shell; see {log_path}")
