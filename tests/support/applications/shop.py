@@ -33,8 +33,8 @@ def send_until_stored(mq, body):
             return mq.send("orders", body, timeout=0.5)
 
 
-def subscribe(mq):
-    return mq.subscribe("orders", group="billing", start="earliest", pop=True)
+def subscribe(mq, **options):
+    return mq.subscribe("orders", group="billing", start="earliest", pop=True, **options)
 
 
 def bill(order):
@@ -64,7 +64,8 @@ def not_idempotent(mq):
 
 def never_reconnects(mq):
     while True:
-        with subscribe(mq) as inbox:
+        # A message that is in flight when the only broker dies returns after this time, which `settle` must cover.
+        with subscribe(mq, invisible_time=5) as inbox:
             while mq.is_ready("orders", timeout=1):
                 for message in inbox.receive_batch(timeout=0.5):
                     bill(int(message.body))
