@@ -595,6 +595,8 @@ class LifeCycle:
     ) -> None:
         """Take part in the Raft group until the node stops: run Raft, keep the peers connected, and serve their
         requests for log data. Raises Reopen if the log must be opened again."""
+        await driver.disk.refresh_usage()
+        driver.leadership.update_space()  # each connection begins with a report of it
         async with trio.open_nursery() as nursery:
             nursery.start_soon(driver.peers.run, listener)
             nursery.start_soon(server.run)

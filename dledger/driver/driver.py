@@ -768,6 +768,7 @@ class Driver:
             self.leadership.step_down(change.reason)
         if change.role is Role.LEADER:
             self.feed.is_leading = True
+            self.leadership.update_space()  # the voters may have connected since the last housekeeping
             self.counters["elections_won"] += 1
         elif change.role is Role.CANDIDATE:
             self.counters["elections"] += 1

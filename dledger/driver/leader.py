@@ -373,13 +373,14 @@ class Leadership:
 
     def update_space(self) -> None:
         """Tell the peers how far this node has space for messages, and take their reports into account."""
-        if not self._disk.usage.total:  # a starting node has not measured its disk yet
+        if not self._disk.usage.total:  # the disk could not be measured yet
             return
         own = self._disk.last_fitting_base(self._core.config.segment_bytes, self._store.kept_free())
         self._peers.announce_space(own, is_urgent=self._disk.is_under_pressure)
         voters = self._core.membership.voting_peers
-        ends = sorted(self._peers.space_ends(voters), reverse=True)
-        self._disk.space_end = min([own, *ends[: majority(len(voters) + 1) - 1]])
+        # A voter without a report may be as full as it was, so only a majority's reports can raise the limit.
+        ends, needed = sorted(self._peers.space_ends(voters), reverse=True), majority(len(voters) + 1) - 1
+        self._disk.space_end = min([own, *[*ends, self._disk.space_end][:needed]])
 
     def _check_space(self, position: int) -> None:
         """Raise DiskFull for messages that no majority can store: they would block the entries that free space."""

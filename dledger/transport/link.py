@@ -19,6 +19,7 @@ from dledger.core.types import Buffer, Entry
 from dledger.errors import CoreStopped
 from dledger.limits import Shortage
 from dledger.transport.wire import (
+    HEALTH_VERSION,
     KIND_APP,
     KIND_FETCH,
     KIND_FETCHED,
@@ -88,8 +89,8 @@ class Link:
         self.dropped = 0
         self.report: tuple[float, Health] | None = None
         """When the peer last reported its health on this connection, and what it reported."""
-        self.space_end = NUMBER_MAX
-        """The position up to which the peer has disk space for messages, if it has reported one."""
+        self.space_end = None if version >= HEALTH_VERSION else NUMBER_MAX
+        """The position up to which the peer has disk space for messages, or None until its first ping."""
         self.early: Sequence[Received] = ()
         """Messages that were received together with the last handshake message. They are delivered before anything else
         is read."""

@@ -158,7 +158,8 @@ class Peers:
     def space_ends(self, peers: Iterable[str]) -> list[int]:
         """Return what those of `peers` that still respond have passed to `announce_space`."""
         since = self._monotonic() - 2 * PING_AFTER_SECONDS
-        return [self._accepted[peer].space_end for peer in peers if self.heard_at(peer) > since]
+        ends = (self._accepted[peer].space_end for peer in peers if self.heard_at(peer) > since)
+        return [end for end in ends if end is not None]
 
     def is_connected(self, peer: str) -> bool:
         return peer in self._dialled
@@ -405,8 +406,10 @@ class Peers:
         self._dialled[peer] = link
         self._refusing.discard(peer)
         self._spoken[peer] = link.version
-        if self.health.loop is not None:
-            self._ping(link)  # on a path that drops large packets, nothing arrives after the first of them
+        if link.version >= HEALTH_VERSION:
+            # The peer must know this member's space before it gets a vote or an acknowledgement from it. And on a path
+            # that drops large packets, nothing arrives after the first of them.
+            self._ping(link)
         self._events.on_peer_up(peer)
         self._events.iterate_now()
         try:

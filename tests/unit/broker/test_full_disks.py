@@ -207,6 +207,34 @@ async def test_a_leader_with_a_larger_disk_appends_only_what_a_majority_can_stor
         assert (await mq.send("jobs", "new")).queue_offset == accepted
 
 
+@pytest.mark.parametrize("is_new_leader", [False, True])
+async def test_a_missing_report_of_space_does_not_count_as_space(tmp_path, foreign, monkeypatch, is_new_leader):
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        name = await cluster.leader()
+        leader, followers = cluster.nodes[name], [each for each in cluster.nodes if each != name]
+        await declare(mq, 0, WORK, "g")
+        await interleave(leader, 12, jobs=10)
+        for each in followers:
+            fill_to(foreign, cluster.nodes[each], 0.84)
+        await after_scans(lambda: leader.group._driver.disk.space_end < 24 * SEGMENT_BYTES)
+        for each in followers:
+            await cluster.kill(each)
+        await wait_until(lambda: not leader.group._driver.peers.space_ends(followers))
+        if is_new_leader:
+            leader.state.proposer.append(b"jobs", 0, 0, 0, 0, bytes(8), 0, b"only this node can be elected", b"")
+            await trio.sleep(0.1)
+            await cluster.kill(name)
+            monkeypatch.setattr("dledger.transport.peers.PING_AFTER_SECONDS", 3600)  # the election comes first
+            await cluster.start(followers[0])
+            leader = await cluster.start(name)
+            await wait_until(lambda: leader.group.is_ready_leader)
+        else:
+            leader.group._driver.leadership.update_space()
+        for _ in range(4):
+            burst(leader, "jobs")
+        assert 130 < leader.state.queues.get("jobs", 0).next_offset < 240
+
+
 async def test_a_new_group_keeps_needed_messages_although_its_first_proposal_was_rejected(tmp_path, monkeypatch):
     rejections = [Overloaded("busy")]
     monkeypatch.setattr(Leadership, "check_capacity", lambda _: rejections.pop() if rejections else None)
