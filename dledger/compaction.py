@@ -177,6 +177,7 @@ class Compactor:
         self._log_checked: object = None
         self._files_checked: object = None
         """What the last fruitless measurements depended on."""
+        self._sizes: tuple[object, dict[int, int]] = None, {}
         self._survey_at = self._alarm_at = 0.0
         self._has_peers = len(config.peers) > 1 or config.joined
         self._unlisted_since: float | None = None
@@ -231,6 +232,12 @@ class Compactor:
         stored = files + self._segment_bytes * sum(each.base >= start for each in segments)
         declined = min(self._declined_in_files + self._declined_in_log, int((1 - LIVE_SHARE_TIGHT) * stored))
         return stored - declined + (0 if self._writer is None else self._writer.data_bytes)
+
+    def known_sizes(self, end: int) -> dict[int, int]:
+        """Return a cache of the live bytes from each position to `end`. It is replaced once they may have changed."""
+        if (state := (self.live.changes, self._trimmed(), self._end(), end)) != self._sizes[0]:
+            self._sizes = state, {}
+        return self._sizes[1]
 
     async def _measured(self, bounds: Sequence[int]) -> list[Piece]:
         sizes = await self.live.live_bytes(bounds)

@@ -654,13 +654,13 @@ class Retention:
             await self._disk.refresh_usage()
             now, holds = self._stored_situation(peers), max(holds, compactor.holds())
         start, end, step = now.first_position, now.visible[-1][0], self._segment_bytes
-        visible = {end: 0}
+        visible, known = {end: 0}, compactor.known_sizes(end)
 
         async def exceeds(position: int, room: int) -> bool:
             # What lies behind a position only shrinks, so concurrent hiding cannot make the result delete too much.
-            if position not in visible:
-                (visible[position],) = await compactor.live.live_bytes([position, end])
-            return visible[position] > room
+            if position < end and position not in known:
+                (known[position],) = await compactor.live.live_bytes([position, end])
+            return visible.setdefault(position, known.get(position, 0)) > room
 
         try:
             await exceeds(start, 0)

@@ -2,6 +2,7 @@
 
 import random
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -233,6 +234,22 @@ async def test_a_missing_report_of_space_does_not_count_as_space(tmp_path, forei
         for _ in range(4):
             burst(leader, "jobs")
         assert 130 < leader.state.queues.get("jobs", 0).next_offset < 240
+
+
+async def test_a_full_node_measures_its_messages_again_only_after_a_change(tmp_path, foreign, monkeypatch):
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, "g")
+        await interleave(node, 8, jobs=10)
+        fill_to(foreign, node, 0.91)
+        await trio.sleep(10)
+        retention, measure = node.group._driver.retention, AsyncMock(wraps=node.state.live.live_bytes)
+        before = await retention._situation({})
+        monkeypatch.setattr(node.state.live, "live_bytes", measure)
+        assert (await retention._situation({})).visible == before.visible and before.visible_bytes
+        measure.assert_not_called()
+        await mq.admin.purge_topic("jobs")
+        assert (await retention._situation({})).visible_bytes == 0
 
 
 async def test_a_new_group_keeps_needed_messages_although_its_first_proposal_was_rejected(tmp_path, monkeypatch):
