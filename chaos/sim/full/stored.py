@@ -12,6 +12,7 @@ from broker.retention.hiding import SYSTEM_TOPICS
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
 from broker.state.topics import dlq_topic, owner_of, retry_topic
+from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
 
 SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC = SYSTEM_TOPICS
@@ -103,7 +104,10 @@ def need_of(state: BrokerState, stored: Mapping[QueueKey, StoredQueue], topic: s
     if topic == SCHEDULE_TOPIC:
         return Need(state.delay.get(queue_id + 1) or 0, Kind.FINISHED)
     if topic == TIMER_TOPIC:
-        return Need(state.timers.oldest_offset(state.queues), Kind.FINISHED)
+        try:
+            return Need(state.timers.oldest_offset(state.queues), Kind.FINISHED)
+        except UnitsLost:  # a fault has damaged the queue, so only the logged start shows which were delivered
+            return Need(state.timers.begin[0], Kind.FINISHED)
     if topic == HALF_TOPIC:
         undecided = frozenset(map(state.transactions.copy_of, state.transactions.checks))
         return Need(state.transactions.frontier, Kind.FINISHED, in_flight=undecided)
