@@ -341,15 +341,13 @@ class OffsetService:
         elif not is_tool and offset > self._held_start(key):
             return False
         if holds.is_work_queue(topic):
-            return self._update_work_queue(caller, group, topic, queue_id, offset) or True
+            return self.tasks.advance(caller, key, offset, is_tool=is_tool) or self._update_work_queue(*key, offset)
         self._state.offsets.update(group, topic, queue_id, offset)
         return True
 
-    def _update_work_queue(self, caller: Caller, group: str, topic: str, queue_id: int, offset: int) -> Failure | None:
+    def _update_work_queue(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Buffer an offset so that it repeats no finished tasks."""
         state, key, end = self._state, (group, topic, queue_id), self._queues.max_offset(topic, queue_id)
-        if (failure := self.tasks.advance(caller, key, offset)) is not None:
-            return failure
         offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)
         if stored is None:
             self._subscribers.subscribe(group, topic)  # or it would read its other queues from their first messages
@@ -359,7 +357,7 @@ class OffsetService:
             offset = state.holds.reserve(group, topic, {queue_id: offset}, reached)[queue_id]
         if reached == (stored or 0) or not min(reached, end) <= offset <= reached:  # otherwise it is on its way
             state.offsets.update(*key, offset)
-        return None
+        return True
 
     def commit(
         self,

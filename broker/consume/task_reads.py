@@ -153,12 +153,14 @@ class TaskReads:
         start = start if is_clone else max(start, min(others, default=offset))
         return [("tasks_read", *key, start, offset, None)] if start < offset else []
 
-    def advance(self, caller: Caller, key: QueueKey, offset: int) -> Failure | None:
+    def advance(self, caller: Caller, key: QueueKey, offset: int, *, is_tool: bool = False) -> Failure | None:
         """Account for the tasks that a commit of `offset` passes, or return why it must not be stored."""
         (group, topic, _queue_id), is_changing = key, self.is_changing(key)
         connected = self._clients.consumer_group(group)
-        is_committer = connected is not None and caller in connected.members and (group, topic) not in self._popped
-        is_reader = is_committer or caller.peer_text in self._reads.get(key, ())
+        is_member = connected is not None and caller in connected.members
+        # On a new connection or at a new leader, a member may commit before its first heartbeat and its first pull.
+        is_member |= not is_tool and self._subscribers.is_deployed(group, topic)
+        is_reader = (is_member and (group, topic) not in self._popped) or caller.peer_text in self._reads.get(key, ())
         holds = self._state.holds
         is_filtered = holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
         if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`, whose source may have skipped tasks

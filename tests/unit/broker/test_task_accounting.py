@@ -12,7 +12,7 @@ from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
 from quorate.pull import pull_from, subscription_of
 from quorate.remoting.codes import RequestCode
-from quorate.remoting.command import encode_command
+from quorate.remoting.command import Command, encode_command
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.trims import SHORT, log, pass_traffic
 from tests.support.client.jobs import (
@@ -39,6 +39,14 @@ KINDS = pytest.mark.parametrize("kind", [{}, {"pop": True}, {"order_by": "key"}]
 async def commit_at(mq, address, offset):
     fields = {"consumerGroup": "g", "topic": "jobs", "queueId": 0, "commitOffset": offset}
     await mq.admin.call(address, RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+
+
+async def commit_on_new_connection(mq, namesrv, address, offset, language="JAVA"):
+    """Commit as `mqadmin cloneGroupOffset` does, or in another language as a member does after a failover."""
+    fields = {"consumerGroup": "g", "topic": "jobs", "queueId": "0", "commitOffset": str(offset)}
+    command = Command(code=RequestCode.UPDATE_CONSUMER_OFFSET, opaque=0, language=language, ext=fields)
+    async with quorate.connect(namesrv, env=mq._instance.env) as other:
+        assert (await other._instance.remoting.invoke(address, command, 3)).code == 0
 
 
 async def pop_as_stock_client(mq, cluster, tags):
@@ -236,7 +244,7 @@ async def test_nothing_about_filters_or_raft_groups_is_logged_while_a_member_is_
             assert await finish_all(mq, "g", filter="mail") == []
             await trio.sleep(3 * INTERVAL_S)
         after = node.state.tables.snapshot()
-        assert [after[name] for name in ("task_readers", "raft_groups")] == [before["task_readers"], ([], 0)]
+        assert [after[name] for name in ("task_readers", "raft_groups")] == [before["task_readers"], ([], 0, False)]
 
 
 @pytest.mark.parametrize("later", ["video", quorate.Sql("kind = 'video'")], ids=["tags", "sql"])
@@ -655,8 +663,7 @@ async def test_mqadmin_clone_group_offset_counts_the_backlog_although_a_member_p
         await declare(mq, 0, WORK, "old", "g")
         await (await StockMember(mq, cluster.address("n0"), "worker").subscribe("*")).pull(0)
         await send_tagged(mq, "a", "b", "c")
-        async with quorate.connect(namesrv, env=mq._instance.env) as mqadmin:
-            await commit_at(mqadmin, cluster.address("n0"), 3)
+        await commit_on_new_connection(mq, namesrv, cluster.address("n0"), 3)
         await mq.admin.delete_group("old")
         await trio.sleep(SUCCESSOR_WAIT_MS / 1000)
         assert (await expired(mq), await finish_all(mq, "g")) == ({"g": 3}, [])
@@ -830,3 +837,14 @@ async def test_a_conversion_credits_no_task_to_members_whose_filter_is_unknown(t
         assert await member.commit(1) == (how == "by hand")
         await mq.admin.delete_group("old")
         assert await finish_all(mq, "new") == [b"0"]
+
+
+@pytest.mark.parametrize(("language", "count"), [("PYTHON", 0), ("JAVA", 1)], ids=["a member", "mqadmin"])
+async def test_a_commit_before_the_first_heartbeat_is_counted_only_if_it_may_be_a_clone(tmp_path, language, count):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 0, WORK, "g", "video")
+        await finish_all(mq, "g", filter="mail")
+        await send_tagged(mq, "mail")
+        await finish_all(mq, "video", filter="video")
+        await commit_on_new_connection(mq, namesrv, cluster.address("n0"), 1, language)
+        assert await expired(mq) == {"g": count, "video": count}
