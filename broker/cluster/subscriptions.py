@@ -5,7 +5,8 @@ Until all of them have responded once for a held topic, that topic keeps all of 
 In an ordinary topic with a history, the members choose the start, and a poll limits it (`OffsetTable.latest_start`).
 
 A send, a dead letter or a stock tool can create a topic that another Raft group holds. So a topic that is created
-without a hold inherits one, and counts as held until a poll is complete (`Holds.maybe_held`).
+without a hold inherits one, and is held until a poll is complete. A Raft group that was down
+while a held topic was created may already have that topic, and then inherits the hold in the same way.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import has_hold, is_subscribable
 from dledger.wake_up import WakeUp
-from quorate.remoting.attributes import HOLD_UNREAD, WORK_QUEUE
+from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
 from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, TopicConfig, decode_body
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
@@ -50,7 +51,8 @@ PAUSE_PER_POLL: Final = 20
 JUST_DELETED_S: Final = 60.0
 """For this long, a deleted group is not learned again, because it is deleted from each Raft group in turn."""
 _HOLDS: Final = WORK_QUEUE.name, HOLD_UNREAD.name
-"""The attributes that a new topic inherits. An inherited limit could delete its messages."""
+_INHERITED: Final = *_HOLDS, RESERVE_TIME.name
+"""A new topic inherits only what makes it keep more. An inherited limit could delete its messages."""
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
 """The number of claimed topics, and of new ones, that one poll asks about."""
@@ -74,11 +76,20 @@ class SubscribedList(Body):
     version: str = ""
     """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
     groups: Sequence[Subscribed] = ()
-    is_draining: bool = False
+    is_released: bool = False
+    """Whether this Raft group's drain has finished."""
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
     attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    """The attributes that make a hold, for those of the request's `new` topics that are held."""
+    """The attributes that can be inherited, of the request's `new` topics and of the `missed` ones."""
+    missed: Sequence[str] = ()
+    """The held topics that were created while the poller was down."""
+    undecided: Sequence[str] = ()
+    """Those of the request's `new` topics that exist, and have no attribute that decides on a hold."""
+
+
+def _is_undecided(config: TopicConfig) -> bool:
+    return config.attributes.keys().isdisjoint(_HOLDS)
 
 
 class SubscriptionExchange:
@@ -157,7 +168,7 @@ class SubscriptionExchange:
         state, known = self._state, self._state.tables.raft_groups.names
         if name in ("", state.config.broker_name) or name in known:
             return
-        state.holds.are_others_listed = True
+        state.holds.note_listed(True)
         has_room = len(known) < POLLERS_MAX and len(name) <= POLLER_CHARS_MAX
         if has_room and not state.raft.older_members(RAFT_GROUPS_SINCE):
             state.proposer.propose_op(("raft_group_put", name), ignore_result)
@@ -170,19 +181,30 @@ class SubscriptionExchange:
         holds = self._state.holds
         return [each for each in topics if not (holds.topics if each == ANY_TOPIC else holds.may_hold(each))]
 
-    def listing(self, claimed: str | None, new: str | None) -> SubscribedList:
-        """Return a listing without its groups. The arguments are the names of the topics that the poller asks about."""
+    def listing(self, poller: str, claimed: str | None, new: str | None) -> SubscribedList:
+        """Return a listing without its groups. `claimed` and `new` name the topics that the poller asks about."""
         topics = self._state.topics
-        claims, names = ((each or "").split(maxsplit=CLAIMS_PER_POLL)[:CLAIMS_PER_POLL] for each in (claimed, new))
-        configs = filter(None, map(topics.get_pending, names))
+        limit, missed = 2 * CLAIMS_PER_POLL, self._missed_by(poller)
+        claims, names = ((each or "").split(maxsplit=limit)[:limit] for each in (claimed, new))
+        configs = list(filter(None, map(topics.get_pending, [*names, *missed])))
         attributes = {
-            each.topic_name: {name: each.attributes[name] for name in _HOLDS if name in each.attributes}
+            each.topic_name: {name: each.attributes[name] for name in _INHERITED if name in each.attributes}
             for each in configs
-            if has_hold(each.attributes)
+            if has_hold(each.attributes) or RESERVE_TIME.name in each.attributes
         }
         return SubscribedList(
-            version=self.version, unheld=self.unheld(claims), is_draining=topics.is_draining, attributes=attributes
+            version=self.version,
+            unheld=self.unheld(claims),
+            is_released=self._state.tables.raft_groups.is_released,
+            attributes=attributes,
+            missed=missed,
+            undecided=[
+                each.topic_name for each in configs if _is_undecided(each) or topics.is_pending(each.topic_name)
+            ],
         )
+
+    def _missed_by(self, name: str) -> list[str]:
+        return nsmallest(CLAIMS_PER_POLL, self._state.tables.missed_holds.topics.get(name, ()))
 
     def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
         """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
@@ -213,17 +235,14 @@ class SubscriptionExchange:
         if not (state.config.namesrv and may_have_others) or state.raft.older_members(GAINED_TOPICS_SINCE):
             return []
         topic = config.topic_name
-        is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
         if not self._is_subscribable(topic):
             return []
+        is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
         ops: list[tuple[Any, ...]] = [] if is_used else [("topic_gained", topic)]
-        # A Raft group that was down may have missed a deletion since the last poll, and still have the former topic.
-        deleted_at = state.tables.fences.get_pending(topic)
-        was_deleted = deleted_at is not None and deleted_at >= self._polled_at
-        if (old := state.topics.get_pending(topic)) is None and not has_hold(config.attributes) and not was_deleted:
+        if (old := state.topics.get_pending(topic)) is None and not has_hold(config.attributes):
             ops.append(("topic_inherits", topic))
-        elif old is not None and old.attributes.keys() - config.attributes.keys():
-            ops.append(("attributes_known", [topic]))  # or it would inherit the removed ones
+        elif old is not None and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
+            ops.append(("attributes_known", [topic]))  # or it would inherit the removed one
         return ops
 
     def _began_leading(self) -> None:
@@ -272,7 +291,7 @@ class SubscriptionExchange:
         unseen = state.holds.configured - state.tables.raft_groups.names - up
         if not await self._log_if_upgraded([("raft_group_put", name) for name in sorted(unseen)]):
             return False
-        state.holds.are_others_listed = bool(up)
+        state.holds.note_listed(bool(up))
         before, self.missing = self.missing, state.tables.raft_groups.names - up
         for name in sorted(self.missing - before):
             state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
@@ -339,12 +358,12 @@ class SubscriptionExchange:
         state, name = self._state, broker.broker_name
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
-        version, is_complete = "", True
+        version, is_complete, missed = "", True, self._missed_by(name)
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
-            ext["new"] = "" if after else " ".join(heirs)
-            ext["poller"] = "" if state.topics.is_draining else state.config.broker_name
+            ext["new"] = "" if after else " ".join([*heirs, *missed])
+            ext["poller"] = "" if state.tables.raft_groups.is_released else state.config.broker_name
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
             if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
@@ -355,36 +374,44 @@ class SubscriptionExchange:
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
             unheld.intersection_update(listing.unheld)
-            # Adding a Raft group that drains would undo `forget`.
-            if listing.is_draining:
+            if shared := [each for each in missed if each not in listing.undecided or each not in state.holds]:
+                await self._log_if_upgraded([("holds_shared", name, shared)])
+            missed = []
+            if listing.is_released == (name in state.tables.raft_groups.names):
+                await self._log_if_upgraded([("raft_group_del" if listing.is_released else "raft_group_put", name)])
+            if listing.is_released:
                 state.holds.configured.discard(name)
-            elif name not in state.tables.raft_groups.names:
-                await self._log_if_upgraded([("raft_group_put", name)])
             for topic, attributes in listing.attributes.items():
-                is_complete &= await self._inherit(topic, attributes)
+                is_complete &= await self._inherit(topic, attributes, is_missed=topic in listing.missed)
             for each in listing.groups:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
         return is_complete
 
-    async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
-        """Give a new topic those of the attributes that it lacks. Return False if that fails."""
+    async def _inherit(self, topic: str, attributes: dict[str, str], *, is_missed: bool) -> bool:
+        """Give a new topic, or one that has missed its hold, the attributes that it lacks. Return False on failure."""
         state, config = self._state, self._state.topics.get_pending(topic)
-        if config is None or topic not in state.tables.inheriting.topics:
+        if config is None or not (topic in state.tables.inheriting.topics or (is_missed and _is_undecided(config))):
             return True
-        config = msgspec.structs.replace(config, attributes=attributes | config.attributes)
+        names = _INHERITED if state.holds.is_long_lived(attributes) else _HOLDS
+        gained = {name: text for name, text in attributes.items() if name in names}
+        config = msgspec.structs.replace(config, attributes=gained | config.attributes)
         return state.is_ready_leader and await self._log_if_upgraded(self._topic_operations(config))
 
     def forget(self, name: str, done: Done) -> None:
-        """Stop waiting for another Raft group, which is drained or gone for good."""
+        """Stop waiting for another Raft group, which is drained or gone for good.
+
+        A drained Raft group that gets its own name tells every later poller, which would otherwise expect it again.
+        """
         state = self._state
-        if name not in state.tables.raft_groups.names:
+        is_own = name == state.config.broker_name and state.topics.is_draining
+        if not is_own and name not in state.tables.raft_groups.names:
             state.proposer.after_in_flight(done)
         elif problem := upgrade_problem(state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
             done(Failure(ErrorCode.FAILED, problem))
         else:
-            state.proposer.propose_op(("raft_group_del", name), done)
+            state.proposer.propose_op(("raft_group_released",) if is_own else ("raft_group_del", name), done)
 
     async def _claim(self, subscribed: Subscribed) -> bool:
         """Claim a group's topics that only others hold, for the copies from before that. Return False if that fails."""

@@ -112,7 +112,8 @@ class GroupDrain:
             if is_internal and not topic.messages:
                 continue
             readers = list(state.offsets.groups_of(name) if is_internal else state.holds.subscribers(name))
-            readers += state.holds.departed(name) if readers else []  # their tasks are about to return to the queue
+            if readers and not state.holds.keeps_finished(name):  # a deleted group's tasks may wait for a successor
+                readers += state.holds.departed(name)
             for group in sorted({*readers, *subscribers[name], *self._retry_readers(name)}):
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)

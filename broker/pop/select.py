@@ -415,7 +415,7 @@ class OrderedSelector:
     def _owed(self, queue: QueueKey) -> list[int]:
         """Return the offsets of held messages that the group has received and not finished. No filter skips them."""
         state, window = self._state, self._order.get(queue)
-        if window is None or not state.holds.keeps_copies(queue[1]):
+        if window is None or queue[1] not in state.holds:
             return []
         if self._resets.get(*queue) is not None or state.offsets.has_unlogged(*queue):  # these discard the window
             return []

@@ -319,7 +319,7 @@ class PopService:
     def _attempt(self, pop: _Pop) -> bool:
         """Select messages and record the pop in the log. Return False if no message is available."""
         group = pop.request.group
-        takes_tasks = self._state.holds.is_work_queue(pop.request.topic)
+        takes_tasks = self._state.holds.records_filters(pop.request.topic)
         if takes_tasks and self._state.groups.get_pending(group) is None:  # its tasks might never return to the queue
             pop.done(GROUP_DELETED)
             return True
@@ -449,7 +449,7 @@ class PopService:
         where = request.group, topic, queue_id
         is_shared = topic != request.topic and holds_pull_retries(self._state.tables, topic)
         # A held message that the group has once received must not be skipped by a filter that has changed since.
-        is_held_retry = topic != request.topic and self._state.holds.keeps_copies(request.topic)
+        is_held_retry = topic != request.topic and request.topic in self._state.holds
         limits = (
             _POP_RETRIES if is_shared else MessageFilter() if is_held_retry else pop.wanted,
             messages_max,

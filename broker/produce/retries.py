@@ -281,7 +281,7 @@ class SendBackService:
         if denied is not None:
             done(denied)
             return
-        if state.holds.keeps_copies(origin := record.topic.decode()) and not state.offsets.has_offsets(name, origin):
+        if (origin := record.topic.decode()) in state.holds and not state.offsets.has_offsets(name, origin):
             self._subscribers.subscribe(name, origin)  # only a subscriber's copies are held
             state.proposer.log_offsets()
         self._stats.count_send_back(request.origin_topic, name)

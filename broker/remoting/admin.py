@@ -14,14 +14,14 @@ import msgspec
 
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
-from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
+from broker.peer_versions import COMPACTION_SINCE, GAINED_TOPICS_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_in_steps, respond_when_logged, respond_with
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
-from broker.state.topics import FirstSendConfig, is_system_topic
+from broker.state.topics import FirstSendConfig, has_hold, is_system_topic
 from broker.steps import PART_CALLS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
@@ -251,11 +251,13 @@ class AdminProcessor:
 
         return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
 
-    def _outage_problem(self, request: Command, consequence: str) -> str | None:
-        """Return an error message if another Raft group would miss a request that is meant for all of them."""
+    def _missing(self, request: Command) -> set[str]:
+        """Return the other Raft groups that miss a request which is meant for all of them."""
         known, listed = self._state.tables.raft_groups.names, request.ext.get("raftGroups")
-        down = known & self._broker.subscriptions.missing if listed is None else known - set(listed.splitlines())
-        if not down:
+        return known & self._broker.subscriptions.missing if listed is None else known - set(listed.splitlines())
+
+    def _outage_problem(self, request: Command, consequence: str) -> str | None:
+        if not (down := self._missing(request)):
             return None
         return (
             f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
@@ -271,7 +273,8 @@ class AdminProcessor:
     def _put_topics(
         self, request: Command, conn: Client, configs: list[TopicConfig], update: _Update[TopicConfig]
     ) -> bytes | None:
-        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update)
+        down = sorted(self._missing(request)) if "raftGroups" in request.ext else []
+        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update, down)
         return self._put_in_parts(request, conn, configs, validate, put)
 
     def _topic_changes(
@@ -301,7 +304,9 @@ class AdminProcessor:
             changes.append((old, config))
         return changes
 
-    def _log_topics(self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]) -> Steps[bool | Failure]:
+    def _log_topics(
+        self, update: _Update[TopicConfig], down: list[str], configs: Sequence[TopicConfig]
+    ) -> Steps[bool | Failure]:
         """Log the subscribers' offsets in parts, and then the topics, in the step that finds no offset missing."""
         state = self._state
         while True:
@@ -319,6 +324,9 @@ class AdminProcessor:
             if not state.is_ready_leader:
                 return OUTCOME_UNKNOWN
         ops = [op for _old, config in changes for op in self._broker.topic_operations(config)]
+        held = [new.topic_name for old, new in changes if old is None and has_hold(new.attributes)]
+        if not state.raft.older_members(GAINED_TOPICS_SINCE):
+            ops += [("hold_missed", name, topic) for name in down for topic in held]
         is_new = any(state.topics.is_pending(config.topic_name) for _old, config in changes)
         return (yield from self._log(ops)) or bool(ops) or is_new
 
@@ -370,8 +378,11 @@ class AdminProcessor:
         if is_system_topic(name, self._broker.config):
             remark = f"The topic[{name}] is conflict with system topic."
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-        if self._state.topics.get_pending(name) is None:
+        if (config := self._state.topics.get_pending(name)) is None:
             return self._respond_unchanged(request, conn)
+        is_everywhere = "raftGroups" in request.ext and has_hold(config.attributes)  # a successor would inherit it
+        if is_everywhere and (down := self._outage_problem(request, f"bring back topic {name} with its hold")):
+            return self._reject(request, ResponseCode.SYSTEM_ERROR, down)
 
         is_strict = optional(request.ext, "strict", bool, False)
         if is_strict and (problem := why_kept(self._state, name)) is not None:

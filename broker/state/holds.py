@@ -3,8 +3,8 @@
 A consumer group *subscribes* to a topic if it exists and has offsets in it (`broker.consume.subscribers`). A message
 is *unfinished* for the group from the group's offset on, and while it is in flight. In-flight messages are always
 needed. In a *held* topic, so are all unfinished ones, the subscribers' retries and dead letters, and whatever was
-stored since the last poll of the other Raft groups, which may have further subscribers. So are all
-messages of a new topic that one of them may hold. Delayed messages are needed until they are delivered, and half
+stored since the last poll of the other Raft groups, which may have further subscribers. A new topic is held
+until they have told whether they hold it. Delayed messages are needed until they are delivered, and half
 messages while their transaction is open.
 """
 
@@ -120,6 +120,7 @@ class Holds:
         self.found_before = 0
         """Any held message that `found` omits lies behind this position."""
         tables.topics.on_changed.append(self._topics_changed)
+        tables.inheriting.on_changed = self._topics_changed
         tables.groups.on_changed.append(self._groups_changed)
         tables.claims.on_changed.append(self._note_holder)
         tables.offsets.on_moving.append(self._offset_moving)
@@ -127,12 +128,12 @@ class Holds:
     def __contains__(self, topic: str) -> bool:
         return topic in self.topics
 
-    def keeps_copies(self, topic: str) -> bool:
-        """Return whether the retries and dead letters of a topic's subscribers are needed."""
-        return topic in self.topics or topic in self.maybe_held
-
     def is_work_queue(self, topic: str) -> bool:
         return self.topics.get(topic, False)
+
+    def records_filters(self, topic: str) -> bool:
+        """Return whether a topic is a work queue, or may inherit that and must then count what filters have skipped."""
+        return self.is_work_queue(topic) or self._may_inherit(topic)
 
     def keeps_finished(self, topic: str) -> bool:
         """Return whether a topic is held and has never been a work queue, so that a new group reads all of it."""
@@ -153,20 +154,20 @@ class Holds:
         if not is_popped:
             self.found_before, self._held_since = min(self.found_before, position), min(self._held_since, position)
 
-    def _is_long_lived(self, attributes: Mapping[str, str]) -> bool:
+    def is_long_lived(self, attributes: Mapping[str, str]) -> bool:
         return RESERVE_TIME.of(attributes) > self._tables.config.group.retention_hours
 
     def _topics_changed(self, names: list[str]) -> None:
         self.needed_again.update(names)
         for name in names:
             attributes = self._tables.topics.attributes_of(name)
-            if not self._is_long_lived(attributes):
+            if not self.is_long_lived(attributes):
                 self.long_lived.discard(name)
             elif name not in self.long_lived:
                 self.long_lived.add(name)
                 self.note_needed(0)
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
-            if not has_hold(attributes):
+            if not (has_hold(attributes) or self._may_inherit(name)):
                 self.topics.pop(name, None)
                 continue
             if self.topics.get(name) != is_work_queue:  # a work queue needs more than a held topic
@@ -198,7 +199,7 @@ class Holds:
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         if distance > 0 or not self._raft.is_serving:
             return
-        if (is_held := self.keeps_copies(topic)) or topic.startswith(RETRY_TOPIC_PREFIX):
+        if (is_held := topic in self.topics) or topic.startswith(RETRY_TOPIC_PREFIX):
             self.needed_again.add(topic)
             if not distance and is_held:  # its first offset may subscribe the group
                 self._note_holder(group, [topic])
@@ -228,7 +229,7 @@ class Holds:
             elif tables.groups.is_being_deleted(group):
                 needs.topics.update(filter(self.__contains__, offsets.topics_of(group)))
         for topic in tables.topics.pending_keys():
-            if has_hold(attributes := self._pending_attributes(topic)) or self._is_long_lived(attributes):
+            if has_hold(attributes := self._pending_attributes(topic)) or self.is_long_lived(attributes):
                 needs.topics.add(topic)
                 new += zip(offsets.groups_of(topic), repeat(topic))
         for group, topic in new:
@@ -250,8 +251,8 @@ class Holds:
         return {} if config is None else config.attributes
 
     def may_hold(self, topic: str) -> bool:
-        """Return whether a topic is held, or may be once the log is applied and the other Raft groups are polled."""
-        return self.keeps_copies(topic) or has_hold(self._pending_attributes(topic))
+        """Return whether a topic is held, or will be once the log is applied."""
+        return topic in self.topics or has_hold(self._pending_attributes(topic))
 
     def is_being_removed(self, topic: str, queue_id: int, offset: int, position: int) -> bool:
         """Return whether it is too late to keep a message, because a floor or a trim over it has been proposed."""
@@ -273,7 +274,7 @@ class Holds:
         tables = self._tables
         if tables.claims.get_pending(group):
             return True
-        return tables.groups.get(group) is not None and any(map(self.keeps_copies, tables.offsets.topics_of(group)))
+        return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
     def claim(self, group: str, topics: Iterable[str]) -> list[tuple[Any, ...]]:
         """Return the operations by which a group claims those of `topics` that another Raft group may hold."""
@@ -437,10 +438,14 @@ class Holds:
     def has_other_raft_groups(self) -> bool:
         return bool(self._tables.raft_groups.names or self.configured or self.are_others_listed)
 
-    @property
-    def maybe_held(self) -> Collection[str]:
-        """The new topics that may have a hold in another Raft group, which they would inherit."""
-        return self._tables.inheriting.topics if self.has_other_raft_groups else ()
+    def note_listed(self, are_others_listed: bool) -> None:
+        """Record whether there are signs of other Raft groups, from which the new topics may inherit a hold."""
+        self.are_others_listed = are_others_listed
+        inheriting = self._tables.inheriting.topics
+        self._topics_changed(sorted(inheriting - self.topics.keys() if self.has_other_raft_groups else inheriting))
+
+    def _may_inherit(self, topic: str) -> bool:
+        return topic in self._tables.inheriting.topics and self.has_other_raft_groups
 
     def polled_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which a held topic keeps messages for subscribers that only other Raft groups know.
@@ -496,8 +501,6 @@ class Holds:
                 first[at] = min(offset, polled, self.checked_to(topic, at)), None if is_unknown else group
                 yield from repeat(None, polled != NOTHING_NEEDED)
             return first
-        if topic in self.maybe_held:
-            return dict.fromkeys(self._queues.queues_of(topic), (0, None))
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
@@ -577,8 +580,8 @@ class Holds:
                 yield
 
         holders = dict.fromkeys(tables.claims.committed)
-        for topic in (*self.topics, *sorted(self.maybe_held)):
-            yield from add(topic, (yield from self.first_needed(topic)), is_held=topic in self.topics)
+        for topic in list(self.topics):
+            yield from add(topic, (yield from self.first_needed(topic)))
             for group in (*self.subscribers(topic), *self.departed(topic)):  # at once, since one may be deleted
                 holders[group] = None
                 for name in retry_topics_of(tables, group, topic):

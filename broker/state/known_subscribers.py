@@ -40,21 +40,57 @@ class UnpolledTopics:
 
     def __init__(self, added: str, polled: str) -> None:
         self.topics: set[str] = set()
+        self.on_changed: Callable[[list[str]], None] = nothing
         self._added, self._polled = added, polled
 
     def operations(self) -> dict[str, Operation]:
         """[`added`, name] follows a "topic_put", and adds its topic. [`polled`, names] removes topics."""
         return {
-            self._added: Operation(apply=lambda _term, name: self.topics.add(name)),
-            self._polled: Operation(apply=lambda _term, topics: self.topics.difference_update(topics)),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.topics.discard(name)),
+            self._added: Operation(apply=self._add),
+            self._polled: Operation(apply=lambda _term, topics: self._remove(topics)),
+            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove([name])),
         }
+
+    def _add(self, _term: int, name: str) -> None:
+        self.topics.add(name)
+        self.on_changed([name])
+
+    def _remove(self, names: list[str]) -> None:
+        removed = [name for name in names if name in self.topics]
+        self.topics.difference_update(removed)
+        self.on_changed(removed)
 
     def snapshot(self) -> list[str]:
         return sorted(self.topics)
 
     def restore(self, snapshot: list[str] | None) -> None:
         self.topics = set(snapshot or ())
+
+
+class MissedHolds:
+    """Holds, by other Raft group, the held topics that were created for all Raft groups while that one was down."""
+
+    def __init__(self) -> None:
+        self.topics: dict[str, set[str]] = {}
+
+    def operations(self) -> dict[str, Operation]:
+        """["hold_missed", Raft group, topic] adds a topic, and ["holds_shared", Raft group, topics] removes some."""
+        return {
+            "hold_missed": Operation(apply=lambda _term, name, topic: self.topics.setdefault(name, set()).add(topic)),
+            "holds_shared": Operation(apply=lambda _term, name, topics: self._remove([name], topics)),
+            "topic_del": Operation(apply=lambda _term, topic, _wall_ms: self._remove(list(self.topics), [topic])),
+            "raft_group_del": Operation(apply=lambda _term, name: self.topics.pop(name, None)),
+        }
+
+    def _remove(self, names: list[str], topics: list[str]) -> None:
+        for name in filter(self.topics.__contains__, names):
+            self.topics[name].difference_update(topics)
+
+    def snapshot(self) -> dict[str, list[str]]:
+        return {name: sorted(topics) for name, topics in self.topics.items()}
+
+    def restore(self, snapshot: dict[str, list[str]] | None) -> None:
+        self.topics = {name: set(topics) for name, topics in (snapshot or {}).items()}
 
 
 class KnownRaftGroups:
@@ -64,13 +100,15 @@ class KnownRaftGroups:
         self.names: set[str] = set()
         self.polled_at = 0
         """The log position at which a complete poll began. Any subscription that is still unknown is newer."""
+        self.is_released = False
+        """Whether this Raft group's drain has finished, so that the others need not wait for it."""
         self.on_forgetting: Callable[[str], None] = nothing
         """Called with a name when its removal is appended to the log."""
 
     def operations(self) -> dict[str, Operation]:
         """["raft_group_put", name] adds a name, and ["raft_group_del", name] removes it.
 
-        ["raft_groups_polled", position] sets `polled_at`.
+        ["raft_groups_polled", position] sets `polled_at`, and ["raft_group_released"] sets `is_released`.
         """
         return {
             "raft_group_put": Operation(apply=lambda _term, name: self.names.add(name)),
@@ -78,14 +116,22 @@ class KnownRaftGroups:
                 stage=lambda name: self.on_forgetting(name), apply=lambda _term, name: self.names.discard(name)
             ),
             "raft_groups_polled": Operation(apply=self._polled),
+            "raft_group_released": Operation(apply=self._release),
+            "drain": Operation(apply=self._drain),
         }
+
+    def _release(self, _term: int) -> None:
+        self.is_released = True
+
+    def _drain(self, _term: int, is_draining: bool, _wall_ms: int) -> None:
+        self.is_released &= is_draining
 
     def _polled(self, _term: int, position: int) -> None:
         self.polled_at = position
 
-    def snapshot(self) -> tuple[list[str], int]:
-        return sorted(self.names), self.polled_at
+    def snapshot(self) -> tuple[list[str], int, bool]:
+        return sorted(self.names), self.polled_at, self.is_released
 
-    def restore(self, snapshot: tuple[list[str], int] | None) -> None:
-        names, self.polled_at = snapshot or ([], 0)
+    def restore(self, snapshot: tuple[list[str], int, bool] | None) -> None:
+        names, self.polled_at, self.is_released = snapshot or ([], 0, False)
         self.names = set(names)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import deepcopy
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.state.table import Operation
@@ -116,8 +117,10 @@ class TaskReaders:
         - ["tasks_read", group, topic, queue id, start, end, filters] adds a `Credit`, ahead of that range's commit.
         - ["tasks_checked", topic, [[queue id, offset]], the number of skipped tasks] advances `checked_to`.
         - ["tasks_begin", topic, [[queue id, end]]] starts the accounts. Only a conversion has the last argument, its
-          backlog. How a group has got ahead of the slowest subscriber, or of its own offset, is unknown.
+          backlog. How a group has got ahead of the slowest subscriber, or of its own offset, is unknown. So is
+          all progress in a new topic that was read with filters before it inherited `work.queue`.
         - ["tasks_end", topic] notes what is `unchecked` when a topic stops being a work queue.
+        - ["attributes_known", topics] drops the filters of those new topics that have not become work queues.
         """
         return {
             "task_filter": Operation(apply=self._add_filter),
@@ -126,12 +129,14 @@ class TaskReaders:
             "tasks_checked": Operation(apply=self._advance),
             "tasks_begin": Operation(apply=self._begin),
             "tasks_end": Operation(apply=self._end),
+            "attributes_known": Operation(apply=self._drop_unused),
             "group_del": Operation(apply=self._group_deleted),
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
     def _begin(self, _term: int, topic: str, backlog: list[list[int]] | None = None) -> None:
         self.unchecked.pop(topic, None)
+        was_filtered = backlog is not None and topic in self._filters and not self.has_begun(topic)
         if backlog is not None:
             self._backlogs[topic] = {row[0]: row[1] for row in backlog}
         self._checked.setdefault(topic, {})
@@ -140,7 +145,7 @@ class TaskReaders:
         if not subscribed and backlog is None:  # an earlier release has recorded the finished tasks in these offsets
             return
         for queue_id in sorted(set().union(*rows.values())):
-            slowest = min((row.get(queue_id, 0) for row in subscribed), default=0)
+            slowest = 0 if was_filtered else min((row.get(queue_id, 0) for row in subscribed), default=0)
             for group in sorted(each for each, row in rows.items() if row.get(queue_id, 0) > slowest):
                 self._credit((group, topic, queue_id), Credit(slowest, rows[group][queue_id], None, []))
         for group in sorted(rows):
@@ -153,6 +158,11 @@ class TaskReaders:
         if self.is_filtered(topic):
             queue_ids = sorted(set().union(*rows))
             self._keep_unchecked(topic, {at: min(row.get(at, 0) for row in rows) for at in queue_ids})
+
+    def _drop_unused(self, _term: int, topics: list[str]) -> None:
+        for topic in filterfalse(self.has_begun, topics):
+            self._filters.pop(topic, None)
+            self._credits.pop(topic, None)
 
     def _keep_unchecked(self, topic: str, ends: dict[int, int]) -> None:
         if left := {at: end for at, end in ends.items() if self.checked_to(topic, at) < end}:

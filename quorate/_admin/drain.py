@@ -114,7 +114,7 @@ class DrainAdmin(AdminRequests):
         if group in names and not (await self._status(group)).draining:
             raise QuorateError(f"Raft group {group} is running: drain it instead")
         accept = ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # an earlier release waits for none
-        for name in names:
+        for name in sorted(names, key=group.__ne__):  # the drained one first, or its next poll would undo the others
             await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group}, accept=accept)
 
     async def report(self, group: str) -> DrainReport:

@@ -296,9 +296,11 @@ class TopicAdmin(AdminRequests):
     async def delete_topic(self, topic: str) -> None:
         """Delete a topic and its messages from all brokers, then remove it from all name servers.
 
-        Raises QuorateError if it holds the retries or dead letters of a deleted group.
+        Raises QuorateError if it holds the retries or dead letters of a deleted group, or if it is held and a Raft
+        group is down, which would bring it back.
         """
-        await self._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic, "strict": True})
+        fields = {"topic": topic, "strict": True, "raftGroups": "\n".join(await self._leaders())}
+        await self._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, fields)
         await self._client.routes.call_every_name_server(RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": topic})
         self._client.routes.forget(topic)
 

@@ -7,16 +7,18 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import CLAIMS_PER_POLL, POLL_S
+from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
+from tests.support.broker.processor_rig import heartbeat
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import HELD, WORK, finish_all, receive
+from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
 
-async def update_topic(mq, cluster, topic):
-    """Create a topic in one Raft group, as `mqadmin updateTopic -b` does."""
-    fields = {"topic": topic, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+async def update_topic(mq, cluster, topic, attributes=None):
+    """Create or change a topic in one Raft group, as `mqadmin updateTopic -b` does."""
+    fields = {"topic": topic, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": attributes}
     await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
 
 
@@ -33,7 +35,7 @@ async def sent_during_outage(tmp_path, attributes, *groups):
 
         async def end_outage():
             await a.start("n0")
-            await wait_until(lambda: "jobs" in b.nodes["n0"].state.holds, limit=6 * POLL_S)
+            await wait_until(lambda: not b.nodes["n0"].state.tables.inheriting.topics, limit=6 * POLL_S)
             await trio.sleep(3 * POLL_S)  # a work queue hides what counts as finished
 
         async with quorate.connect(namesrv, env=a.env) as other:
@@ -44,7 +46,8 @@ async def sent_during_outage(tmp_path, attributes, *groups):
 @pytest.mark.parametrize("attributes", [WORK, HELD], ids=["work queue", "held"])
 async def test_no_limit_takes_a_task_whose_send_has_created_its_topic(tmp_path, attributes):
     async with sent_during_outage(tmp_path, attributes, "g") as (mq, node, end_outage):
-        await mq.admin.create_topic("jobs", attributes={"max.message.bytes": 999}, raft_groups=["broker-b"])
+        for limit in (999, None):
+            await mq.admin.create_topic("jobs", attributes={"max.message.bytes": limit}, raft_groups=["broker-b"])
         await pass_traffic(node)
         await end_outage()
         await pass_traffic(node)
@@ -77,6 +80,47 @@ async def test_a_retry_outlasts_a_change_of_filter_before_the_hold_is_inherited(
             await (await receive(inbox, within_s=60)).nak(delay=10)
         await trio.sleep(60)
         assert await finish_all(mq, "g", filter="mail", pop=True) == [b"task"]
+
+
+@pytest.mark.parametrize("pop", [False, True])
+async def test_a_task_that_a_filter_skips_before_the_work_queue_is_inherited_is_counted(tmp_path, pop):
+    async with sent_during_outage(tmp_path, WORK, "g") as (mq, _node, end_outage):
+        await mq.send("jobs", "mail", tag="mail")
+        assert await finish_all(mq, "g", filter="mail", pop=pop) == [b"mail"]
+        await end_outage()
+        assert await expired(mq) == {"g": 2}, "the received task cannot be told from the skipped one"
+
+
+async def test_an_ordinary_topic_forgets_the_filters_that_were_recorded_while_it_was_new(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await trio.sleep(POLL_S)
+        await b.kill("n0")
+        await trio.sleep(5)
+        await mq.send("jobs", "mail", tag="mail")
+        await finish_all(mq, "g", filter="mail")
+        readers = a.nodes["n0"].state.tables.task_readers
+        assert readers.has_had_filter("g", "jobs")
+        await b.start("n0")
+        await wait_until(lambda: not readers.has_had_filter("g", "jobs"), limit=3 * POLL_S)
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+async def test_a_raft_group_inherits_the_hold_of_a_topic_that_was_created_while_it_was_down(tmp_path, has_election):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1, raft_groups=["broker-b"])
+        await trio.sleep(POLL_S)
+        await b.kill("n0")
+        await trio.sleep(0.1)
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        if has_election:
+            await a.kill("n0")
+            await a.start("n0")
+        await b.start("n0")
+        await wait_until(lambda: "jobs" in b.nodes["n0"].state.holds, limit=3 * POLL_S)
+        await trio.sleep(2 * POLL_S)
+        await update_topic(mq, b, "jobs", "-hold.unread")
+        await trio.sleep(3 * POLL_S)
+        assert "jobs" not in b.nodes["n0"].state.holds, "it is passed on only once"
 
 
 async def test_attributes_do_not_change_while_a_raft_group_would_miss_that(tmp_path):
@@ -112,11 +156,11 @@ async def test_a_dead_letter_topic_is_a_work_queue_in_an_added_raft_group_too(tm
 async def test_more_topics_than_one_poll_covers_inherit_and_ordinary_ones_are_released(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
         state = b.nodes["n0"].state
-        await mq.admin.create_topic("z", attributes={**HELD, "reserve.time": 999}, raft_groups=["broker-a"])
+        await mq.admin.create_topic("z", attributes={**HELD, "reserve.time": 1}, raft_groups=["broker-a"])
         async with trio.open_nursery() as nursery:
             for name in (*(f"t{number}" for number in range(CLAIMS_PER_POLL)), "z"):
                 nursery.start_soon(update_topic, mq, b, name)
-        await wait_until(lambda: not state.holds.maybe_held, limit=3 * POLL_S)
+        await wait_until(lambda: not state.tables.inheriting.topics, limit=3 * POLL_S)
         assert state.topics.attributes_of("z") == {"hold.unread": "true"}, "a limit is not inherited"
         assert list(state.holds.topics) == ["z"]
 
@@ -125,21 +169,92 @@ async def test_a_hold_that_is_removed_in_one_raft_group_after_the_other_stays_re
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs")
         await mq.admin.create_topic("jobs", attributes=HELD)
-        fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "-hold.unread"}
         for cluster in (a, b):
-            await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+            await update_topic(mq, cluster, "jobs", "-hold.unread")
             await trio.sleep(3 * POLL_S)
             assert "jobs" not in cluster.nodes["n0"].state.holds
 
 
-async def test_a_recreated_topic_inherits_nothing_from_a_raft_group_that_missed_its_deletion(tmp_path):
+async def test_a_topic_is_not_deleted_while_a_raft_group_would_miss_that(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
         await trio.sleep(POLL_S)
         await b.kill("n0")
         await trio.sleep(5)
-        await mq.admin.delete_topic("jobs")
-        await mq.admin.create_topic("jobs", queues=1)
-        await b.start("n0")
+        with pytest.raises(
+            quorate.QuorateError, match="broker-b is down, and would bring back topic jobs with its hold"
+        ):
+            await mq.admin.delete_topic("jobs")
+        assert "jobs" in a.nodes["n0"].state.holds
+
+
+async def test_a_topic_that_a_send_recreates_just_after_its_deletion_in_one_raft_group_inherits(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+        await trio.sleep(3 * POLL_S + 4)
+        await mq.send("jobs", "first")
+        await mq.admin.call(b.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
+        await mq.send("jobs", "task", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+        await trio.sleep(3 * POLL_S)
+        assert b"task" in await finish_all(mq, "g")
+
+
+async def test_a_heartbeat_subscribes_before_the_hold_is_inherited(tmp_path):
+    async with sent_during_outage(tmp_path, WORK, "g") as (mq, _node, end_outage):
+        body = heartbeat("audit").replace(b'"T"', b'"jobs"')
+        await mq.admin._call_group("broker-b", RequestCode.HEART_BEAT, body=body)
+        await end_outage()
+        assert await finish_all(mq, "g") == [b"task"]
         await trio.sleep(6 * POLL_S)
-        assert a.nodes["n0"].state.topics.attributes_of("jobs") == {}
+        assert await finish_all(mq, "audit") == [b"task"]
+
+
+async def test_a_longer_retention_time_is_inherited(tmp_path):
+    async with sent_during_outage(tmp_path, {"reserve.time": 8760}) as (_mq, node, end_outage):
+        await end_outage()
+        assert node.state.topics.attributes_of("jobs") == {"reserve.time": "8760"}
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+async def test_an_added_raft_group_expects_a_draining_one_until_its_drain_has_finished(tmp_path, is_finished):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a):
+        drain = DrainAdmin(mq._instance)
+        await drain.set_draining("broker-a", True)
+        if is_finished:
+            await drain.forget("broker-a")
+        async with second_raft_group(tmp_path, namesrv, other_groups=frozenset({"broker-a"})) as b:
+            holds = b.nodes["n0"].state.holds
+            await trio.sleep(2 * POLL_S)
+            await a.kill("n0")
+            await trio.sleep(2 * POLL_S)
+            assert holds.is_poll_failing is not is_finished
+
+
+async def test_a_deleted_group_whose_successor_has_finished_does_not_stall_a_drain(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv):
+        await mq.admin.create_topic("jobs", queues=1, attributes=HELD)
+        await mq.admin.create_group("old", topics=["jobs"])
+        await mq.send("jobs", "task", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+        async with mq.subscribe("jobs", group="old") as inbox:
+            await (await receive(inbox)).nak(delay=10)
+        await mq.admin.delete_group("old")
+        await mq.admin.create_group("new", topics=["jobs"])
+        drain = DrainAdmin(mq._instance)
+        await drain.change("broker-b", True)
+        await trio.sleep(90)
+        assert not (await drain.report("broker-b")).is_finished
+        assert b"task" in await finish_all(mq, "new")
+        await trio.sleep(120)
+        assert (await drain.report("broker-b")).remaining == ()
+
+
+async def test_a_drain_waits_for_a_task_that_waits_for_a_deleted_groups_successor(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv):
+        await declare(mq, 0, WORK, "video", "mail")
+        await mq.send("jobs", "task", tag="video", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+        assert await finish_all(mq, "mail", filter="mail") == []
+        drain = DrainAdmin(mq._instance)
+        await drain.change("broker-b", True)
+        await trio.sleep(120)
+        await mq.admin.delete_group("video")
+        assert not (await drain.report("broker-b")).is_finished
