@@ -448,8 +448,14 @@ class AsyncIterator(InboxIterator[M]):
     def __aiter__(self) -> Self:
         return self
 
-    def __anext__(self) -> Coroutine[Any, Any, M]:
-        return self._plain.step() if self._plain else self._step(_getframe(1))
+    if TYPE_CHECKING:  # jedi infers the variable of an `async for` only from an `async def`
+
+        async def __anext__(self) -> M: ...
+
+    else:
+
+        def __anext__(self) -> Coroutine[Any, Any, M]:
+            return self._plain.step() if self._plain else self._step(_getframe(1))
 
 
 class BlockingIterator(InboxIterator[M]):
