@@ -7,6 +7,7 @@ from typing import Any
 
 from broker.consume.offsets import is_new_queue
 from broker.consume.rates import ConsumeRates
+from broker.grpc.backlog import Backlog
 from broker.pop import lease_service
 from broker.pop.lease_service import LeaseService
 from broker.pop.migration import RetryMigration
@@ -15,6 +16,7 @@ from broker.state.floors import TopicFloors
 from broker.state.holds import Holds
 from chaos.selftest.injection import InjectedBug, Patch, reword
 from chaos.sim.full.plan import FREEZE, MIXED, MIXED_SECONDS_OF_FAULTS, SLOW_LISTENERS
+from chaos.workloads.mixed import STEADY_GO_CONSUMERS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 
@@ -39,6 +41,8 @@ def late_receive_confirms(patch: Any) -> None:
     """Injected bug: A receive that a frozen node has delayed counts as evidence that the previous response arrived."""
     reword(patch, LeaseService, "_has_arrived", (" and not lease.auto_renew", ""))
     patch.setattr(lease_service, "EVIDENCE_WAIT_S", math.inf)
+    # A follower that resumes usually notices the loss itself, depending on which of its connections it reads first.
+    patch.setattr(Backlog, "_note_loss", lambda _self: None)
 
 
 def pause_taken_for_timeout(patch: Any) -> None:
@@ -90,16 +94,17 @@ def _bug(inject: Patch, first: int, expected: str, kind: str, **changes: Any) ->
 
 _TRIMMED = {"segment_bytes": 65_536, "record_bytes_max": 10_000, "retention_seconds": 3.0, "fault_seconds": 12.0}
 _SLOW = {"workloads": (SLOW_LISTENERS,), "fault_interval": 1e9, "fault_seconds": 12.0}
+_STEADY = {"features": (STEADY_GO_CONSUMERS,), "fault_interval": 1.0}
 INJECTED = (
     # A group starts at the end of a queue only if the queue's first message has expired or left the page cache.
     _bug(start_chosen_per_queue, 3, "has never reached the group", "transfer", fault_seconds=8.0, hot_bytes=1024),
-    _bug(late_receive_confirms, 32, "has never reached the group", FREEZE, fault_interval=1.0),
+    _bug(late_receive_confirms, 0, "has never reached the group", FREEZE, **_STEADY),
     _bug(pause_taken_for_timeout, 1, "although nothing has failed", "transfer", **_SLOW),
     _bug(pause_ends_lease, 12, "although nothing has failed", "transfer", **_SLOW),
     _bug(resends_not_popped, 105, "was resent but has not arrived", "transfer"),
     _bug(pull_retries_not_popped, 13, "was neither acknowledged nor redelivered", "transfer"),
     _bug(shutdown_costs_an_attempt, 20, "is a dead letter after at most", "transfer"),
-    _bug(holds_ignored, 1, "has never reached the group", "retention", holds_unread=True, **_TRIMMED),
+    _bug(holds_ignored, 2, "has never reached the group", "retention", holds_unread=True, **_TRIMMED),
     _bug(floors_not_restored, 3, "differ: floors", "kill", purges=True, fault_seconds=12.0),
     _bug(rates_not_charged, 0, "at a rate of 2", "transfer", consume_rate=2, fault_seconds=8.0),
 )

@@ -6,6 +6,7 @@ because a reset or the next kind of consumer often delivers what was stranded be
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -14,6 +15,7 @@ from random import Random
 from typing import ClassVar, Final, TypeVar, get_args
 
 import trio
+from attrs import evolve
 
 from chaos.history import Configured, DeadLettered, LagSeen, Purged, Purging, Resent, Rewound, Sending
 from chaos.workloads.mixed_members import RETRY_DELAY_S, TOPIC, Group, Kind, Member
@@ -38,6 +40,12 @@ GENERATION_S: Final = 3.0
 OPERATION_S: Final = 3.0
 """The mean time between the operator's requests for one group."""
 POLL_S: Final = 0.5
+STEADY_GO_CONSUMERS: Final = "steady Go consumers"
+"""The feature that gives each group only Go push consumers that never leave, and no operator.
+
+They keep up, so a fault finds them in a long poll. They repeat no attempt id, so only the timing of their receives
+reveals a lost response. No departure or reset delivers its messages later.
+"""
 
 
 class Mixed(Workload):
@@ -148,6 +156,10 @@ class _OperatedGroup:
         self._generation_s = rng.choice((GENERATION_S, GENERATION_S, 20 * GENERATION_S))
         self._ends_idle = rng.random() < 0.5
         """Whether the members leave when the faults end, so that the lag can be compared with what then arrives."""
+        self._is_steady = STEADY_GO_CONSUMERS in workload.context.policies.features
+        if self._is_steady:
+            self._kinds, self._generation_s, self._ends_idle = ["push"], math.inf, False
+            self._group = evolve(self._group, java_share=0.0, work_s=0.0, failure_share=0.0)
         self._numbers = count()
         self._last_letter: DeadLetter | None = None
         self._unsent: list[DeadLetter] = []
@@ -207,7 +219,7 @@ class _OperatedGroup:
     async def _operate_while_busy(self) -> None:
         rng = self._context.rng(f"{self._group.name}-operator")
         shares = {self._reconfigure: 0.4, self._reset: 0.3, self._resend: 0.7}
-        operations = [operation for operation, share in shares.items() if rng.random() < share]
+        operations = [operation for operation, share in shares.items() if rng.random() < share and not self._is_steady]
         while self._group.is_busy():
             await self._clock.sleep(POLL_S)
             if operations and rng.random() < POLL_S / OPERATION_S:

@@ -52,6 +52,8 @@ class Group:
     """The mean time that the listener takes for a message."""
     retries: int
     is_ordered: bool
+    java_share: float = 0.5
+    """The share of its gRPC members that behave like the Java client. The others behave like the Go client."""
 
     def is_poison(self, number: int) -> bool:
         """Return whether a message fails every time. Such messages cause half of the failures."""
@@ -178,7 +180,7 @@ class _GrpcMember(GrpcConsumer):
     def __init__(self, member: Member, client: GrpcClient, *, is_push: bool) -> None:
         super().__init__(member.context, client, member.group.name, member.name, is_push=is_push)
         self.tag = member.group.tag or "*"
-        client.language = JAVA if member.rng.random() < 0.5 else GO
+        client.language = JAVA if member.rng.random() < member.group.java_share else GO
         self._member = member
 
     def delivery_of(self, message: Any, at: float, hidden_s: float) -> Received:

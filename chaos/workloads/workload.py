@@ -44,7 +44,7 @@ class Policies(NamedTuple):
     rate: int = 0
     purges: bool = False
     features: tuple[str, ...] = ()
-    """What happens in the `held`, `handlers`, `compaction` or `retention` workload. See their modules."""
+    """What happens in the `mixed`, `held`, `handlers`, `compaction` or `retention` workload. See their modules."""
     outage_s: float = 0.0
     """How long the `handlers` workload cuts off a member."""
     segment_bytes: int = 0

@@ -14,7 +14,7 @@ from chaos.workloads import handlers, retention
 from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 from chaos.workloads.compaction import ROLLING, STRAY_COMMITS, Compaction
 from chaos.workloads.held import FEATURES, Held
-from chaos.workloads.mixed import Mixed
+from chaos.workloads.mixed import STEADY_GO_CONSUMERS, Mixed
 from chaos.workloads.neighbour import Neighbour
 from chaos.workloads.slow_listeners import SlowListeners
 from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
@@ -292,7 +292,7 @@ class FullPlan(RunPlan):
     purges: bool = False
     """These four are the `Policies` of the "mixed" workload."""
     features: tuple[str, ...] = ()
-    """What happens in the "held", "handlers", "compaction" or "retention" workload. See their modules."""
+    """What happens in the "mixed", "held", "handlers", "compaction" or "retention" workload. See their modules."""
     outage_s: float = 0.0
     """How long the "handlers" workload cuts off a member."""
     sickness: str = ""
@@ -357,7 +357,8 @@ class FullPlan(RunPlan):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
         features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
         features = retention.CHOICES if RETENTION in self.workloads else features
-        if unknown := sorted({*self.features} - {*features, *FEATURES, ROLLING, STRAY_COMMITS, *handlers.CHOICES}):
+        others = {*FEATURES, ROLLING, STRAY_COMMITS, STEADY_GO_CONSUMERS, *handlers.CHOICES}
+        if unknown := sorted({*self.features} - {*features} - others):
             return f"unknown feature {unknown[0]!r}; known are {', '.join(features)}"
         return None
 

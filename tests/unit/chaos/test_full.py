@@ -291,6 +291,14 @@ def test_compactions_are_interrupted_and_violate_nothing() -> None:
     assert result.counts["compactions"] and sum(result.counts[step] > 0 for step in STEPS) >= 3, result.counts
 
 
+@pytest.mark.slow
+def test_go_consumers_that_never_leave_get_the_responses_that_a_frozen_follower_has_lost() -> None:
+    """This is the run that exposes the injected bug, so its violation there has no other cause."""
+    (bug,) = (each for each in OF_PROGRAMS if each.inject.__name__ == "late_receive_confirms")
+    result = run_plan(small(bug.first, **bug.changes))
+    assert result.ok and result.counts["pauses"], result.violation
+
+
 # Injected bugs
 
 
