@@ -22,13 +22,13 @@ are called in the event loop.
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial, wraps
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from quorate._bridge.asyncio_side import (
@@ -39,8 +39,8 @@ from quorate._bridge.asyncio_side import (
     CancelledError,
     cancellations,
     cancelled_alone,
-    lacks_awaiters,
     let_others_run,
+    may_lack_awaiters,
     restore_stack,
     this_task,
 )
@@ -68,7 +68,6 @@ from quorate._bridge.proxies import (
     TransactionProducerProxy,
 )
 from quorate._bridge.sends import SendQueue
-from quorate._consume.adapter import callers
 from quorate._consume.core import Left, Ticket
 from quorate._consume.handlers import Handlers, OrderBy, awaitable
 from quorate._consume.iteration import AsyncIterator as _Iterator
@@ -243,6 +242,7 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
     prefetch: AsyncioPrefetchBuffer[Ticket]
     current_task = staticmethod(this_task)
     cancellations = staticmethod(cancellations)
+    may_lack_awaiters = staticmethod(may_lack_awaiters)
     restore_stack = staticmethod(restore_stack)
 
     def __init__(self, subscription: Subscription, portal: AsyncioPortal[Any]) -> None:
@@ -251,16 +251,13 @@ class _Adapter(BridgedAdapter[ReceivedMessage]):
         """The latest messages whose loops seemed to be cancelled, with their tasks."""
         self._callers: weakref.WeakKeyDictionary[Any, weakref.ref[Any]] = weakref.WeakKeyDictionary()
 
-    def end_loop(self, task: object, ticket: Ticket, how: Left) -> None:
+    def end_loop(self, task: object, ticket: Ticket, how: Left, frames: list[FrameType]) -> None:
         """Doubt a cancellation if an earlier task has outlived one at this message, as after a failed `TaskGroup`."""
         if how == "cancelled" and task is not None:
             earlier = [each for raw, each in self._cancelled if raw is ticket.raw and each.done()]
             how = "unknown" if any(each.cancelling() and not each.cancelled() for each in earlier) else how
             self._cancelled.append((ticket.raw, task))
-        if how == "done" and task is self.current_task() and lacks_awaiters(callers(sys._getframe())):
-            self.keep(task, ticket, "unknown")  # the function that gets the message cannot be watched
-        else:
-            super().end_loop(task, ticket, how)
+        super().end_loop(task, ticket, how, frames)
 
     def has_ended(self, task: Any) -> bool:
         return task is None or bool(task.done())

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
-from types import FrameType, TracebackType
+from sys import _getframe
+from types import TracebackType, coroutine
 from typing import Any, Generic, ParamSpec, TypeVar
 from weakref import WeakSet
 
@@ -406,16 +406,28 @@ def is_cancelled(before: int = 0, task: asyncio.Task[Any] | None = None) -> bool
     return task is not None and task.cancelling() > before
 
 
-def lacks_awaiters(frames: list[FrameType]) -> bool:
-    """While an exception resumes a task, its stack lacks the function that awaits an asynchronous generator."""
-    own = [each for each in frames if each.f_code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR)]
-    is_generator = [bool(each.f_code.co_flags & CO_ASYNC_GENERATOR) for each in own]
-    is_thrown = any(instruction(each.f_code, each.f_lasti) in ("YIELD_VALUE", "RESUME") for each in own)
-    return any(is_generator) and (is_thrown or is_generator[-1])
+def may_lack_awaiters() -> bool:
+    """Return whether the running task's stack may be incomplete, because an exception has resumed the task.
+
+    The stack then lacks each function that awaits an asynchronous generator or an object with `__await__`.
+    """
+    if (task := this_task()) is None:
+        return False
+    outermost, frame = getattr(task.get_coro(), "cr_frame", None), _getframe().f_back
+    while frame is not None and instruction(frame.f_code, frame.f_lasti) not in ("YIELD_VALUE", "RESUME"):
+        if frame is outermost:
+            return False
+        frame = frame.f_back
+    return True
 
 
-def restore_stack(frames: list[FrameType], /) -> Awaitable[None] | None:
-    return asyncio.sleep(0) if lacks_awaiters(frames) else None  # the task then resumes without an exception
+@coroutine
+def _resume_normally() -> Generator[None, None, None]:
+    yield  # like `asyncio.sleep(0)`, but without a warning if it is never awaited
+
+
+def restore_stack() -> Awaitable[None] | None:
+    return _resume_normally() if may_lack_awaiters() else None
 
 
 def cancellations(task: asyncio.Task[Any] | None) -> int:

@@ -133,8 +133,12 @@ class Adapter(Generic[M]):
             frames = suspended_frames(self.coroutine_of(task))
         return frames if (caller := self.caller_of(task)) is task else frames + self.stack_of(caller)
 
-    def restore_stack(self, frames: list[FrameType], /) -> Awaitable[None] | None:
-        """Return what to await before `stack_of` is complete, if its result `frames` may not be."""
+    def may_lack_awaiters(self) -> bool:
+        """Return whether `stack_of` may omit functions of the running task."""
+        return False
+
+    def restore_stack(self) -> Awaitable[None] | None:
+        """Return what to await before `stack_of` is complete, if it may not be."""
         return None
 
     def cancellations(self, task: Any) -> int:
@@ -281,11 +285,12 @@ class Adapter(Generic[M]):
                 self.abandon(ticket, "unknown")
         return [each for each in tickets if each.is_handled]
 
-    def end_loop(self, task: object, ticket: Ticket, how: Left) -> None:
+    def end_loop(self, task: object, ticket: Ticket, how: Left, frames: list[FrameType]) -> None:
+        """Settle the last message of a loop. `frames` is the stack of its task."""
         if how != "done":
             self.abandon(ticket, how)
         elif not ticket.is_decided:
-            function = self.function_in(frames := self.stack_of(task), caller := self.caller_of(task))
+            function = self.function_in(frames, caller := self.caller_of(task))
             ticket.left_in = frames[: frames.index(function) + 1] if function else ()
             # Once `confirm_left` has removed the function, the frames that remain have ended.
             ticket.how_left, ticket.has_left = "done", lambda last: last is not function or self.has_left(last, caller)

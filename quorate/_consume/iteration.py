@@ -192,6 +192,15 @@ class Loop(Generic[M]):
         self._token: object = None
         self._cancellations = 0
         """The task's count when it got the message."""
+        self._stack: list[FrameType] = []
+        """The stack of a plain `for` statement, whose frames all outlast it."""
+
+    async def first_step(self) -> M:
+        """Begin a plain `for` statement. Note its stack, which may be incomplete when the loop ends."""
+        if (pause := self.adapter.restore_stack()) is not None:
+            await pause
+        self._stack = self.adapter.stack_of(self.task)
+        return await self.step()
 
     async def step(self) -> M:
         """Finish the previous message, and wait for the next one. Cancel-safe."""
@@ -314,7 +323,7 @@ class Loop(Generic[M]):
     def leave(self) -> None:
         """Keep neither a lane nor the subscription's queues until the next step."""
         self.end_body()
-        token, self._token = self._token, None
+        token, self._token, self._stack = self._token, None, []
         if token is not None:
             self.adapter.post(self.adapter.subscription.loop_ended, token)
 
@@ -328,15 +337,20 @@ class Loop(Generic[M]):
             if self.adapter.cancellations(self.adapter.current_task()) > self._cancellations:
                 # In a task that has outlived a cancellation, the cause may well be a failed `TaskGroup`.
                 how = "unknown" if self._cancellations else "cancelled"
+            frames = self.adapter.stack_of(self.task) if how == "done" else []
+            if how == "done" and self.task is self.adapter.current_task() and self.adapter.may_lack_awaiters():
+                frames = list(dict.fromkeys(self._stack + frames))
+                if self.watch is not None and not {*self.watch.unfinished.values()} <= {*map(id, frames)}:
+                    how, is_kept = "unknown", True  # a function that may yet fail is out of sight
             if is_kept and how != "done":
                 self.adapter.keep(self.task, ticket, how)
             else:
-                self.adapter.end_loop(self.task, ticket, how)
+                self.adapter.end_loop(self.task, ticket, how, frames)
             if self.is_received():  # a delegating generator may be closing
                 ticket.left_in = [each for each in ticket.left_in if not is_wrapper(each.f_code)]
             if how == "done":
                 ticket.has_failed = failure_check(self.adapter.caller_of(self.task))
-                self._watch_receivers(ticket, self.adapter.stack_of(self.task))
+                self._watch_receivers(ticket, frames)
 
     def _watch_receivers(self, ticket: Ticket, frames: list[FrameType]) -> None:
         """Follow a message that is on its way to an outer `for` statement, or through a call like `sorted`."""
@@ -374,10 +388,10 @@ class InboxIterator(Generic[M]):
         if not self._loops and _is_plain(self._created, *asked):
             self._plain = Loop(adapter, self._created, asked)
             self._loops[self._plain] = True
-            return self._plain.step()
-        if (pause := adapter.restore_stack(frames := adapter.stack_of(adapter.current_task()))) is not None:
+            return self._plain.first_step()
+        if (pause := adapter.restore_stack()) is not None:
             return self._step_after(pause, asked)
-        return self._watched_step(frames, asked)
+        return self._watched_step(adapter.stack_of(adapter.current_task()), asked)
 
     async def _step_after(self, pause: Awaitable[None], asked: tuple[CodeType, int]) -> M:
         await pause

@@ -109,6 +109,8 @@ class Watch:
         self.on_entered: Callable[[int], None] = self.entered.add
         self.on_return: dict[int, Callable[[object], object]] = {}
         """By the index of a frame, what to call with its result."""
+        self.unfinished = {index: id(each) for index, each in enumerate(frames) if not is_wrapper(each.f_code)}
+        """By index, the ids of the frames that have not ended, except for those of wrappers."""
         self.has_raised = False
         """Whether a frame has seen an exception, which it may have caught."""
         tracer = getattr(_this_thread, "tracer", None)
@@ -162,6 +164,7 @@ class _Statement:
             if is_at_yield:
                 return at == self.thrown_at and argument is None
             asking.discard(self.index)
+            self.watch.unfinished.pop(self.index, None)
             if (has_returned := instruction(code, at).startswith("RETURN")) and self.index in self.watch.on_return:
                 self.watch.on_return[self.index](argument)
             return not has_returned

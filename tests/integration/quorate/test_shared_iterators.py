@@ -360,3 +360,105 @@ async def test_a_message_comes_again_if_a_caught_timeout_has_hidden_who_gets_it(
         fill(cluster, 2, queues=1)
         await run_in_asyncio(program)
     assert seen == [0, 0]
+
+
+class Deferred:
+    """While an exception resumes a task, the stack lacks the function that awaits such an object."""
+
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __await__(self):
+        return self.inner.__await__()
+
+
+async def time_out():
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+
+async def time_out_before_a_loop(inbox, _stored):
+    await time_out()
+    return await take_async(inbox)
+
+
+async def time_out_before_and_in_a_loop(inbox, _stored):
+    await time_out()
+    return await time_out_in_a_loop(inbox, None)
+
+
+async def time_out_in_a_loop(inbox, _stored):
+    async for message in inbox:
+        await time_out()
+        return message
+
+
+async def time_out_before_a_step(_inbox, stored):
+    await time_out()
+    return await anext(stored)
+
+
+async def time_out_after_a_step(inbox, _stored):
+    messages = aiter(inbox)
+    message = await anext(messages)
+    await time_out()
+    return message
+
+
+FETCHES = [
+    time_out_before_a_loop,
+    time_out_before_and_in_a_loop,
+    time_out_in_a_loop,
+    time_out_before_a_step,
+    time_out_after_a_step,
+]
+
+
+@pytest.mark.parametrize("wrap", [Deferred, Traced, lambda inner: inner], ids=["__await__", "throw", "directly"])
+async def test_a_failure_is_seen_in_a_function_that_a_caught_timeout_has_hidden(wrap):
+    async def process(fetch, inbox, stored):
+        seen[fetch].append((await wrap(fetch(inbox, stored))).queue_offset)
+        if len(seen[fetch]) == 1:
+            raise OSError
+
+    async def program():
+        async with aio.connect(cluster.namesrv) as mq:
+            for fetch in FETCHES:
+                async with mq.subscribe("t", **ORDERLY | {"group": fetch.__name__}) as inbox:
+                    stored = aiter(inbox)
+                    for _ in range(3):
+                        with suppress(OSError):
+                            await process(fetch, inbox, stored)
+
+    seen = {fetch: [] for fetch in FETCHES}
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_asyncio(program)
+    for fetch, taken in seen.items():
+        is_in_doubt = fetch is time_out_after_a_step and wrap in (Deferred, Traced)
+        assert taken[:2] == [0, 0] and (taken[2] == 1 or is_in_doubt), fetch
+
+
+async def test_a_loop_fails_behind_an_awaitable_that_a_timeout_has_resumed():
+    class Polling(AsyncRelay):
+        def __anext__(self):
+            return Deferred(time_out_before_a_step(None, self.items))
+
+    async def consume(source):
+        with suppress(OSError):
+            async for message in source:
+                seen.append(message.queue_offset)
+                raise OSError
+
+    async def program():
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", **ORDERLY) as inbox:
+            source = Polling(inbox)
+            for _ in range(2):
+                await consume(source)
+
+    seen = []
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 2, queues=1)
+        await run_in_asyncio(program)
+    assert seen == [0, 0]
