@@ -5,6 +5,7 @@ The same coroutines serve trio, asyncio and plain threads. In a plain thread the
 
 from __future__ import annotations
 
+import gc
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -115,7 +116,8 @@ class Adapter(Generic[M]):
 
     def has_left(self, function: FrameType, task: Any) -> bool:
         """Return whether a result of `function_in` is known to have ended. Any thread may call this."""
-        return self.has_ended(task) or has_returned(function)
+        # A handler's task outlives its failure. The garbage collector tracks a frame only once that has ended.
+        return self.has_ended(task) or has_returned(function) or gc.is_tracked(function)
 
     def caller_of(self, task: Any) -> object:
         """Return the task that gets the messages of `task`, which is usually the same."""

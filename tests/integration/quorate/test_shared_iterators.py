@@ -462,3 +462,33 @@ async def test_a_loop_fails_behind_an_awaitable_that_a_timeout_has_resumed():
         fill(cluster, 2, queues=1)
         await run_in_asyncio(program)
     assert seen == [0, 0]
+
+
+async def test_a_message_that_a_failed_handler_has_taken_from_another_inbox_is_redelivered(monkeypatch):
+    async def program():
+        async def handle(_job):
+            seen.append((await take_async(inbox)).queue_offset)
+            has_failed.set()
+            raise OSError
+
+        has_failed = asyncio.Event()
+        async with (
+            aio.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", **ORDERLY) as inbox,
+            mq.subscribe("jobs", group="workers", start="first") as jobs,
+        ):
+            run = asyncio.create_task(jobs.run_handler(handle, concurrency=1))
+            await has_failed.wait()
+            again = await inbox.receive(HANG_S / 4)
+            jobs.stop()
+            await run
+            return again and again.queue_offset
+
+    seen = []
+    monkeypatch.setattr("quorate._consume.subscription.STUCK_S", 0.3)  # sets the interval of the sweeps
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 2, queues=1)
+        cluster.topics["jobs"] = 1
+        cluster.groups["broker-a"].append("jobs", 0, b"job", "UNIQ_KEY\x01job\x02")
+        assert await run_in_asyncio(program) == 0
+    assert seen == [0]
