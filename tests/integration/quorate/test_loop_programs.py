@@ -20,9 +20,6 @@ def stopped_if_stuck(inbox):
     (timer := threading.Timer(HANG_S / 4, inbox.stop)).start()
     try:
         yield
-    except Exception:
-        if not inbox.is_stopped:
-            raise
     finally:
         timer.cancel()
 

@@ -234,6 +234,9 @@ class Run:
                 yield
             except Failure:
                 self.has_ended = True
+            except Exception as error:  # as when a stuck program asks a stopped inbox
+                error.add_note(f"{program}:\n{program.source()}")
+                raise
         if self.early:
             faults.append(f"{program} has acknowledged {self.early} without a success:\n{program.source()}")
         elif not self.has_ended:
