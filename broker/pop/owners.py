@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from typing import Final, Protocol
 
 import msgspec
+import trio
 
 from broker.access.service import AccessService
 from broker.cluster.health import BrokerHealth
@@ -285,19 +286,32 @@ class OwnerService:
             now = self._clock.monotonic()
             tokens = list(dict.fromkeys([*self._leases.owners(), *self._locks.owned, *self._interrupted]))
             self._presence.report(tokens, now)
-            missing, self._presence.missing_since = self._presence.missing_since, {}
+            missing, tokens = self._presence.missing_since, tokens if state.is_ready_leader else []
+            self._presence.missing_since = {token: missing[token] for token in tokens if token in missing}
             if self._checked_for != (latest := (state.term, self._access.control.version)) and state.is_ready_leader:
                 self._checked_for, self._recheck_until = latest, now + RECHECK_S
-            for token in tokens if state.is_ready_leader else ():
-                if self._access.is_enforcing and now < self._recheck_until:
-                    self._release_denied(token)
-                is_present = self._presence.is_present(token, now)
-                if is_present is not None and not state.raft.older_members(GONE_OWNERS_SINCE):
-                    self._locks.set_gone(token, not is_present)
-                if is_present is None and self._locks.is_gone(token):
-                    self._locks.release_expired(token)
-                elif not is_present:
-                    self._check(token, -math.inf if is_present is False else missing.get(token, now), now)
+            term, rows = state.term, 0
+            for token in tokens:
+                if rows >= PART_ROWS:
+                    rows = 0
+                    await trio.lowlevel.checkpoint()
+                    if not state.is_ready_leader or state.term != term:
+                        break
+                rows += len(self._locks.owned.get(token, ()))
+                self._scan(token, self._clock.monotonic())
+
+    def _scan(self, token: str, now: float) -> None:
+        """Release what an owner has lost. If it has very many locks, the next scans continue with the others."""
+        missing_since = self._presence.missing_since.pop(token, now)
+        if self._access.is_enforcing and now < self._recheck_until:
+            self._release_denied(token)
+        is_present = self._presence.is_present(token, now)
+        if is_present is not None and not self._state.raft.older_members(GONE_OWNERS_SINCE):
+            self._locks.set_gone(token, not is_present)
+        if is_present is None and self._locks.is_gone(token):
+            self._locks.release_expired(token)
+        elif not is_present:
+            self._check(token, -math.inf if is_present is False else missing_since, now)
 
     def _release_denied(self, token: str) -> None:
         """Release the messages and locks for which an owner's user no longer has the rights."""
@@ -311,6 +325,8 @@ class OwnerService:
         uses = {(holder, *key[:2]): None for key, holder in self._locks.owned.get(token, {}).items()}
         if any(self._is_denied(*each) for each in uses):
             self._locks.release_expired(token)
+            if self._locks.has_expired(token):
+                self._recheck_until = self._clock.monotonic() + RECHECK_S
 
     def _is_denied(self, owner: Owner | Holder, group: str, topic: str) -> bool:
         access, principal = self._access, Principal(owner.user, owner.host)

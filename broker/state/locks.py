@@ -35,6 +35,8 @@ CLIENT_LEASE_S: Final = 35.0
 
 A client relies on its lock for 30 s after a renewal. The extra 5 s allow for a delayed response to that renewal.
 """
+LOCKS_PER_ENTRY: Final = 4 * PART_ROWS
+"""How many of an owner's locks one call releases or marks. The next call continues with the others."""
 ProposeLocks = Callable[[list[LockRow], Done], None]
 
 
@@ -169,7 +171,7 @@ class QueueLocks:
             done(granted if failure is None else failure)
 
         if is_last_part:  # an owner lists all of its queues in each request
-            self.release_expired(asking.owner, fence.epoch if fence.session else math.inf, 4 * PART_ROWS)
+            self.release_expired(asking.owner, fence.epoch if fence.session else math.inf)
         if changes:
             self._propose(changes, logged)
         else:
@@ -183,22 +185,22 @@ class QueueLocks:
         oldest = next(iter(self.owned.get(owner, ())), None)
         return oldest is not None and self._leases.get(oldest, 0.0) <= self._monotonic()
 
-    def release_expired(self, owner: str, before_epoch: float = math.inf, limit: int | None = None) -> None:
-        """Release up to `limit` locks of an owner whose lease is over. Has an effect only on the leader."""
+    def release_expired(self, owner: str, before_epoch: float = math.inf) -> None:
+        """Release up to `LOCKS_PER_ENTRY` locks of an owner whose lease is over. Has an effect only on the leader."""
         now, owned = self._monotonic(), self.owned.get(owner, OrderedDict())
         oldest = takewhile(lambda key: self._leases.get(key, 0.0) <= now and owned[key].epoch < before_epoch, owned)
-        expired = list(islice((key for key in oldest if not self._holders.is_pending(key)), limit))
+        expired = list(islice((key for key in oldest if not self._holders.is_pending(key)), LOCKS_PER_ENTRY))
         if expired:
             self._propose([[*key, None] for key in expired], ignore_result)
 
     def set_gone(self, owner: str, is_gone: bool) -> None:
         """Log for later leaders that an owner has gone, or is back. Has an effect only on the leader."""
-        changes = [
+        rows = (
             [*key, *holder._replace(is_gone=is_gone).fields]
             for key, holder in self.owned.get(owner, OrderedDict()).items()
             if holder.is_gone != is_gone and not self._holders.is_pending(key)
-        ]
-        if changes:
+        )
+        if changes := list(islice(rows, LOCKS_PER_ENTRY)):
             self._propose(changes, ignore_result)
 
     def is_gone(self, owner: str) -> bool:

@@ -20,9 +20,11 @@ from broker.consume.filters import PropertyScan
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.grpc import outgoing
 from broker.loop import NodeLoop
+from broker.pop.owners import OwnerPresence
 from broker.remoting import admin
 from broker.service import NOT_LEADER, ignore_result
 from broker.sql92 import numbers
+from broker.state.locks import LOCKS_PER_ENTRY
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.turns import BUSY
 from quorate.access.control import Principal
@@ -32,6 +34,7 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import encode_command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
+from quorate.remoting.pop_owners import OWNED_LOCK_S
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, heartbeat, pop, pull, secured, send
 from tests.support.env import wait_until
@@ -173,6 +176,25 @@ async def test_a_client_that_leaves_releases_its_locks_in_steps(tmp_path: Path) 
         with at_most_per_pass(PART_ROWS, table := rig.broker().state.locks, "is_current"):
             await rig.ok("root", Request(Code.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": G}))
             await wait_until(lambda: not table.count)
+
+
+@pytest.mark.parametrize(
+    ("is_present", "fields"),
+    [(None, (1_000,)), (False, (10**9,)), (None, (10**9, "", "", True)), (True, (10**9, "deleted", "10.0.0.9"))],
+    ids=["missing", "detached", "logged as gone", "denied"],
+)
+async def test_the_locks_that_owners_have_abandoned_are_released_in_parts(tmp_path, monkeypatch, is_present, fields):
+    monkeypatch.setattr(OwnerPresence, "is_present", lambda *_: is_present)
+    async with secured(tmp_path) as rig:
+        table, numbers = rig.broker().state.locks, count()
+        for owner, size in enumerate([LOCKS_PER_ENTRY + 2 * PART_ROWS, PART_ROWS, PART_ROWS]):
+            queues = [MessageQueue(T, "broker-a", next(numbers)) for _ in range(size)]
+            table.lock(G, "c", queues, ignore_result, f"owner-{owner}", *fields)
+        await wait_until(lambda: len(table.owned) == 3)
+        propose, rows = table._propose, SimpleNamespace(note=id)
+        monkeypatch.setattr(table, "_propose", lambda changes, done: propose([*filter(rows.note, changes)], done))
+        with at_most_per_pass(LOCKS_PER_ENTRY + PART_ROWS, rows, "note"):
+            await wait_until(lambda: not table.count, limit=OWNED_LOCK_S + 3, every=0.5)
 
 
 @pytest.mark.parametrize("kind", ["topic", "group"])
