@@ -75,4 +75,6 @@ def main() -> None:
     open_missing_streams()
     raise_open_files_limit()
     # Under `uv run`, suggested commands need that prefix too, or another terminal would not find `quorate`.
-    cli.main(prog_name="quorate", obj="uv run quorate" if "UV_RUN_RECURSION_DEPTH" in os.environ else "quorate")
+    # Without `--no-dev`, they would install the development tools.
+    prefix = "uv run --no-dev " if "UV_RUN_RECURSION_DEPTH" in os.environ else ""
+    cli.main(prog_name="quorate", obj=f"{prefix}quorate")

@@ -45,7 +45,7 @@ def other_cluster() -> str:
 
 
 def _program() -> str:
-    """Return the command that the user types to run Quorate: `quorate` or `uv run quorate`."""
+    """Return the command that the user types to run Quorate: `quorate` or `uv run --no-dev quorate`."""
     context = click.get_current_context(silent=True)
     return str(context.find_root().obj or "quorate") if context is not None else "quorate"
 

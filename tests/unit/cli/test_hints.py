@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from broker.state.replicated import apply_error
-from quorate.cli.main import cli
+from quorate.cli.main import cli, main
 from quorate.cluster.hints import FOR_THIS_MACHINE, command
 
 
@@ -37,6 +37,15 @@ def test_a_hint_quotes_and_repeats_what_the_user_gave(tmp_path: Path, monkeypatc
 def test_a_hint_begins_as_the_user_typed_it(tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["ps", "--data", str(tmp_path)], obj="uv run quorate")
     assert f"start one with `uv run quorate up --data {tmp_path}`" in result.stderr
+
+
+def test_a_hint_under_uv_begins_as_the_readme_does(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("UV_RUN_RECURSION_DEPTH", "1")
+    monkeypatch.setattr("sys.argv", ["quorate", "ps", "--data", str(tmp_path)])
+    monkeypatch.setattr("quorate.cli.main.raise_open_files_limit", lambda: None)
+    with pytest.raises(SystemExit):
+        main()
+    assert "start one with `uv run --no-dev quorate up --data" in capsys.readouterr().err
 
 
 def test_every_subcommand_takes_the_options_that_its_hint_has() -> None:
