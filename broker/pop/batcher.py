@@ -210,7 +210,7 @@ class PopBatcher:
         self._requests.append(_Request(opened, closed, operations, done))
 
     async def run(self) -> None:
-        """Propose the requests that have waited in vain for a round. Runs until cancelled."""
+        """Propose the requests whose wait for a round has timed out. Runs until cancelled."""
         clock, self._allows_waiting = self._state.env.clock, True
         while True:
             if self._allow_transfer is None:

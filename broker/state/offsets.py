@@ -24,11 +24,11 @@ OffsetRow = list[Any]
 
 DELTA_LIMIT: Final = 65_536
 BEGUN: Final = -1
-"""Placeholder stored as the offset of a consumer group that has asked where to start but consumed nothing yet."""
+"""Marker stored as the offset of a consumer group that has asked where to start but consumed nothing yet."""
 LATEST_START: Final = -1
-"""The queue id of the placeholder for `latest_start`. It stores `~position`, which is negative and so is no offset."""
+"""The queue id of the marker row for `latest_start`. It stores `~position`, which is negative and so is no offset."""
 IN_PARTS: Final = -2
-"""The queue id of the `BEGUN` placeholder for `began_in_parts`."""
+"""The queue id of the `BEGUN` marker row for `began_in_parts`."""
 ROWS_PER_ENTRY: Final = 4_096
 """Maximum offset updates per log entry. With the longest names that is 1.7 MB, well below the entry size limit."""
 FORMER_MAX: Final = 10_000
@@ -234,7 +234,7 @@ class OffsetTable:
         return self._readers.get(topic, ())
 
     def row_of(self, group: str, topic: str) -> Mapping[int, int]:
-        """Like `of_topic`, but unsorted, with placeholders, and valid only until the table changes."""
+        """Like `of_topic`, but unsorted, with marker rows, and valid only until the table changes."""
         return self._committed.get(group, _NO_TOPICS).get(topic, {})
 
     def of_topic(self, group: str, topic: str) -> dict[int, int]:

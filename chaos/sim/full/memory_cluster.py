@@ -111,7 +111,7 @@ class MemoryCluster:
         self._host = host = Host(time, self._patch_celery)
         host.env = evolve(real_env(), clock=_ClientClock(time, program.machine.clock), net=program.env.net)
         self._stuck: set[object] = set()
-        """The messages in flight that a skip has waited for in vain."""
+        """The messages in flight that were still unfinished when a skip stopped waiting for them."""
         self._patches = ExitStack()
         self._celery_tasks: Callable[[], set[object]] | None = None
         host.start(self._run)
