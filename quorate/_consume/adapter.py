@@ -131,6 +131,8 @@ class Adapter(Generic[M]):
             frames = callers(_getframe(1))
             while frames and not frames[-1].f_code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR):
                 frames.pop()  # the event loop
+            if task is not None and (function := self.function_of(task)) and not is_own(function):
+                frames += [function] * (function not in frames)  # see `may_lack_awaiters`
         else:
             frames = suspended_frames(self.coroutine_of(task))
         return frames if (caller := self.caller_of(task)) is task else frames + self.stack_of(caller)

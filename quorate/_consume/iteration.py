@@ -14,8 +14,8 @@ import math
 from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
-from inspect import CO_GENERATOR
-from itertools import pairwise, takewhile
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
+from itertools import dropwhile, pairwise, takewhile
 from sys import _getframe
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 import trio
 
 from quorate._consume.core import Left
-from quorate._consume.waiters import failure_check, is_same, suspended_frames
+from quorate._consume.waiters import failure_check, is_asyncio, is_same, suspended_frames
 from quorate.runtime.loop_tracer import GENERATOR, LOOP_STEPS, Watch, instruction, is_wrapper, loop_head, span
 
 if TYPE_CHECKING:
@@ -116,6 +116,14 @@ def _is_passed_on(created: tuple[CodeType, int], code: CodeType, at: int) -> boo
     return is_created and is_used and _callees(code, value_at) | _callees(code, at) <= _PASS_ON | {"aiter", "anext"}
 
 
+@lru_cache(maxsize=256)
+def _is_awaited(code: CodeType, at: int) -> bool:
+    """Return whether the asking task itself awaits a step at once, as `async for` and `await anext(it)` do."""
+    steps = (each.opname for each in dis.get_instructions(code) if each.offset >= at)
+    asking, following, *_ = dropwhile("PRECALL".__eq__, steps)
+    return asking == "GET_ANEXT" or following == "GET_AWAITABLE"
+
+
 def _may_drop(code: CodeType, at: int) -> bool:
     """Return whether the head of a `for` statement calls a wrapper like `zip`, which may discard its last message."""
     return not _callees(code, at) <= {"", *_PASS_ON}
@@ -200,6 +208,13 @@ class Loop(Generic[M]):
         if (pause := self.adapter.restore_stack()) is not None:
             await pause
         self._stack = self.adapter.stack_of(self.task)
+        return await self.step()
+
+    async def step_with_awaiters(self, pause: Awaitable[None], asker: object) -> M:
+        """Like `step`, but first watch the functions that the asker's stack has lacked."""
+        await pause
+        if self.watch is not None and self.watch.is_open:
+            self.watch.add([each for each in self.adapter.stack_of(asker) if not is_asyncio(each)])
         return await self.step()
 
     async def step(self) -> M:
@@ -389,17 +404,20 @@ class InboxIterator(Generic[M]):
             self._plain = Loop(adapter, self._created, asked)
             self._loops[self._plain] = True
             return self._plain.first_step()
-        if (pause := adapter.restore_stack()) is not None:
+        frames = adapter.stack_of(task := adapter.current_task())
+        if (pause := adapter.restore_stack()) is None:
+            return self._watched_loop(frames, asked).step()
+        if _is_awaited(*asked) or any(each.f_code.co_flags & CO_ASYNC_GENERATOR for each in frames):
             return self._step_after(pause, asked)
-        return self._watched_step(adapter.stack_of(adapter.current_task()), asked)
+        return self._watched_loop(frames, asked).step_with_awaiters(pause, task)  # another task may run the step
 
     async def _step_after(self, pause: Awaitable[None], asked: tuple[CodeType, int]) -> M:
         await pause
-        step = self._watched_step(self._adapter.stack_of(self._adapter.current_task()), asked)
+        loop = self._watched_loop(self._adapter.stack_of(self._adapter.current_task()), asked)
         del self  # a pending step must not keep the iterator alive
-        return await step
+        return await loop.step()
 
-    def _watched_step(self, frames: list[FrameType], asked: tuple[CodeType, int]) -> Coroutine[Any, Any, M]:
+    def _watched_loop(self, frames: list[FrameType], asked: tuple[CodeType, int]) -> Loop[M]:
         adapter = self._adapter
         asker = adapter.caller_of(task := adapter.current_task())
         users = [each for each in frames if not is_wrapper(each.f_code)]
@@ -422,7 +440,7 @@ class InboxIterator(Generic[M]):
             each.is_shared = len(self._loops) > 1
             if each.state == "owned" and adapter.has_ended(each.task) and self._loops.pop(each, False):
                 each.fail()
-        return loop.step()
+        return loop
 
     def __del__(self) -> None:
         for loop in self._loops:

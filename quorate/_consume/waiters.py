@@ -15,6 +15,11 @@ def is_own(frame: FrameType) -> bool:
     return name.startswith(("quorate._consume.", "quorate._bridge.", "quorate.blocking"))
 
 
+def is_asyncio(frame: FrameType) -> bool:
+    name: str = frame.f_globals.get("__name__", "")
+    return name.startswith("asyncio.")
+
+
 def suspended_frames(awaited: Any) -> list[FrameType]:
     """Return the stack of a suspended coroutine, innermost first, without the client's own frames."""
     for kind, link in ("cr", "cr_await"), ("ag", "ag_await"), ("gi", "gi_yieldfrom"):
@@ -41,7 +46,7 @@ def waiter_of(future: Any, /) -> Any:
     futures = [future]
     for each in futures:
         frame = getattr(each.get_coro(), "cr_frame", None) if hasattr(each, "get_coro") else None
-        if each is not future and frame and not frame.f_globals.get("__name__", "").startswith("asyncio."):
+        if each is not future and frame and not is_asyncio(frame):
             return each
         for call, *_ in getattr(each, "_callbacks", None) or zip(getattr(each, "_done_callbacks", ())):
             cells = gc.get_referents(*getattr(call, "__closure__", None) or ())

@@ -102,14 +102,15 @@ class Watch:
     ) -> None:
         self.on_failure, self.is_over = on_failure, is_over
         self.is_open, self.is_doubtful = True, False
-        self.asking = set(range(len(frames)))
+        self._key, self._count = key, 0
+        self.asking: set[int] = set()
         """The indexes of the frames that are still in their statements."""
         self.entered: set[int] = set()
         """The indexes of the frames whose `for` statements have got an item."""
         self.on_entered: Callable[[int], None] = self.entered.add
         self.on_return: dict[int, Callable[[object], object]] = {}
         """By the index of a frame, what to call with its result."""
-        self.unfinished = {index: id(each) for index, each in enumerate(frames) if not is_wrapper(each.f_code)}
+        self.unfinished: dict[int, int] = {}
         """By index, the ids of the frames that have not ended, except for those of wrappers."""
         self.has_raised = False
         """Whether a frame has seen an exception, which it may have caught."""
@@ -118,13 +119,22 @@ class Watch:
             tracer = _this_thread.tracer = _ThreadTracer(sys.gettrace(), {})
         self._tracer: _ThreadTracer = tracer
         self._thread = _this_thread.__dict__
-        for index, frame in enumerate(frames):
+        self.add(frames)
+        tracer.watches[self] = None
+        sys.settrace(tracer)
+
+    def add(self, frames: list[FrameType]) -> None:
+        """Give the next indexes to those of `frames` that this does not watch yet."""
+        for index, frame in enumerate(frames, self._count):
             if not isinstance(local := frame.f_trace, _FrameTracer):
                 local = frame.f_trace = _FrameTracer(local, {})
             local.statements = {other: each for other, each in local.statements.items() if each.watch.is_open}
-            local.statements[key] = _Statement(self, index, frame.f_lasti)
-        tracer.watches[self] = None
-        sys.settrace(tracer)
+            if (known := local.statements.get(self._key)) is None or known.watch is not self:
+                local.statements[self._key] = _Statement(self, index, frame.f_lasti)
+                self.asking.add(index)
+                if not is_wrapper(frame.f_code):
+                    self.unfinished[index] = id(frame)
+        self._count += len(frames)
 
     def close(self) -> bool:
         """Return whether there was a failure, or another tool may have hidden one. Any thread may call this."""

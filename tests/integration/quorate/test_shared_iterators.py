@@ -399,6 +399,11 @@ async def time_out_before_a_step(_inbox, stored):
     return await anext(stored)
 
 
+async def time_out_before_wait_for(_inbox, stored):
+    await time_out()
+    return await asyncio.wait_for(anext(stored), HANG_S)
+
+
 async def time_out_after_a_step(inbox, _stored):
     messages = aiter(inbox)
     message = await anext(messages)
@@ -411,6 +416,7 @@ FETCHES = [
     time_out_before_and_in_a_loop,
     time_out_in_a_loop,
     time_out_before_a_step,
+    time_out_before_wait_for,
     time_out_after_a_step,
 ]
 

@@ -448,12 +448,20 @@ async def test_jobs_with_their_own_iterators_repeat_only_what_they_have_not_hand
     assert calls == [0, 0, 1]
 
 
-async def test_a_dropped_iterator_finishes_an_awaited_message_but_not_one_that_was_read_ahead():
+@pytest.mark.parametrize("delay", [None, 0], ids=["resumed normally", "resumed by a timeout"])
+async def test_a_dropped_iterator_finishes_an_awaited_message_but_not_one_that_was_read_ahead(delay):
+    async def pause():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay):
+                await asyncio.sleep(0.001)
+
     async def take(inbox):
+        await pause()
         messages = aiter(inbox)
         return await asyncio.wait_for(anext(messages), 10)
 
     async def read_ahead(inbox):
+        await pause()
         messages = aiter(inbox)
         await asyncio.wait([asyncio.create_task(anext(messages))])
 
