@@ -11,6 +11,7 @@ from __future__ import annotations
 import dis
 import gc
 import math
+import weakref
 from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -191,8 +192,11 @@ class Loop(Generic[M]):
         self.watch: Watch | None = None
         self._dropping: set[int] = set()
         """The indexes of the watched frames whose `for` statements may end without getting the message."""
-        self._call: tuple[object, int] = None, -1
-        """The task and the index of the frame whose call has asked. That call may handle the message, as with `map`."""
+        self._call: tuple[weakref.ref[Any] | None, int] = None, -1
+        """The task and the index of the frame whose call has asked. That call may handle the message, as with `map`.
+
+        A task that runs a generator's step refers to that generator, and would keep its iterator alive.
+        """
         self._receiver: int | None = None
         """The index of the watched frame that gets the message, unless a wrapper or a task may keep it back."""
         self.task = adapter.current_task()
@@ -262,7 +266,8 @@ class Loop(Generic[M]):
         users = [index for index, each in enumerate(frames) if not is_wrapper(each.f_code)]
         loops = [index for index in users if _is_looping(frames[index])]
         self._dropping = {index for index in loops if _may_drop(frames[index].f_code, frames[index].f_lasti)}
-        self._call = self.adapter.current_task(), min(users, default=-1)
+        task = self.adapter.current_task()
+        self._call = None if task is None else weakref.ref(task), min(users, default=-1)
         if function in frames:
             watch.on_return[frames.index(function)] = partial(self._on_return, loops, watch.entered)
         first = sum(1 for _ in takewhile(_is_delegating, frames))
@@ -321,7 +326,8 @@ class Loop(Generic[M]):
         """Return whether a request finishes this message, because no other task can be working on it."""
         is_anonymous = only_fetches and waiter is None
         fetcher, call = self._call
-        is_in_call = fetcher is not self.adapter.current_task() and self.watch is not None and call in self.watch.asking
+        is_other = (fetcher and fetcher()) is not self.adapter.current_task()
+        is_in_call = is_other and self.watch is not None and call in self.watch.asking
         if self.state == "owned":  # a job that only fetches continues the loop of an iterator's only user
             is_free = is_anonymous and not self.is_shared and (not is_in_call or _callees(*self.asked) == {"next"})
             return is_free or is_same(self.owner, asker)

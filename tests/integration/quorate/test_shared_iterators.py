@@ -13,7 +13,7 @@ import pytest
 
 from quorate import aio, blocking
 from tests.support.client.fake_cluster import fake_cluster
-from tests.support.client.loop_programs import AsyncRelay, take_async
+from tests.support.client.loop_programs import AsyncRelay, relay_async, take_async
 from tests.support.client.messages import fill, offsets
 from tests.support.client.programs import run_in_asyncio, run_in_thread
 from tests.support.env import HANG_S
@@ -468,6 +468,18 @@ async def test_a_loop_fails_behind_an_awaitable_that_a_timeout_has_resumed():
         fill(cluster, 2, queues=1)
         await run_in_asyncio(program)
     assert seen == [0, 0]
+
+
+async def test_a_generator_that_is_dropped_after_wait_for_gives_up_its_queue(monkeypatch):
+    async def program():
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", **ORDERLY) as inbox:
+            for _ in range(2):
+                await asyncio.wait_for(anext(relay_async(inbox)), HANG_S / 4)
+
+    monkeypatch.setattr("quorate._consume.subscription.STUCK_S", 0.3)  # a sweep follows asyncio's late finalizers
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 2, queues=1)
+        await run_in_asyncio(program)
 
 
 async def test_a_message_that_a_failed_handler_has_taken_from_another_inbox_is_redelivered(monkeypatch):
