@@ -11,7 +11,7 @@ from quorate._admin.drain import DrainAdmin
 from quorate._consume.pop import pop as stock_pop
 from quorate.cluster.checkup import retention_findings
 from quorate.pull import pull_from, subscription_of
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.trims import SHORT, log, pass_traffic
@@ -46,7 +46,7 @@ async def commit_on_new_connection(mq, namesrv, address, offset, language="JAVA"
     fields = {"consumerGroup": "g", "topic": "jobs", "queueId": "0", "commitOffset": str(offset)}
     command = Command(code=RequestCode.UPDATE_CONSUMER_OFFSET, opaque=0, language=language, ext=fields)
     async with quorate.connect(namesrv, env=mq._instance.env) as other:
-        assert (await other._instance.remoting.invoke(address, command, 3)).code == 0
+        assert (await other._instance.remoting.invoke(address, command, 3)).code == ResponseCode.SUCCESS
 
 
 async def pop_as_stock_client(mq, cluster, tags):
