@@ -5,8 +5,8 @@ Until all of them have responded once for a held topic, that topic keeps all of 
 In an ordinary topic with a history, the members choose the start, and a poll limits it (`OffsetTable.latest_start`).
 
 A send, a dead letter or a stock tool can create a topic that another Raft group holds. So a topic that is created
-without a hold inherits one, and is held until a poll is complete. A Raft group that was down
-while a held topic was created may already have that topic, and then inherits the hold in the same way.
+without a hold inherits one, and is held until a poll is complete. Later changes are not passed on, but a
+poll confirms that the others have them too.
 """
 
 from __future__ import annotations
@@ -81,15 +81,11 @@ class SubscribedList(Body):
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
     attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    """The attributes that can be inherited, of the request's `new` topics and of the `missed` ones."""
-    missed: Sequence[str] = ()
-    """The held topics that were created while the poller was down."""
-    undecided: Sequence[str] = ()
-    """Those of the request's `new` topics that exist, and have no attribute that decides on a hold."""
+    """The attributes that can be inherited, for those of the request's `new` topics that exist."""
 
 
-def _is_undecided(config: TopicConfig) -> bool:
-    return config.attributes.keys().isdisjoint(_HOLDS)
+def _inheritable(config: TopicConfig) -> dict[str, str]:
+    return {name: config.attributes[name] for name in _INHERITED if name in config.attributes}
 
 
 class SubscriptionExchange:
@@ -181,30 +177,17 @@ class SubscriptionExchange:
         holds = self._state.holds
         return [each for each in topics if not (holds.topics if each == ANY_TOPIC else holds.may_hold(each))]
 
-    def listing(self, poller: str, claimed: str | None, new: str | None) -> SubscribedList:
-        """Return a listing without its groups. `claimed` and `new` name the topics that the poller asks about."""
-        topics = self._state.topics
-        limit, missed = 2 * CLAIMS_PER_POLL, self._missed_by(poller)
+    def listing(self, claimed: str | None, new: str | None) -> SubscribedList:
+        """Return a listing without its groups. The arguments are the names of the topics that the poller asks about."""
+        limit, state = 2 * CLAIMS_PER_POLL, self._state
         claims, names = ((each or "").split(maxsplit=limit)[:limit] for each in (claimed, new))
-        configs = list(filter(None, map(topics.get_pending, [*names, *missed])))
-        attributes = {
-            each.topic_name: {name: each.attributes[name] for name in _INHERITED if name in each.attributes}
-            for each in configs
-            if has_hold(each.attributes) or RESERVE_TIME.name in each.attributes
-        }
+        configs = map(state.topics.get_pending, names)
         return SubscribedList(
             version=self.version,
             unheld=self.unheld(claims),
-            is_released=self._state.tables.raft_groups.is_released,
-            attributes=attributes,
-            missed=missed,
-            undecided=[
-                each.topic_name for each in configs if _is_undecided(each) or topics.is_pending(each.topic_name)
-            ],
+            is_released=state.tables.raft_groups.is_released,
+            attributes={each.topic_name: _inheritable(each) for each in configs if each is not None},
         )
-
-    def _missed_by(self, name: str) -> list[str]:
-        return nsmallest(CLAIMS_PER_POLL, self._state.tables.missed_holds.topics.get(name, ()))
 
     def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
         """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
@@ -243,10 +226,13 @@ class SubscriptionExchange:
             ops.append(("topic_inherits", topic))
         elif old is not None and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
             ops.append(("attributes_known", [topic]))  # or it would inherit the removed one
+        if state.holds.keeps_longer(config.attributes) and (old is None or _inheritable(old) != _inheritable(config)):
+            ops.append(("hold_added", topic))
         return ops
 
     def _began_leading(self) -> None:
         state = self._state
+        state.holds.update_inheriting()
         has_others, self._leading_since_s = state.holds.has_other_raft_groups, self._clock.monotonic()
         self._polled_at = state.tables.raft_groups.polled_at if has_others else state.committed_position
         state.holds.unpolled_from = self._polled_at if state.config.namesrv else None
@@ -280,6 +266,9 @@ class SubscriptionExchange:
         claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
         unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
         heirs = {name: state.topics.get(name) for name in nsmallest(CLAIMS_PER_POLL, state.tables.inheriting.topics)}
+        unconfirmed = sorted(state.tables.unconfirmed.topics)
+        sample = self._rng.sample(unconfirmed, min(len(unconfirmed), CLAIMS_PER_POLL))
+        agreed = {name: config for name in sample if (config := state.topics.get(name)) is not None}
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -297,7 +286,7 @@ class SubscriptionExchange:
             state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
         for name in sorted(up):
             try:
-                is_complete &= await self._learn_from(registration, brokers[name], versions, unheld, heirs)
+                is_complete &= await self._learn_from(registration, brokers[name], versions, unheld, heirs, agreed)
             except RemotingError as error:
                 state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                 is_complete = False
@@ -314,8 +303,9 @@ class SubscriptionExchange:
             if is_useful and await self._log_if_upgraded([("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
         await self._end_claims(unheld if is_complete else set(), term)
-        if is_complete and (asked := [name for name, old in heirs.items() if state.topics.get_pending(name) is old]):
-            await self._log_if_upgraded([("attributes_known", asked)])
+        for op, asked in (("attributes_known", heirs), ("holds_confirmed", agreed)) if is_complete else ():
+            if same := [name for name, old in asked.items() if state.topics.get_pending(name) is old]:
+                await self._log_if_upgraded([(op, same)])
         if is_complete and state.tables.inheriting.topics:
             self._wake_up.notify()
         names = list(unknown)
@@ -350,19 +340,21 @@ class SubscriptionExchange:
         versions: dict[str, str],
         unheld: set[str],
         heirs: Iterable[str],
+        agreed: dict[str, TopicConfig],
     ) -> bool:
-        """Store one Raft group's subscriptions and its attributes of `heirs`, and take what it may hold from `unheld`.
+        """Store one Raft group's subscriptions, and its attributes of `heirs`.
 
+        Removes the topics that it may hold from `unheld`, and those that it keeps differently from `agreed`.
         Returns False if some subscriptions are missing. Raises RemotingError.
         """
         state, name = self._state, broker.broker_name
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
-        version, is_complete, missed = "", True, self._missed_by(name)
+        version, is_complete = "", True
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
-            ext["new"] = "" if after else " ".join([*heirs, *missed])
+            ext["new"] = "" if after else " ".join([*heirs, *agreed])
             ext["poller"] = "" if state.tables.raft_groups.is_released else state.config.broker_name
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
@@ -374,25 +366,24 @@ class SubscriptionExchange:
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
             unheld.intersection_update(listing.unheld)
-            if shared := [each for each in missed if each not in listing.undecided or each not in state.holds]:
-                await self._log_if_upgraded([("holds_shared", name, shared)])
-            missed = []
             if listing.is_released == (name in state.tables.raft_groups.names):
                 await self._log_if_upgraded([("raft_group_del" if listing.is_released else "raft_group_put", name)])
             if listing.is_released:
                 state.holds.configured.discard(name)
             for topic, attributes in listing.attributes.items():
-                is_complete &= await self._inherit(topic, attributes, is_missed=topic in listing.missed)
+                if topic in agreed and attributes != _inheritable(agreed[topic]):
+                    del agreed[topic]
+                is_complete &= await self._inherit(topic, attributes)
             for each in listing.groups:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
         return is_complete
 
-    async def _inherit(self, topic: str, attributes: dict[str, str], *, is_missed: bool) -> bool:
-        """Give a new topic, or one that has missed its hold, the attributes that it lacks. Return False on failure."""
+    async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
+        """Give a new topic those of the attributes that it lacks. Return False if that fails."""
         state, config = self._state, self._state.topics.get_pending(topic)
-        if config is None or not (topic in state.tables.inheriting.topics or (is_missed and _is_undecided(config))):
+        if config is None or topic not in state.tables.inheriting.topics or not state.holds.keeps_longer(attributes):
             return True
         names = _INHERITED if state.holds.is_long_lived(attributes) else _HOLDS
         gained = {name: text for name, text in attributes.items() if name in names}

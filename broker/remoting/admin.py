@@ -14,7 +14,7 @@ import msgspec
 
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
-from broker.peer_versions import COMPACTION_SINCE, GAINED_TOPICS_SINCE, upgrade_problem
+from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_in_steps, respond_when_logged, respond_with
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
@@ -203,9 +203,13 @@ class AdminProcessor:
         def update(new: TopicConfig, old: TopicConfig | None) -> TopicConfig:
             return msgspec.structs.replace(new, attributes=merge_attributes(old.attributes, changes)) if old else new
 
-        old = self._state.topics.get_pending(name)
-        is_change = "raftGroups" in ext and old is not None and update(config, old).attributes != old.attributes
-        if is_change and (remark := self._outage_problem(request, f"keep the former attributes of {name}")):
+        state, old = self._state, self._state.topics.get_pending(name)
+        is_change = old is not None and update(config, old).attributes != old.attributes
+        # The absent Raft group may have the topic without its hold, as after a call that has failed there.
+        is_unconfirmed = old is None or state.topics.is_pending(name) or name in state.tables.unconfirmed.topics
+        is_change |= is_unconfirmed and state.holds.keeps_longer(config.attributes)
+        is_everywhere = is_change and "raftGroups" in ext
+        if is_everywhere and (remark := self._outage_problem(request, f"keep the former attributes of {name}")):
             return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)
         return self._put_topics(request, conn, [config], update)
 
@@ -251,13 +255,11 @@ class AdminProcessor:
 
         return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
 
-    def _missing(self, request: Command) -> set[str]:
-        """Return the other Raft groups that miss a request which is meant for all of them."""
-        known, listed = self._state.tables.raft_groups.names, request.ext.get("raftGroups")
-        return known & self._broker.subscriptions.missing if listed is None else known - set(listed.splitlines())
-
     def _outage_problem(self, request: Command, consequence: str) -> str | None:
-        if not (down := self._missing(request)):
+        """Return an error message if another Raft group would miss a request that is meant for all of them."""
+        known, listed = self._state.tables.raft_groups.names, request.ext.get("raftGroups")
+        down = known & self._broker.subscriptions.missing if listed is None else known - set(listed.splitlines())
+        if not down:
             return None
         return (
             f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
@@ -273,8 +275,7 @@ class AdminProcessor:
     def _put_topics(
         self, request: Command, conn: Client, configs: list[TopicConfig], update: _Update[TopicConfig]
     ) -> bytes | None:
-        down = sorted(self._missing(request)) if "raftGroups" in request.ext else []
-        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update, down)
+        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update)
         return self._put_in_parts(request, conn, configs, validate, put)
 
     def _topic_changes(
@@ -304,9 +305,7 @@ class AdminProcessor:
             changes.append((old, config))
         return changes
 
-    def _log_topics(
-        self, update: _Update[TopicConfig], down: list[str], configs: Sequence[TopicConfig]
-    ) -> Steps[bool | Failure]:
+    def _log_topics(self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]) -> Steps[bool | Failure]:
         """Log the subscribers' offsets in parts, and then the topics, in the step that finds no offset missing."""
         state = self._state
         while True:
@@ -324,9 +323,6 @@ class AdminProcessor:
             if not state.is_ready_leader:
                 return OUTCOME_UNKNOWN
         ops = [op for _old, config in changes for op in self._broker.topic_operations(config)]
-        held = [new.topic_name for old, new in changes if old is None and has_hold(new.attributes)]
-        if not state.raft.older_members(GAINED_TOPICS_SINCE):
-            ops += [("hold_missed", name, topic) for name in down for topic in held]
         is_new = any(state.topics.is_pending(config.topic_name) for _old, config in changes)
         return (yield from self._log(ops)) or bool(ops) or is_new
 

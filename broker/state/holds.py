@@ -157,6 +157,10 @@ class Holds:
     def is_long_lived(self, attributes: Mapping[str, str]) -> bool:
         return RESERVE_TIME.of(attributes) > self._tables.config.group.retention_hours
 
+    def keeps_longer(self, attributes: Mapping[str, str]) -> bool:
+        """Return whether a topic with these attributes keeps messages that an ordinary one would lose."""
+        return has_hold(attributes) or self.is_long_lived(attributes)
+
     def _topics_changed(self, names: list[str]) -> None:
         self.needed_again.update(names)
         for name in names:
@@ -229,7 +233,7 @@ class Holds:
             elif tables.groups.is_being_deleted(group):
                 needs.topics.update(filter(self.__contains__, offsets.topics_of(group)))
         for topic in tables.topics.pending_keys():
-            if has_hold(attributes := self._pending_attributes(topic)) or self.is_long_lived(attributes):
+            if self.keeps_longer(self._pending_attributes(topic)):
                 needs.topics.add(topic)
                 new += zip(offsets.groups_of(topic), repeat(topic))
         for group, topic in new:
@@ -441,6 +445,10 @@ class Holds:
     def note_listed(self, are_others_listed: bool) -> None:
         """Record whether there are signs of other Raft groups, from which the new topics may inherit a hold."""
         self.are_others_listed = are_others_listed
+        self.update_inheriting()
+
+    def update_inheriting(self) -> None:
+        """Hold or release the new topics, according to whether other Raft groups are known now."""
         inheriting = self._tables.inheriting.topics
         self._topics_changed(sorted(inheriting - self.topics.keys() if self.has_other_raft_groups else inheriting))
 

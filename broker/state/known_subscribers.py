@@ -67,32 +67,6 @@ class UnpolledTopics:
         self.topics = set(snapshot or ())
 
 
-class MissedHolds:
-    """Holds, by other Raft group, the held topics that were created for all Raft groups while that one was down."""
-
-    def __init__(self) -> None:
-        self.topics: dict[str, set[str]] = {}
-
-    def operations(self) -> dict[str, Operation]:
-        """["hold_missed", Raft group, topic] adds a topic, and ["holds_shared", Raft group, topics] removes some."""
-        return {
-            "hold_missed": Operation(apply=lambda _term, name, topic: self.topics.setdefault(name, set()).add(topic)),
-            "holds_shared": Operation(apply=lambda _term, name, topics: self._remove([name], topics)),
-            "topic_del": Operation(apply=lambda _term, topic, _wall_ms: self._remove(list(self.topics), [topic])),
-            "raft_group_del": Operation(apply=lambda _term, name: self.topics.pop(name, None)),
-        }
-
-    def _remove(self, names: list[str], topics: list[str]) -> None:
-        for name in filter(self.topics.__contains__, names):
-            self.topics[name].difference_update(topics)
-
-    def snapshot(self) -> dict[str, list[str]]:
-        return {name: sorted(topics) for name, topics in self.topics.items()}
-
-    def restore(self, snapshot: dict[str, list[str]] | None) -> None:
-        self.topics = {name: set(topics) for name, topics in (snapshot or {}).items()}
-
-
 class KnownRaftGroups:
     """Holds the names of the other Raft groups, which name servers forget while they are down, and the last poll."""
 

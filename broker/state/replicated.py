@@ -24,7 +24,7 @@ from broker.state.departures import Departures
 from broker.state.fences import TopicFences
 from broker.state.floors import KeepNeeded, Pins, TopicFloors
 from broker.state.groups import GroupTable
-from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers, MissedHolds, UnpolledTopics
+from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers, UnpolledTopics
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.open_starts import OpenStarts
@@ -129,7 +129,8 @@ class ReplicatedTables:
         """The topics that have been empty since the last complete poll, and may be read elsewhere."""
         self.inheriting = self.add("inheriting_topics", UnpolledTopics("topic_inherits", "attributes_known"))
         """The topics that were created without a hold, and take the one that they have in another Raft group."""
-        self.missed_holds = self.add("missed_holds", MissedHolds())
+        self.unconfirmed = self.add("unconfirmed_holds", UnpolledTopics("hold_added", "holds_confirmed"))
+        """The topics with a hold or a longer time that another Raft group may lack, although it has the topic."""
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)

@@ -1,6 +1,6 @@
 """A topic that a Raft group gains without a hold takes the one that it has in the others."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 import trio
@@ -104,23 +104,19 @@ async def test_an_ordinary_topic_forgets_the_filters_that_were_recorded_while_it
         await wait_until(lambda: not readers.has_had_filter("g", "jobs"), limit=3 * POLL_S)
 
 
-@pytest.mark.parametrize("has_election", [False, True])
-async def test_a_raft_group_inherits_the_hold_of_a_topic_that_was_created_while_it_was_down(tmp_path, has_election):
-    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+@pytest.mark.parametrize("attributes", [HELD, {"reserve.time": 8760}], ids=["held", "longer time"])
+@pytest.mark.parametrize("hosts", [[], ["broker-a"], ["broker-a", "broker-b"]], ids=["none", "one", "both"])
+async def test_a_hold_is_declared_in_an_outage_only_if_the_absent_raft_group_has_it(tmp_path, attributes, hosts):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs", queues=1, raft_groups=["broker-b"])
         await trio.sleep(POLL_S)
-        await b.kill("n0")
-        await trio.sleep(0.1)
-        await mq.admin.create_topic("jobs", attributes=HELD)
-        if has_election:
-            await a.kill("n0")
-            await a.start("n0")
-        await b.start("n0")
-        await wait_until(lambda: "jobs" in b.nodes["n0"].state.holds, limit=3 * POLL_S)
+        if hosts:  # with one, as after a call that has failed in the other
+            await mq.admin.create_topic("jobs", attributes=attributes, raft_groups=hosts)
         await trio.sleep(2 * POLL_S)
-        await update_topic(mq, b, "jobs", "-hold.unread")
-        await trio.sleep(3 * POLL_S)
-        assert "jobs" not in b.nodes["n0"].state.holds, "it is passed on only once"
+        await b.kill("n0")
+        await trio.sleep(5)
+        with nullcontext() if "broker-b" in hosts else pytest.raises(quorate.QuorateError, match="broker-b is down"):
+            await mq.admin.create_topic("jobs", attributes=attributes)
 
 
 async def test_attributes_do_not_change_while_a_raft_group_would_miss_that(tmp_path):
