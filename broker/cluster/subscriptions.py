@@ -11,7 +11,7 @@ poll confirms that the others have them too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final
@@ -339,7 +339,7 @@ class SubscriptionExchange:
         broker: BrokerData,
         versions: dict[str, str],
         unheld: set[str],
-        heirs: Iterable[str],
+        heirs: Collection[str],
         agreed: dict[str, TopicConfig],
     ) -> bool:
         """Store one Raft group's subscriptions, and its attributes of `heirs`.
@@ -350,7 +350,7 @@ class SubscriptionExchange:
         state, name = self._state, broker.broker_name
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
-        version, is_complete = "", True
+        version, is_complete, is_released = "", True, False
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
@@ -366,10 +366,9 @@ class SubscriptionExchange:
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
             unheld.intersection_update(listing.unheld)
-            if listing.is_released == (name in state.tables.raft_groups.names):
-                await self._log_if_upgraded([("raft_group_del" if listing.is_released else "raft_group_put", name)])
-            if listing.is_released:
-                state.holds.configured.discard(name)
+            is_released = listing.is_released
+            if not is_released and name not in state.tables.raft_groups.names:
+                await self._log_if_upgraded([("raft_group_put", name)])
             for topic, attributes in listing.attributes.items():
                 if topic in agreed and attributes != _inheritable(agreed[topic]):
                     del agreed[topic]
@@ -378,6 +377,10 @@ class SubscriptionExchange:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
+        if is_released and is_complete and len(heirs) < CLAIMS_PER_POLL:  # nothing is left to learn from it
+            state.holds.configured.discard(name)
+            if name in state.tables.raft_groups.names:
+                await self._log_if_upgraded([("raft_group_del", name)])
         return is_complete
 
     async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
@@ -390,14 +393,20 @@ class SubscriptionExchange:
         config = msgspec.structs.replace(config, attributes=gained | config.attributes)
         return state.is_ready_leader and await self._log_if_upgraded(self._topic_operations(config))
 
-    def forget(self, name: str, done: Done) -> None:
+    def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
         """Stop waiting for another Raft group, which is drained or gone for good.
 
         A drained Raft group that gets its own name tells every later poller, which would otherwise expect it again.
+        If it has done so (`is_released`), only a poll forgets it, because it may have holds and subscribers to pass on.
         """
         state = self._state
         is_own = name == state.config.broker_name and state.topics.is_draining
-        if not is_own and name not in state.tables.raft_groups.names:
+        is_expected = name in state.tables.raft_groups.names or name in state.holds.configured
+        if is_released and is_expected and not state.raft.older_members(RAFT_GROUPS_SINCE):
+            self._wake_up.notify()
+            text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
+            done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))
+        elif not is_own and name not in state.tables.raft_groups.names:
             state.proposer.after_in_flight(done)
         elif problem := upgrade_problem(state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
             done(Failure(ErrorCode.FAILED, problem))

@@ -103,11 +103,13 @@ class GroupDrain:
             )
             queue_ids = state.queues.queues_of(name)
             needed = (yield from state.holds.first_needed(name, can_pin=True)) if name in state.holds else {}
+            uncounted = 0
             for queue_id in queue_ids:
                 low, high = state.queues.offsets_of(name, queue_id)
                 topic.messages += high - low + len(state.queues.pinned(name, queue_id))
                 first, holder = needed.get(queue_id, (high, None))
                 topic.unclaimed += 0 if holder else max(0, high - max(low, first))
+                uncounted += max(0, high - max(low, state.holds.checked_to(name, queue_id))) if holder else 0
                 yield
             if is_internal and not topic.messages:
                 continue
@@ -121,6 +123,8 @@ class GroupDrain:
                     self._count_lag(topic, group, queue_ids)
                 page.count(0, rows=1)
                 yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
+            if readers and uncounted and not any(topic.lag.values()):  # all groups may have skipped these tasks
+                topic.lag[readers[-1]] = uncounted
             add(topic)
 
     def _retry_readers(self, name: str) -> Iterator[str]:

@@ -10,7 +10,7 @@
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
 | RAFT_DRAIN | `draining` | - |
 | RAFT_DRAIN_STATUS | - | `DrainStatus` |
-| RAFT_FORGET_GROUP | -; header field `name` | - |
+| RAFT_FORGET_GROUP | -; header fields `name` and `released` | - |
 | RAFT_BACKUP_MANIFEST | `with_retained` | the log's range, closed segments, retained files and checkpoint |
 | RAFT_BACKUP_CHUNK | `nbytes`; `position`, or `offset` in `checkpoint_index` or `retained_id` | bytes; field `crc32` |
 
@@ -40,7 +40,7 @@ from dledger.store.incoming import retained_problem
 from quorate.remoting.bodies import DrainStatus, decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
-from quorate.remoting.headers import require
+from quorate.remoting.headers import optional, require
 from quorate.remoting.topic_versions import version_text
 from quorate.runtime.group_settings import ChangeableSettings, LogSettings, StartupSettings
 from quorate.runtime.health import CHECKS, verdicts_body
@@ -212,8 +212,9 @@ class RaftProcessor:
 
     def forget_group(self, request: Command, conn: Client) -> None:
         """Handle RAFT_FORGET_GROUP."""
-        name = require(request.ext, "name", str)
-        self._broker.subscriptions.forget(name, respond_when_logged(self._broker.loop, request, conn))
+        name, is_released = require(request.ext, "name", str), optional(request.ext, "released", bool, False)
+        respond = respond_when_logged(self._broker.loop, request, conn)
+        self._broker.subscriptions.forget(name, respond, is_released=is_released)
 
     def drain(self, request: Command, conn: Client) -> None:
         """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""

@@ -36,6 +36,8 @@ from quorate.remoting.codes import (
 
 QUIET_MS: Final = 35_000
 """How long a draining group must store no message before it can go. Clients refresh their routes every 30 s."""
+FORGET_TIMEOUT_S: Final = 30.0
+"""How long each other Raft group may take for its last poll of a drained one."""
 
 LAG: Final = "lag"
 RETRIES: Final = "retries"
@@ -114,8 +116,11 @@ class DrainAdmin(AdminRequests):
         if group in names and not (await self._status(group)).draining:
             raise QuorateError(f"Raft group {group} is running: drain it instead")
         accept = ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # an earlier release waits for none
-        for name in sorted(names, key=group.__ne__):  # the drained one first, or its next poll would undo the others
-            await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group}, accept=accept)
+        forget, is_released = partial(self._call_group, code=RequestCode.RAFT_FORGET_GROUP, accept=accept), False
+        if group in names:  # the drained one first, or its next poll would undo the others
+            is_released = (await forget(group, ext={"name": group})).code == ResponseCode.SUCCESS
+        for name in sorted(names.keys() - {group}):
+            await forget(name, ext={"name": group, "released": is_released}, timeout=FORGET_TIMEOUT_S)
 
     async def report(self, group: str) -> DrainReport:
         """Collect the report for a Raft group from all Raft groups of its cluster."""

@@ -24,6 +24,7 @@ from tests.support.client.jobs import HELD, WORK
 GAINS = {
     "outage": [("stop", "a")],
     "partition": [("partition", "b")],
+    "updateTopic in a partition": [("partition", "b"), ("update_topic",)],
     "updateTopic": [("update_topic",)],
     "updateTopic in an outage": [("stop", "a"), ("update_topic",)],
     "deletion": [("update_topic",), ("wait", 34), ("delete_topic",)],
@@ -62,12 +63,12 @@ def draw(seed):
     def steps_of(names, most):
         return [(name, *arguments[name]()) for name in rng.choices(names, k=rng.randint(1, most))]
 
-    steps = [("declare", seed % 3 > 0), *(("subscribe", each) for each in groups if rng.random() < 0.8), ("wait", 11)]
+    steps = [*(("subscribe", each) for each in groups if rng.random() < 0.8), ("wait", 11)]
     steps += [*pick([*GAINS.values(), GAINS["outage"]]), ("send", "ab", "b"), *steps_of(names, 6)]
-    steps += [("recover",)] * pick([0, 1, 1, 1]) + steps_of(names, 4)
+    steps += [("recover",)] * pick([0, 1]) + steps_of(names, 3)
     if seed % 2:
         emptying = ["consume", "consume", "delete", "resend"]
-        steps += [("begin_drain", pick("bba")), *steps_of(emptying, 4), ("wait", 40), *steps_of([*emptying, *names], 4)]
+        steps += [("begin_drain", pick("ab")), *steps_of(emptying, 4), ("wait", 40), *steps_of([*emptying, *names], 4)]
     return [*steps, ("drain", pick(["pull", "pop"]))]
 
 
@@ -85,7 +86,8 @@ class HeirModel(Model):
         """By subscriber, the tasks that it has yet to finish."""
         self.known_in = defaultdict(set)
         self.failed = defaultdict(set)
-        self.was_deleted = False
+        self.is_work_queue = self.attributes is WORK
+        await self.admin.create_topic("jobs", queues=1, attributes=self.attributes, raft_groups=["broker-a"])
 
     async def step(self, name, *arguments):
         with suppress(quorate.QuorateError):
@@ -93,24 +95,21 @@ class HeirModel(Model):
         if self.draining and len(self._up()) == 2:
             await self._remove_if_drained()
 
-    async def declare(self, is_work_queue):
-        self.is_work_queue = is_work_queue
-        attributes = WORK if is_work_queue else HELD
-        await self.admin.create_topic("jobs", queues=1, attributes=attributes, raft_groups=["broker-a"])
-
     async def update_topic(self):
         fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
         await self._call(RequestCode.UPDATE_AND_CREATE_TOPIC, "b", **fields)
 
     async def delete_topic(self):
-        """Delete the topic in broker-b, which gives up its tasks there, and what only broker-b knows of subscribers."""
+        """Delete the topic in broker-b, with its tasks and the subscriptions made only there. Dead letters stay."""
         if self.removed or not self._up("b"):
             return
+        gone = {task for task, where in self.origins.items() if where == "b"}
+        self.given_up |= gone - await self._dead_letters()
         await self._call(RequestCode.DELETE_TOPIC_IN_BROKER, "b", topic="jobs")
-        self.given_up |= {task for task, where in self.origins.items() if where == "b"}
-        self.owed = {group: tasks - self.given_up for group, tasks in self.owed.items() if "a" in self.known_in[group]}
-        self.waiting -= self.given_up
-        self.was_deleted = True
+        self.owed = {group: tasks - gone for group, tasks in self.owed.items() if "a" in self.known_in[group]}
+        self.waiting -= gone
+        for places in self.known_in.values():
+            places.discard("b")
 
     async def change_limit(self, where, name, is_removed):
         for value in [999, None][: 1 + is_removed] if self._up(where) else ():
@@ -233,6 +232,10 @@ class HeirModel(Model):
         return await self._finish([*sorted(groups | self.owed.keys()), "new"], kind)
 
 
+class HeldHeirModel(HeirModel):
+    attributes = HELD
+
+
 @pytest.mark.parametrize("seed", seeds(200, 1, 2))
 async def test_each_task_is_accounted_for_when_a_raft_group_gains_its_topic_or_is_drained(tmp_path, seed):
-    await check(tmp_path, draw(seed), 1, True, HeirModel, group=SHORT)
+    await check(tmp_path, draw(seed), 1, True, HeirModel if seed % 3 else HeldHeirModel, group=SHORT)

@@ -7,12 +7,13 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import CLAIMS_PER_POLL, POLL_S
+from broker.consume.task_audit import INTERVAL_S, SUCCESSOR_WAIT_MS
 from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.processor_rig import heartbeat
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 from tests.support.env import wait_until
 
 
@@ -254,3 +255,40 @@ async def test_a_drain_waits_for_a_task_that_waits_for_a_deleted_groups_successo
         await trio.sleep(120)
         await mq.admin.delete_group("video")
         assert not (await drain.report("broker-b")).is_finished
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_drain_waits_until_skipped_tasks_are_counted(tmp_path, is_awaited):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv):
+        await declare(mq, 0, WORK, "g", *["h"] * is_awaited)
+        queue, drain = quorate.MessageQueue("jobs", "broker-b", 0), DrainAdmin(mq._instance)
+        await mq.send("jobs", "task", tag="video", queue=queue)
+        await drain.change("broker-b", True)
+        await trio.sleep(60)
+        if is_awaited:
+            for expression in ("mail", "video"):
+                assert await finish_all(mq, "h", filter=expression) == []
+            await mq.admin.delete_group("h", clean_offsets=False)
+        consumer = mq.pull_consumer("g")
+        await consumer.commit(queue, (await consumer.pull(queue, 0, filter="mail")).next_offset)
+        assert not (await drain.report("broker-b")).is_finished
+        await trio.sleep(3 * INTERVAL_S + is_awaited * SUCCESSOR_WAIT_MS / 1000)
+        assert (await drain.report("broker-b")).is_finished
+        assert [each.expired for each in await mq.admin.groups()] == [1]
+
+
+async def test_a_drained_raft_group_is_not_forgotten_before_its_hold_and_subscribers_are_learned(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        node, drain = b.nodes["n0"], DrainAdmin(mq._instance)
+        await trio.sleep(POLL_S)
+        node.registration.invoke = unreachable
+        await mq.admin.create_topic("jobs", attributes=WORK, raft_groups=["broker-a"])
+        await mq.admin.create_group("g", topics=["jobs"])
+        await update_topic(mq, b, "jobs")
+        await drain.change("broker-a", True)
+        with pytest.raises(quorate.QuorateError, match="broker-b has yet to learn the holds"):
+            await drain.forget("broker-a")
+        del node.registration.invoke
+        await drain.forget("broker-a")
+        assert node.state.holds.is_work_queue("jobs")
+        assert list(node.state.holds.subscribers("jobs")) == ["g"]
