@@ -93,7 +93,8 @@ class HeirModel(Model):
         with suppress(quorate.QuorateError):
             await super().step(name, *arguments)
         if self.draining and len(self._up()) == 2:
-            await self._remove_if_drained()
+            with suppress(quorate.RequestRefused):  # the other Raft group may be cut off
+                await self._remove_if_drained()
 
     async def update_topic(self):
         fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
@@ -236,6 +237,6 @@ class HeldHeirModel(HeirModel):
     attributes = HELD
 
 
-@pytest.mark.parametrize("seed", seeds(200, 1, 2))
+@pytest.mark.parametrize("seed", seeds(200, 1, 4, 14))
 async def test_each_task_is_accounted_for_when_a_raft_group_gains_its_topic_or_is_drained(tmp_path, seed):
     await check(tmp_path, draw(seed), 1, True, HeirModel if seed % 3 else HeldHeirModel, group=SHORT)
