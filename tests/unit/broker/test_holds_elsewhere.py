@@ -380,7 +380,7 @@ async def test_a_raft_group_that_is_added_during_an_outage_keeps_tasks_for_the_u
         await declare(mq, 0, WORK, "live", "stopped")
         restart = await take_down(first)
         async with second_raft_group(tmp_path, namesrv, other_groups=frozenset({"broker-a"})):
-            await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+            await mq.admin.create_topic("jobs", queues=1, attributes=WORK, raft_groups=["broker-b"])
             await finish_new_tasks(mq, "broker-b")
             with pytest.raises(quorate.RequestRefused, match="broker-a is down"):
                 await mq.admin.delete_group("live")
@@ -390,8 +390,8 @@ async def test_a_raft_group_that_is_added_during_an_outage_keeps_tasks_for_the_u
 
 async def test_a_configured_raft_group_counts_until_it_is_forgotten_even_if_it_was_never_seen(tmp_path):
     async with whole_cluster(tmp_path, 3, other_groups=frozenset({"broker-b"})) as (mq, _, cluster):
-        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)  # a conversion needs all Raft groups
-        await declare(mq, 0, WORK, "live")
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK, raft_groups=["broker-a"])
+        await mq.admin.create_group("live", topics=["jobs"])
         await finish_new_tasks(mq, "broker-a")
         assert cluster.nodes["n0"].state.queues.offsets_of("jobs", 0) == (0, 5)
 
@@ -404,8 +404,8 @@ async def test_a_configured_raft_group_counts_until_it_is_forgotten_even_if_it_w
 
 async def test_a_forgotten_raft_group_counts_again_if_a_node_starts_with_it(tmp_path):
     async with whole_cluster(tmp_path, other_groups=frozenset({"broker-b"})) as (mq, _, cluster):
-        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)  # a conversion needs all Raft groups
-        await declare(mq, 0, WORK, "live")
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK, raft_groups=["broker-a"])
+        await mq.admin.create_group("live", topics=["jobs"])
         await trio.sleep(POLL_S)
         await DrainAdmin(mq).forget("broker-b")
         restart = await take_down(cluster)

@@ -350,7 +350,7 @@ async def test_messages_wait_for_the_subscribers_of_a_raft_group_that_is_down(tm
             await mq.admin.call(first.address("n0"), RequestCode.SUBSCRIBE_GROUP, fields)
             await first.kill("n0")
             await trio.sleep(200)
-            await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+            await mq.admin.create_topic("jobs", queues=1, attributes=attributes, raft_groups=["broker-b"])
             await trio.sleep(40)
             await mq.send("jobs", "later", queue=quorate.MessageQueue("jobs", "broker-b", 0))
             assert await finish_all(mq, "workers") == [b"later"]
