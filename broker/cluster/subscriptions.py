@@ -125,6 +125,8 @@ class SubscriptionExchange:
         Any unknown subscription is newer. A later listing of one Raft group proves nothing, because it relays others.
         """
         self._leading_since_s = 0.0
+        self._expecting_until_s = 0.0
+        """Until then, no poll forgets a Raft group, because its `is_released` may be about to end."""
         self._stored_at_poll = -1
         """How many messages this node had applied when the last logged poll began."""
         self._wake_up = WakeUp()
@@ -227,7 +229,9 @@ class SubscriptionExchange:
         elif old is not None and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
             ops.append(("attributes_known", [topic]))  # or it would inherit the removed one
         if state.holds.keeps_longer(config.attributes) and (old is None or _inheritable(old) != _inheritable(config)):
-            ops.append(("hold_added", topic))
+            ops.append(("hold_unconfirmed", topic))
+        elif topic in state.tables.unconfirmed.topics and not state.holds.keeps_longer(config.attributes):
+            ops.append(("holds_confirmed", [topic]))  # nothing is left to confirm
         return ops
 
     def _began_leading(self) -> None:
@@ -266,9 +270,8 @@ class SubscriptionExchange:
         claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
         unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
         heirs = {name: state.topics.get(name) for name in nsmallest(CLAIMS_PER_POLL, state.tables.inheriting.topics)}
-        unconfirmed = sorted(state.tables.unconfirmed.topics)
-        sample = self._rng.sample(unconfirmed, min(len(unconfirmed), CLAIMS_PER_POLL))
-        agreed = {name: config for name in sample if (config := state.topics.get(name)) is not None}
+        compared = self._to_compare()
+        agreed = dict(compared)
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -303,9 +306,9 @@ class SubscriptionExchange:
             if is_useful and await self._log_if_upgraded([("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
         await self._end_claims(unheld if is_complete else set(), term)
-        for op, asked in (("attributes_known", heirs), ("holds_confirmed", agreed)) if is_complete else ():
-            if same := [name for name, old in asked.items() if state.topics.get_pending(name) is old]:
-                await self._log_if_upgraded([(op, same)])
+        await self._log_comparison(compared, agreed, is_complete=is_complete)
+        if is_complete and (asked := [name for name, old in heirs.items() if state.topics.get_pending(name) is old]):
+            await self._log_if_upgraded([("attributes_known", asked)])
         if is_complete and state.tables.inheriting.topics:
             self._wake_up.notify()
         names = list(unknown)
@@ -317,6 +320,26 @@ class SubscriptionExchange:
                 return False
             is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
         return is_complete or not unknown
+
+    def _to_compare(self) -> dict[str, TopicConfig]:
+        """Choose the topics whose holds a poll compares: unconfirmed ones, and others that may have lost theirs."""
+        state, names = self._state, list[str]()
+        for topics in (state.tables.unconfirmed.topics, state.holds.long_lived.union(state.holds.topics)):
+            names += self._rng.sample(sorted(topics), min(len(topics), CLAIMS_PER_POLL // 2))
+        configs = filter(None, map(state.topics.get, names))
+        return {each.topic_name: each for each in configs if state.holds.keeps_longer(each.attributes)}
+
+    async def _log_comparison(
+        self, asked: dict[str, TopicConfig], agreed: Collection[str], *, is_complete: bool
+    ) -> None:
+        state, unconfirmed = self._state, self._state.tables.unconfirmed.topics
+        names = [name for name, old in asked.items() if state.topics.get_pending(name) is old]
+        ops: list[tuple[Any, ...]] = [
+            ("hold_unconfirmed", each) for each in names if each not in agreed and each not in unconfirmed
+        ]
+        if is_complete and (confirmed := [each for each in names if each in agreed and each in unconfirmed]):
+            ops.append(("holds_confirmed", confirmed))
+        await self._log_if_upgraded(ops)
 
     async def _log_if_upgraded(self, ops: list[tuple[Any, ...]]) -> bool:
         """Log operations of the table of Raft groups, unless a member cannot read them. Return False if that fails."""
@@ -377,6 +400,7 @@ class SubscriptionExchange:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
+        is_released &= self._clock.monotonic() >= self._expecting_until_s
         if is_released and is_complete and len(heirs) < CLAIMS_PER_POLL:  # nothing is left to learn from it
             state.holds.configured.discard(name)
             if name in state.tables.raft_groups.names:
@@ -393,13 +417,34 @@ class SubscriptionExchange:
         config = msgspec.structs.replace(config, attributes=gained | config.attributes)
         return state.is_ready_leader and await self._log_if_upgraded(self._topic_operations(config))
 
+    def outage_problem(self, listed: str | None, consequence: str) -> str | None:
+        """Return an error message if another Raft group would miss a request that is meant for all of them.
+
+        `listed` has a line for each Raft group that gets the request. Without it, the last poll shows which are down.
+        """
+        known = self._state.tables.raft_groups.names
+        if not (down := known & self.missing if listed is None else known - set(listed.splitlines())):
+            return None
+        return (
+            f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
+            f"`quorate raft forget {min(down)}`"
+        )
+
+    def expect(self, name: str, done: Done) -> None:
+        """Undo `forget`, because that Raft group's drain is about to end."""
+        self._expecting_until_s = self._clock.monotonic() + 3 * POLL_S
+        if self._state.raft.older_members(RAFT_GROUPS_SINCE) or len(name) > POLLER_CHARS_MAX:
+            self._state.proposer.after_in_flight(done)
+        else:
+            self._state.proposer.propose_op(("raft_group_put", name), done)
+
     def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
         """Stop waiting for another Raft group, which is drained or gone for good.
 
         A drained Raft group that gets its own name tells every later poller, which would otherwise expect it again.
         If it has done so (`is_released`), only a poll forgets it, because it may have holds and subscribers to pass on.
         """
-        state = self._state
+        state, self._expecting_until_s = self._state, 0.0
         is_own = name == state.config.broker_name and state.topics.is_draining
         is_expected = name in state.tables.raft_groups.names or name in state.holds.configured
         if is_released and is_expected and not state.raft.older_members(RAFT_GROUPS_SINCE):

@@ -285,7 +285,7 @@ class PullService:
 
     def _takes_tasks(self, caller: Caller, request: PullRequest) -> bool:
         """Return whether a pull reads a work queue for a consumer whose offsets the broker keeps."""
-        if not self._state.holds.records_filters(request.topic):
+        if not self._state.holds.may_be_work_queue(request.topic):
             return False
         group = self._groups.clients.consumer_group(request.group)
         if group is not None and caller in group.members:

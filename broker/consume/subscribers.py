@@ -225,7 +225,7 @@ class Subscribers:
 
     def is_new_filter(self, group: str, topic: str, filters: Filters) -> bool:
         """Return whether a group reads a work queue with other filters than the log says, and the log can say so."""
-        is_new = self._state.holds.records_filters(topic) and filters != self.filter_of(group, topic)
+        is_new = self._state.holds.may_be_work_queue(topic) and filters != self.filter_of(group, topic)
         return is_new and not self._state.raft.older_members(TASK_READERS_SINCE)
 
     def note_filter(self, group: str, topic: str, filters: Filters) -> None:

@@ -319,7 +319,7 @@ class PopService:
     def _attempt(self, pop: _Pop) -> bool:
         """Select messages and record the pop in the log. Return False if no message is available."""
         group = pop.request.group
-        takes_tasks = self._state.holds.records_filters(pop.request.topic)
+        takes_tasks = self._state.holds.may_be_work_queue(pop.request.topic)
         if takes_tasks and self._state.groups.get_pending(group) is None:  # its tasks might never return to the queue
             pop.done(GROUP_DELETED)
             return True

@@ -21,7 +21,7 @@ from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
-from broker.state.topics import FirstSendConfig, has_hold, is_system_topic
+from broker.state.topics import FirstSendConfig, is_system_topic
 from broker.steps import PART_CALLS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
@@ -256,15 +256,7 @@ class AdminProcessor:
         return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
 
     def _outage_problem(self, request: Command, consequence: str) -> str | None:
-        """Return an error message if another Raft group would miss a request that is meant for all of them."""
-        known, listed = self._state.tables.raft_groups.names, request.ext.get("raftGroups")
-        down = known & self._broker.subscriptions.missing if listed is None else known - set(listed.splitlines())
-        if not down:
-            return None
-        return (
-            f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
-            f"`quorate raft forget {min(down)}`"
-        )
+        return self._broker.subscriptions.outage_problem(request.ext.get("raftGroups"), consequence)
 
     def _name_problem(self, name: str) -> str | None:
         problem = validate_topic(name)
@@ -374,9 +366,9 @@ class AdminProcessor:
         if is_system_topic(name, self._broker.config):
             remark = f"The topic[{name}] is conflict with system topic."
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-        if (config := self._state.topics.get_pending(name)) is None:
+        if self._state.topics.get_pending(name) is None:
             return self._respond_unchanged(request, conn)
-        is_everywhere = "raftGroups" in request.ext and has_hold(config.attributes)  # a successor would inherit it
+        is_everywhere = "raftGroups" in request.ext and self._state.holds.may_hold(name)  # a successor would inherit
         if is_everywhere and (down := self._outage_problem(request, f"bring back topic {name} with its hold")):
             return self._reject(request, ResponseCode.SYSTEM_ERROR, down)
 

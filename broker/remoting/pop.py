@@ -85,7 +85,7 @@ class PopProcessor:
         """Make dead letters of the held retries that a stock client would acknowledge unread, because of their tags."""
         if isinstance(result, Popped) and pop.topic in self._state.holds:
             tags = AnyFilter(as_filters(None, pop.expression) if is_tag_type(pop.expression_type) else [])
-            is_shared = self._state.holds.records_filters(pop.topic)
+            is_shared = self._state.holds.may_be_work_queue(pop.topic)
             others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))
             retries = (batch for batch in result.batches if pop.is_ordered or batch.key.topic != pop.topic)
             for key, messages, _times in retries:

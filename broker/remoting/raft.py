@@ -10,7 +10,7 @@
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
 | RAFT_DRAIN | `draining` | - |
 | RAFT_DRAIN_STATUS | - | `DrainStatus` |
-| RAFT_FORGET_GROUP | -; header fields `name` and `released` | - |
+| RAFT_FORGET_GROUP | -; header fields `name`, `released` and `undo` | - |
 | RAFT_BACKUP_MANIFEST | `with_retained` | the log's range, closed segments, retained files and checkpoint |
 | RAFT_BACKUP_CHUNK | `nbytes`; `position`, or `offset` in `checkpoint_index` or `retained_id` | bytes; field `crc32` |
 
@@ -29,7 +29,7 @@ import msgspec
 from broker.monitoring.runtime_info import held_by, largest_topics
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, respond_when_logged, start_job
-from broker.service import Failure
+from broker.service import ErrorCode, Failure
 from broker.state.proposer import is_committed
 from broker.state.resets import EPOCHS_MAX
 from dledger.core.membership import AddLearner, Change, Promote, Remove
@@ -214,7 +214,10 @@ class RaftProcessor:
         """Handle RAFT_FORGET_GROUP."""
         name, is_released = require(request.ext, "name", str), optional(request.ext, "released", bool, False)
         respond = respond_when_logged(self._broker.loop, request, conn)
-        self._broker.subscriptions.forget(name, respond, is_released=is_released)
+        if optional(request.ext, "undo", bool, False):
+            self._broker.subscriptions.expect(name, respond)
+        else:
+            self._broker.subscriptions.forget(name, respond, is_released=is_released)
 
     def drain(self, request: Command, conn: Client) -> None:
         """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""
@@ -228,7 +231,12 @@ class RaftProcessor:
             else:
                 respond(failure)
 
-        broker.group_drain.change(is_draining, done)
+        is_returning = not is_draining and broker.state.tables.raft_groups.is_released
+        listed, consequence = request.ext.get("raftGroups"), "not wait for this one after the end of its drain"
+        if is_returning and (problem := broker.subscriptions.outage_problem(listed, consequence)):
+            respond(Failure(ErrorCode.FAILED, problem))
+        else:
+            broker.group_drain.change(is_draining, done)
 
     def drain_status(self, request: Command, conn: Client) -> bytes | None:
         """Handle RAFT_DRAIN_STATUS: count the unfinished messages of the Raft group."""

@@ -131,8 +131,8 @@ class Holds:
     def is_work_queue(self, topic: str) -> bool:
         return self.topics.get(topic, False)
 
-    def records_filters(self, topic: str) -> bool:
-        """Return whether a topic is a work queue, or may inherit that and must then count what filters have skipped."""
+    def may_be_work_queue(self, topic: str) -> bool:
+        """Return whether a topic is a work queue, or may inherit that and must then account for its earlier tasks."""
         return self.is_work_queue(topic) or self._may_inherit(topic)
 
     def keeps_finished(self, topic: str) -> bool:
@@ -335,7 +335,7 @@ class Holds:
         """Return whether a group's unfinished messages return to a topic when the group is deleted."""
         groups = self._tables.groups
         exists = groups.get(group) or groups.get_pending(group)  # an uncommitted deletion has recorded no departure
-        is_work_queue = self.is_work_queue(topic) or WORK_QUEUE.of(self._pending_attributes(topic)) == "true"
+        is_work_queue = self.may_be_work_queue(topic) or WORK_QUEUE.of(self._pending_attributes(topic)) == "true"
         # A former work queue has hidden the originals of its retries.
         was_work_queue = topic in self.topics and self._tables.task_readers.has_begun(topic)
         if not exists:

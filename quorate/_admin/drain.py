@@ -38,6 +38,8 @@ QUIET_MS: Final = 35_000
 """How long a draining group must store no message before it can go. Clients refresh their routes every 30 s."""
 FORGET_TIMEOUT_S: Final = 30.0
 """How long each other Raft group may take for its last poll of a drained one."""
+_IF_KNOWN: Final = ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+"""An earlier release waits for no other Raft group."""
 
 LAG: Final = "lag"
 RETRIES: Final = "retries"
@@ -108,15 +110,18 @@ class DrainAdmin(AdminRequests):
 
     async def set_draining(self, group: str, is_draining: bool) -> None:
         """Start or end the drain of a Raft group, whatever that does to its producers."""
-        await self._call_group(group, RequestCode.RAFT_DRAIN, body=msgspec.json.encode({"draining": is_draining}))
+        others = [] if is_draining else sorted((await self._leaders()).keys() - {group})
+        for name in others:  # a finished drain has made them forget it
+            await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group, "undo": True}, accept=_IF_KNOWN)
+        fields, body = {"raftGroups": "\n".join(others)}, msgspec.json.encode({"draining": is_draining})
+        await self._call_group(group, RequestCode.RAFT_DRAIN, fields, body)
 
     async def forget(self, group: str) -> None:
         """Make the other Raft groups stop waiting for one that is drained or gone for good."""
         names = await self._leaders()
         if group in names and not (await self._status(group)).draining:
             raise QuorateError(f"Raft group {group} is running: drain it instead")
-        accept = ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # an earlier release waits for none
-        forget, is_released = partial(self._call_group, code=RequestCode.RAFT_FORGET_GROUP, accept=accept), False
+        forget, is_released = partial(self._call_group, code=RequestCode.RAFT_FORGET_GROUP, accept=_IF_KNOWN), False
         if group in names:  # the drained one first, or its next poll would undo the others
             is_released = (await forget(group, ext={"name": group})).code == ResponseCode.SUCCESS
         for name in sorted(names.keys() - {group}):

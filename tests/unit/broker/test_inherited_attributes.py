@@ -292,3 +292,51 @@ async def test_a_drained_raft_group_is_not_forgotten_before_its_hold_and_subscri
         await drain.forget("broker-a")
         assert node.state.holds.is_work_queue("jobs")
         assert list(node.state.holds.subscribers("jobs")) == ["g"]
+
+
+async def test_a_hold_that_another_raft_group_has_lost_is_not_declared_while_that_is_down(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1, attributes=HELD)
+        await trio.sleep(2 * POLL_S)
+        await update_topic(mq, b, "jobs", "-hold.unread")
+        await trio.sleep(2 * POLL_S)
+        await b.kill("n0")
+        await trio.sleep(5)
+        with pytest.raises(quorate.QuorateError, match="broker-b is down"):
+            await mq.admin.create_topic("jobs", attributes=HELD)
+
+
+async def test_a_finished_drain_is_undone_only_when_the_others_expect_the_raft_group_again(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv):
+        drain = DrainAdmin(mq._instance)
+        await trio.sleep(2 * POLL_S)
+        await drain.set_draining("broker-b", True)
+        await drain.forget("broker-b")
+        await a.kill("n0")
+        await trio.sleep(5)
+        with pytest.raises(quorate.QuorateError, match="broker-a is down"):
+            await drain.set_draining("broker-b", False)
+        await a.start("n0")
+        await trio.sleep(POLL_S + 3)
+        await drain.set_draining("broker-b", False)
+        assert a.nodes["n0"].state.tables.raft_groups.names == {"broker-b"}
+
+
+async def test_a_deleted_groups_retry_returns_to_a_topic_that_has_yet_to_inherit(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK, raft_groups=["broker-a"])
+        await trio.sleep(2 * POLL_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(b.nodes["n0"].registration, "invoke", unreachable)
+            await update_topic(mq, b, "jobs")
+            await trio.sleep(1)
+            await mq.send("jobs", "task", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+            async with mq.subscribe("jobs", group="old") as inbox:
+                await (await receive(inbox)).nak(delay=10)
+            await mq.admin.create_group("new")
+            await mq.admin.call(
+                b.address("n0"), RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "old", "destGroup": "new"}
+            )
+            await mq.admin.delete_group("old")
+        await trio.sleep(9 * POLL_S)
+        assert await finish_all(mq, "new") == [b"task"]

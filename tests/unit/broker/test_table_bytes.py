@@ -101,7 +101,7 @@ async def play(folder: Path) -> Node:
     log("topic_gained", "Kept")
     log("topic_inherits", "Kept")
     log("attributes_known", ["Gone"])
-    log("hold_added", "Kept")
+    log("hold_unconfirmed", "Kept")
     log("holds_confirmed", ["Gone"])
     log("raft_group_put", "broker-b")
     log("raft_group_del", "broker-c")
