@@ -155,7 +155,10 @@ class Situation:
         if max(each.lacks for each in (self.disk_shortage(config), *self.peers.values())) > self.visible_bytes:
             return "deleting all old messages would not be enough: remove other files from that disk, or enlarge it"
         if self.floor < self.visible[-1][0]:
-            return "it keeps messages that are not finished yet: let the consumers catch up, or enlarge the disk"
+            other = "" if self.deletes else ", purge topics that are no longer needed"
+            return (
+                f"it keeps messages that are not finished yet: let the consumers catch up{other}, or enlarge the disk"
+            )
         return "it keeps messages that have not expired: shorten their retention, or enlarge the disk"
 
     def expired_before_ms(self, config: GroupConfig, *, is_manual: bool) -> int | None:

@@ -389,7 +389,8 @@ class SubscriptionExchange:
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
             unheld.intersection_update(listing.unheld)
-            is_released = listing.is_released
+            if (is_released := listing.is_released) and not self._expects(name):
+                return True  # it may have missed the deletion of a group since it was forgotten
             if not is_released and name not in state.tables.raft_groups.names:
                 await self._log_if_upgraded([("raft_group_put", name)])
             for topic, attributes in listing.attributes.items():
@@ -430,6 +431,9 @@ class SubscriptionExchange:
             f"`quorate raft forget {min(down)}`"
         )
 
+    def _expects(self, name: str) -> bool:
+        return name in self._state.tables.raft_groups.names or name in self._state.holds.configured
+
     def expect(self, name: str, done: Done) -> None:
         """Undo `forget`, because that Raft group's drain is about to end."""
         self._expecting_until_s = self._clock.monotonic() + 3 * POLL_S
@@ -446,8 +450,7 @@ class SubscriptionExchange:
         """
         state, self._expecting_until_s = self._state, 0.0
         is_own = name == state.config.broker_name and state.topics.is_draining
-        is_expected = name in state.tables.raft_groups.names or name in state.holds.configured
-        if is_released and is_expected and not state.raft.older_members(RAFT_GROUPS_SINCE):
+        if is_released and self._expects(name) and not state.raft.older_members(RAFT_GROUPS_SINCE):
             self._wake_up.notify()
             text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
             done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))

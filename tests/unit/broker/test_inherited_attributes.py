@@ -340,3 +340,23 @@ async def test_a_deleted_groups_retry_returns_to_a_topic_that_has_yet_to_inherit
             await mq.admin.delete_group("old")
         await trio.sleep(9 * POLL_S)
         assert await finish_all(mq, "new") == [b"task"]
+
+
+async def test_a_drained_raft_group_brings_back_no_group_and_inherits_the_holds_that_it_has_missed(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.admin.create_group("old", topics=["jobs"])
+        await trio.sleep(2 * POLL_S)
+        drain = DrainAdmin(mq._instance)
+        await drain.set_draining("broker-b", True)
+        await drain.forget("broker-b")
+        await b.kill("n0")
+        await trio.sleep(5)
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        await mq.admin.delete_group("old")
+        await b.start("n0")
+        await trio.sleep(9 * POLL_S)
+        assert a.nodes["n0"].state.groups.get("old") is None
+        await drain.set_draining("broker-b", False)
+        assert "jobs" in b.nodes["n0"].state.holds
+        await wait_until(lambda: b.nodes["n0"].state.holds.is_work_queue("jobs"), limit=2 * POLL_S)
