@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from broker.consume.lag import consumed_topics, topic_lag
 from broker.delay_levels import MAX_LEVEL
@@ -18,7 +18,7 @@ from broker.peer_versions import DRAIN_SINCE
 from broker.service import Done, ErrorCode, Failure
 from broker.state.holds import QUEUES_PER_STEP
 from broker.state.retry_topics import possible_owners
-from broker.state.topics import HALF_TOPIC, is_forbidden_to_send, is_subscribable, is_system_topic
+from broker.state.topics import HALF_TOPIC, is_forbidden_to_send, is_system_topic
 from broker.storage.records import UNIT
 from quorate.remoting.bodies import DrainStatus, DrainTopic
 from quorate.remoting.codes import (
@@ -51,16 +51,12 @@ class GroupDrain:
 
     def change(self, is_draining: bool, done: Done) -> None:
         """Start or end the drain. `done` is called once the change is committed."""
-        state = self._state
-        if older := state.raft.older_members(DRAIN_SINCE):
+        older = self._state.raft.older_members(DRAIN_SINCE)
+        if older:
             text = f"{', '.join(older)} cannot drain yet: upgrade all nodes of the Raft group first"
             done(Failure(ErrorCode.FAILED, text))
         else:
-            ops: list[tuple[Any, ...]] = [("drain", is_draining)]
-            if not is_draining and state.tables.raft_groups.is_released:  # it may have missed holds since then
-                names = (each for each in state.topics.names.after("") if is_subscribable(state.config, each))
-                ops.append(("topic_inherits", *(each for each in names if each not in state.holds)))
-            state.proposer.propose_ops(ops, done)
+            self._state.proposer.propose_op(("drain", is_draining), done)
 
     def sample(self) -> None:
         """Note whether a message was stored since the last call. Polling keeps this work off the send path."""
@@ -81,7 +77,7 @@ class GroupDrain:
             yield from self._count_scheduled(status)
         status.transactions = state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0))
         self.sample()
-        status.draining = state.topics.is_draining
+        status.draining, status.released = state.topics.is_draining, state.tables.raft_groups.is_released
         status.quiet_ms = int(1000 * (self._clock.monotonic() - self._quiet_since))
 
     def _count_topics(self, page: Page, add: Callable[[DrainTopic], None]) -> Iterator[None]:

@@ -366,11 +366,10 @@ class AdminProcessor:
         if is_system_topic(name, self._broker.config):
             remark = f"The topic[{name}] is conflict with system topic."
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
+        if "raftGroups" in request.ext and (down := self._outage_problem(request, f"bring back topic {name}")):
+            return self._reject(request, ResponseCode.SYSTEM_ERROR, down)
         if self._state.topics.get_pending(name) is None:
             return self._respond_unchanged(request, conn)
-        is_everywhere = "raftGroups" in request.ext and self._state.holds.may_hold(name)  # a successor would inherit
-        if is_everywhere and (down := self._outage_problem(request, f"bring back topic {name} with its hold")):
-            return self._reject(request, ResponseCode.SYSTEM_ERROR, down)
 
         is_strict = optional(request.ext, "strict", bool, False)
         if is_strict and (problem := why_kept(self._state, name)) is not None:

@@ -44,16 +44,16 @@ class UnpolledTopics:
         self._added, self._polled = added, polled
 
     def operations(self) -> dict[str, Operation]:
-        """[`added`, *names] adds existing topics, and [`polled`, names] removes topics."""
+        """[`added`, name] follows a "topic_put", and adds its topic. [`polled`, names] removes topics."""
         return {
             self._added: Operation(apply=self._add),
             self._polled: Operation(apply=lambda _term, topics: self._remove(topics)),
             "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove([name])),
         }
 
-    def _add(self, _term: int, *names: str) -> None:
-        self.topics.update(names)
-        self.on_changed(list(names))
+    def _add(self, _term: int, name: str) -> None:
+        self.topics.add(name)
+        self.on_changed([name])
 
     def _remove(self, names: list[str]) -> None:
         removed = [name for name in names if name in self.topics]

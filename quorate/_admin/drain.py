@@ -22,6 +22,7 @@ from quorate.remoting.bodies import (
     DrainTopic,
     KVTable,
     SubscriptionGroupWrapper,
+    TopicConfig,
     TopicConfigSerializeWrapper,
     decode_body,
 )
@@ -113,8 +114,29 @@ class DrainAdmin(AdminRequests):
         others = [] if is_draining else sorted((await self._leaders()).keys() - {group})
         for name in others:  # a finished drain has made them forget it
             await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group, "undo": True}, accept=_IF_KNOWN)
+        if others and (await self._status(group)).released:
+            await self._check_current(group, others)
         fields, body = {"raftGroups": "\n".join(others)}, msgspec.json.encode({"draining": is_draining})
         await self._call_group(group, RequestCode.RAFT_DRAIN, fields, body)
+
+    async def _check_current(self, group: str, others: list[str]) -> None:
+        """Raise QuorateError if a Raft group has missed a change, as it can while the others do not expect it."""
+        problem = f"Raft group {group} differs from the others, as if it had missed a change since its drain"
+        (own_topics, own_groups), *rest = [await self._tables_of(name) for name in (group, *others)]
+        for topic, config in sorted(own_topics.items()):
+            if any(topic in topics and topics[topic].attributes != config.attributes for topics, _groups in rest):
+                raise QuorateError(f"{problem}: give topic {topic} the same attributes with `quorate topic create`")
+        if deleted := own_groups.difference(*(groups for _topics, groups in rest)):
+            raise QuorateError(f"{problem}: delete or create consumer group {min(deleted)} in all of them")
+
+    async def _tables_of(self, group: str) -> tuple[dict[str, TopicConfig], set[str]]:
+        """Return a Raft group's topics, and the names of its consumer groups."""
+        decode_topics = partial(decode_body, kind=TopicConfigSerializeWrapper)
+        decode_groups = partial(decode_body, kind=SubscriptionGroupWrapper)
+        topics = await self._read_pages(group, RequestCode.GET_ALL_TOPIC_CONFIG, None, decode_topics)
+        groups = await self._read_pages(group, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, None, decode_groups)
+        configs = {name: config for page in topics for name, config in page.topic_config_table.items()}
+        return configs, {name for page in groups for name in page.subscription_group_table}
 
     async def forget(self, group: str) -> None:
         """Make the other Raft groups stop waiting for one that is drained or gone for good."""

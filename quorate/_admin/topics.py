@@ -92,6 +92,7 @@ class TopicAdmin(AdminRequests):
         attributes: Attributes | None = None,
         cluster: str | None = None,
         raft_groups: Sequence[str] | None = None,
+        require_all: bool = False,
     ) -> None:
         """Create or update a topic on every Raft group, on those of `cluster`, or on those named in `raft_groups`.
 
@@ -105,7 +106,7 @@ class TopicAdmin(AdminRequests):
 
         `attributes` sets the attributes that it names, as in `{"hold.unread": True}`. None restores a default. While a
         Raft group is down, changing those of an existing topic raises QuorateError, and so does creating a topic with a
-        hold or a longer `reserve.time`, unless `raft_groups` is given.
+        hold or a longer `reserve.time`, unless `raft_groups` is given without `require_all`.
 
         Pass None for `queues`, `perm` or `order` to keep an existing topic's value. A call with `attributes`,
         `read_queues` or `write_queues` also keeps every value that it omits.
@@ -133,7 +134,7 @@ class TopicAdmin(AdminRequests):
         if read_queues is not None:
             closing = [before[name] for name in names if name in before and before[name].read_queue_nums > read_queues]
             await map_concurrently(partial(self._check_drained, topic, read_queues), closing)
-        put = partial(self._put_topic, raftGroups=None if raft_groups else "\n".join(names))
+        put = partial(self._put_topic, raftGroups="\n".join(registered) if require_all or not raft_groups else None)
 
         async def change(name: str) -> None:
             # The route may lack queues, or the whole topic if its name server has just started.
@@ -297,8 +298,8 @@ class TopicAdmin(AdminRequests):
     async def delete_topic(self, topic: str) -> None:
         """Delete a topic and its messages from all brokers, then remove it from all name servers.
 
-        Raises QuorateError if it holds the retries or dead letters of a deleted group, or if it is held and a Raft
-        group is down, which would bring it back.
+        Raises QuorateError if it holds the retries or dead letters of a deleted group, or if a Raft group is down,
+        which would bring it back.
         """
         fields = {"topic": topic, "strict": True, "raftGroups": "\n".join(await self._leaders())}
         await self._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, fields)

@@ -147,7 +147,7 @@ async def create(
         is_untouched = bool(known) and not has_changes and not (groups and lacking)
         current = [known[group] for group in groups if group in known] or known.values()
         count = write_queues or queues or max(current, default=read_queues or QUEUES)
-        is_everywhere = known.keys() >= set(wanted)  # then the change fails if a Raft group is down
+        is_everywhere = known.keys() >= set(wanted)
         if not is_untouched:
             await mq.admin.create_topic(
                 name,
@@ -158,6 +158,7 @@ async def create(
                 message_type=message_type,
                 attributes=attributes,
                 raft_groups=groups or (None if queues or is_everywhere else sorted(set(known) & set(wanted))) or None,
+                require_all=not groups,
             )
         after = await mq.admin._routed_queues(name) if known or read_queues or write_queues else {}
     shrunk = [each for _, each in sorted(after.items()) if each.read_queue_nums > each.write_queue_nums]

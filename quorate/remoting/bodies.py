@@ -780,6 +780,8 @@ class DrainStatus(msgspec.Struct, kw_only=True):
     """Body of RAFT_DRAIN_STATUS, a Quorate extension: everything that a Raft group has yet to deliver."""
 
     draining: bool = False
+    released: bool = False
+    """Whether the drain has finished, so that the other Raft groups no longer expect this one."""
     quiet_ms: int = 0
     """The time since the Raft group last stored a message, or since its drain began or ended if that is shorter."""
     topics: list[DrainTopic] = []

@@ -220,7 +220,9 @@ async def create(visit: Visit) -> Done:
         raise Rejected("A topic with this name exists. Choose another name, or change it on its own page.", "name")
     chosen = visit.form.get("raft_group", "")
     attributes, groups = visit.attributes(TOPIC_ATTRIBUTES, {}), [chosen] if chosen else None
-    await visit.admin.create_topic(name, queues=queues, message_type=kind, attributes=attributes, raft_groups=groups)
+    await visit.admin.create_topic(
+        name, queues=queues, message_type=kind, attributes=attributes, raft_groups=groups, require_all=True
+    )
     return Done(f"Topic {name} was created.", to=url("/topic", name=name))
 
 
@@ -247,11 +249,13 @@ async def change(visit: Visit) -> Done:
     ]
     if effects := [*_effects(state, queues, kind, perm), *effects]:
         visit.confirm(f"Change topic {name}?", " ".join(effects), button="Change topic")
-    await visit.admin.create_topic(name, message_type=kind, attributes={}, raft_groups=list(state.reports))
+    await visit.admin.create_topic(
+        name, message_type=kind, attributes={}, raft_groups=list(state.reports), require_all=True
+    )
     for group, report in state.reports.items():
         new_perm = report.config.perm & ~PERM_READ_WRITE | perm
         await visit.admin.create_topic(
-            name, queues=queues, perm=new_perm, attributes=changes[group], raft_groups=[group]
+            name, queues=queues, perm=new_perm, attributes=changes[group], raft_groups=[group], require_all=True
         )
     return Done(f"Topic {name} was changed. Clients follow within 30 s, when they refresh its route.")
 

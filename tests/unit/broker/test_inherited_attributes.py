@@ -14,6 +14,7 @@ from tests.support.broker.processor_rig import heartbeat
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
+from tests.support.console.web import console_of
 from tests.support.env import wait_until
 
 
@@ -178,9 +179,7 @@ async def test_a_topic_is_not_deleted_while_a_raft_group_would_miss_that(tmp_pat
         await trio.sleep(POLL_S)
         await b.kill("n0")
         await trio.sleep(5)
-        with pytest.raises(
-            quorate.QuorateError, match="broker-b is down, and would bring back topic jobs with its hold"
-        ):
+        with pytest.raises(quorate.QuorateError, match="broker-b is down, and would bring back topic jobs"):
             await mq.admin.delete_topic("jobs")
         assert "jobs" in a.nodes["n0"].state.holds
 
@@ -342,7 +341,7 @@ async def test_a_deleted_groups_retry_returns_to_a_topic_that_has_yet_to_inherit
         assert await finish_all(mq, "new") == [b"task"]
 
 
-async def test_a_drained_raft_group_brings_back_no_group_and_inherits_the_holds_that_it_has_missed(tmp_path):
+async def test_a_drained_raft_group_returns_only_when_it_has_the_changes_that_it_has_missed(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs", queues=1)
         await mq.admin.create_group("old", topics=["jobs"])
@@ -357,6 +356,24 @@ async def test_a_drained_raft_group_brings_back_no_group_and_inherits_the_holds_
         await b.start("n0")
         await trio.sleep(9 * POLL_S)
         assert a.nodes["n0"].state.groups.get("old") is None
+        with pytest.raises(quorate.QuorateError, match="give topic jobs the same attributes"):
+            await drain.set_draining("broker-b", False)
+        await mq.admin.create_topic("jobs", attributes=WORK)
+        with pytest.raises(quorate.QuorateError, match="delete or create consumer group old"):
+            await drain.set_draining("broker-b", False)
+        await mq.admin.delete_group("old")
         await drain.set_draining("broker-b", False)
-        assert "jobs" in b.nodes["n0"].state.holds
-        await wait_until(lambda: b.nodes["n0"].state.holds.is_work_queue("jobs"), limit=2 * POLL_S)
+        assert not b.nodes["n0"].state.topics.is_draining
+
+
+async def test_the_console_adds_no_hold_while_a_raft_group_would_miss_it(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1)
+        await trio.sleep(2 * POLL_S)
+        await b.kill("n0")
+        await trio.sleep(5)
+        async with console_of(mq.env, namesrv) as web:
+            fields = {"name": "jobs", "queues": 1, "type": "mixed", "permission": 6, "work.queue": "true"}
+            reply = await web.confirm(await web.post("/topic/change", fields, page="/topic?name=jobs&tab=settings"))
+        assert "broker-b is down" in reply.text
+        assert "jobs" not in a.nodes["n0"].state.holds

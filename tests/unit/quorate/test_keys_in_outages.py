@@ -82,6 +82,7 @@ async def test_keys_leave_a_group_that_was_given_up(tmp_path, how):
         if how == "wiped":
             await operator.routes.call_name_server(RequestCode.WIPE_WRITE_PERM_OF_BROKER, {"brokerName": "broker-b"})
         elif how == "topic deleted":
+            await DrainAdmin(operator).forget("broker-b")
             await operator.admin.delete_topic("events")
             await operator.admin.create_topic("events", queues=1)
         await mq.routes.refresh("events")
