@@ -32,7 +32,7 @@ from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import has_hold, is_subscribable
 from dledger.wake_up import WakeUp
-from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
+from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_BYTES, RESERVE_TIME, WORK_QUEUE
 from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, TopicConfig, decode_body
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
@@ -53,6 +53,7 @@ JUST_DELETED_S: Final = 60.0
 _HOLDS: Final = WORK_QUEUE.name, HOLD_UNREAD.name
 _INHERITED: Final = *_HOLDS, RESERVE_TIME.name
 """A new topic inherits only what makes it keep more. An inherited limit could delete its messages."""
+RETENTION_ATTRIBUTES: Final = *_INHERITED, RESERVE_BYTES.name
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
 """The number of claimed topics, and of new ones, that one poll asks about."""
@@ -81,11 +82,11 @@ class SubscribedList(Body):
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
     attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    """The attributes that can be inherited, for those of the request's `new` topics that exist."""
+    """The `RETENTION_ATTRIBUTES` of those of the request's `new` topics that exist."""
 
 
-def _inheritable(config: TopicConfig) -> dict[str, str]:
-    return {name: config.attributes[name] for name in _INHERITED if name in config.attributes}
+def _retention_of(config: TopicConfig) -> dict[str, str]:
+    return {name: config.attributes[name] for name in RETENTION_ATTRIBUTES if name in config.attributes}
 
 
 class SubscriptionExchange:
@@ -188,7 +189,7 @@ class SubscriptionExchange:
             version=self.version,
             unheld=self.unheld(claims),
             is_released=state.tables.raft_groups.is_released,
-            attributes={each.topic_name: _inheritable(each) for each in configs if each is not None},
+            attributes={each.topic_name: _retention_of(each) for each in configs if each is not None},
         )
 
     def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
@@ -228,10 +229,8 @@ class SubscriptionExchange:
             ops.append(("topic_inherits", topic))
         elif old is not None and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
             ops.append(("attributes_known", [topic]))  # or it would inherit the removed one
-        if state.holds.keeps_longer(config.attributes) and (old is None or _inheritable(old) != _inheritable(config)):
-            ops.append(("hold_unconfirmed", topic))
-        elif topic in state.tables.unconfirmed.topics and not state.holds.keeps_longer(config.attributes):
-            ops.append(("holds_confirmed", [topic]))  # nothing is left to confirm
+        if _retention_of(config) != ({} if old is None else _retention_of(old)):
+            ops.append(("retention_unconfirmed", topic))
         return ops
 
     def _began_leading(self) -> None:
@@ -322,12 +321,12 @@ class SubscriptionExchange:
         return is_complete or not unknown
 
     def _to_compare(self) -> dict[str, TopicConfig]:
-        """Choose the topics whose holds a poll compares: unconfirmed ones, and others that may have lost theirs."""
+        """Choose the topics whose retention a poll compares: unconfirmed ones, and some that others may not hold."""
         state, names = self._state, list[str]()
         for topics in (state.tables.unconfirmed.topics, state.holds.long_lived.union(state.holds.topics)):
             names += self._rng.sample(sorted(topics), min(len(topics), CLAIMS_PER_POLL // 2))
         configs = filter(None, map(state.topics.get, names))
-        return {each.topic_name: each for each in configs if state.holds.keeps_longer(each.attributes)}
+        return {each.topic_name: each for each in configs}
 
     async def _log_comparison(
         self, asked: dict[str, TopicConfig], agreed: Collection[str], *, is_complete: bool
@@ -335,10 +334,10 @@ class SubscriptionExchange:
         state, unconfirmed = self._state, self._state.tables.unconfirmed.topics
         names = [name for name, old in asked.items() if state.topics.get_pending(name) is old]
         ops: list[tuple[Any, ...]] = [
-            ("hold_unconfirmed", each) for each in names if each not in agreed and each not in unconfirmed
+            ("retention_unconfirmed", each) for each in names if each not in agreed and each not in unconfirmed
         ]
         if is_complete and (confirmed := [each for each in names if each in agreed and each in unconfirmed]):
-            ops.append(("holds_confirmed", confirmed))
+            ops.append(("retention_confirmed", confirmed))
         await self._log_if_upgraded(ops)
 
     async def _log_if_upgraded(self, ops: list[tuple[Any, ...]]) -> bool:
@@ -394,7 +393,7 @@ class SubscriptionExchange:
             if not is_released and name not in state.tables.raft_groups.names:
                 await self._log_if_upgraded([("raft_group_put", name)])
             for topic, attributes in listing.attributes.items():
-                if topic in agreed and attributes != _inheritable(agreed[topic]):
+                if topic in agreed and attributes != _retention_of(agreed[topic]):
                     del agreed[topic]
                 is_complete &= await self._inherit(topic, attributes)
             for each in listing.groups:

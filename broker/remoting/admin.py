@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from broker.cluster.subscriptions import RETENTION_ATTRIBUTES
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
 from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
@@ -205,9 +206,10 @@ class AdminProcessor:
 
         state, old = self._state, self._state.topics.get_pending(name)
         is_change = old is not None and update(config, old).attributes != old.attributes
-        # The absent Raft group may have the topic without its hold, as after a call that has failed there.
+        # The absent Raft group may keep the topic differently, as after a call that has failed there.
         is_unconfirmed = old is None or state.topics.is_pending(name) or name in state.tables.unconfirmed.topics
-        is_change |= is_unconfirmed and state.holds.keeps_longer(config.attributes)
+        named = {each.strip()[1:].partition("=")[0] for each in changes.split(",")}
+        is_change |= is_unconfirmed and not named.isdisjoint(RETENTION_ATTRIBUTES)
         is_everywhere = is_change and "raftGroups" in ext
         if is_everywhere and (remark := self._outage_problem(request, f"keep the former attributes of {name}")):
             return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)

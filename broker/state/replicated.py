@@ -129,8 +129,8 @@ class ReplicatedTables:
         """The topics that have been empty since the last complete poll, and may be read elsewhere."""
         self.inheriting = self.add("inheriting_topics", UnpolledTopics("topic_inherits", "attributes_known"))
         """The topics that were created without a hold, and take the one that they have in another Raft group."""
-        self.unconfirmed = self.add("unconfirmed_holds", UnpolledTopics("hold_unconfirmed", "holds_confirmed"))
-        """The topics with a hold or a longer time that another Raft group may lack, although it has the topic."""
+        self.unconfirmed = self.add("unconfirmed", UnpolledTopics("retention_unconfirmed", "retention_confirmed"))
+        """The topics whose hold or limits may be different in another Raft group."""
         self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)

@@ -114,18 +114,20 @@ class DrainAdmin(AdminRequests):
         others = [] if is_draining else sorted((await self._leaders()).keys() - {group})
         for name in others:  # a finished drain has made them forget it
             await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group, "undo": True}, accept=_IF_KNOWN)
-        if others and (await self._status(group)).released:
-            await self._check_current(group, others)
+        if others and (status := await self._status(group)).released:
+            await self._check_current(group, others, {each.name for each in status.topics if not each.internal})
         fields, body = {"raftGroups": "\n".join(others)}, msgspec.json.encode({"draining": is_draining})
         await self._call_group(group, RequestCode.RAFT_DRAIN, fields, body)
 
-    async def _check_current(self, group: str, others: list[str]) -> None:
+    async def _check_current(self, group: str, others: list[str], names: set[str]) -> None:
         """Raise QuorateError if a Raft group has missed a change, as it can while the others do not expect it."""
         problem = f"Raft group {group} differs from the others, as if it had missed a change since its drain"
         (own_topics, own_groups), *rest = [await self._tables_of(name) for name in (group, *others)]
         for topic, config in sorted(own_topics.items()):
             if any(topic in topics and topics[topic].attributes != config.attributes for topics, _groups in rest):
                 raise QuorateError(f"{problem}: give topic {topic} the same attributes with `quorate topic create`")
+        if deleted := names.difference(*(topics for topics, _groups in rest)):
+            raise QuorateError(f"{problem}: delete topic {min(deleted)}, or create it in another Raft group")
         if deleted := own_groups.difference(*(groups for _topics, groups in rest)):
             raise QuorateError(f"{problem}: delete or create consumer group {min(deleted)} in all of them")
 

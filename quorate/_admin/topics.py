@@ -106,7 +106,7 @@ class TopicAdmin(AdminRequests):
 
         `attributes` sets the attributes that it names, as in `{"hold.unread": True}`. None restores a default. While a
         Raft group is down, changing those of an existing topic raises QuorateError, and so does creating a topic with a
-        hold or a longer `reserve.time`, unless `raft_groups` is given without `require_all`.
+        hold or a limit on retention, unless `raft_groups` is given without `require_all`.
 
         Pass None for `queues`, `perm` or `order` to keep an existing topic's value. A call with `attributes`,
         `read_queues` or `write_queues` also keeps every value that it omits.

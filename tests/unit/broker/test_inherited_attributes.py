@@ -344,6 +344,7 @@ async def test_a_deleted_groups_retry_returns_to_a_topic_that_has_yet_to_inherit
 async def test_a_drained_raft_group_returns_only_when_it_has_the_changes_that_it_has_missed(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs", queues=1)
+        await mq.admin.create_topic("gone", queues=1)
         await mq.admin.create_group("old", topics=["jobs"])
         await trio.sleep(2 * POLL_S)
         drain = DrainAdmin(mq._instance)
@@ -352,6 +353,7 @@ async def test_a_drained_raft_group_returns_only_when_it_has_the_changes_that_it
         await b.kill("n0")
         await trio.sleep(5)
         await mq.admin.create_topic("jobs", attributes=WORK)
+        await mq.admin.delete_topic("gone")
         await mq.admin.delete_group("old")
         await b.start("n0")
         await trio.sleep(9 * POLL_S)
@@ -359,6 +361,9 @@ async def test_a_drained_raft_group_returns_only_when_it_has_the_changes_that_it
         with pytest.raises(quorate.QuorateError, match="give topic jobs the same attributes"):
             await drain.set_draining("broker-b", False)
         await mq.admin.create_topic("jobs", attributes=WORK)
+        with pytest.raises(quorate.QuorateError, match="delete topic gone"):
+            await drain.set_draining("broker-b", False)
+        await mq.admin.delete_topic("gone")
         with pytest.raises(quorate.QuorateError, match="delete or create consumer group old"):
             await drain.set_draining("broker-b", False)
         await mq.admin.delete_group("old")
@@ -377,3 +382,16 @@ async def test_the_console_adds_no_hold_while_a_raft_group_would_miss_it(tmp_pat
             reply = await web.confirm(await web.post("/topic/change", fields, page="/topic?name=jobs&tab=settings"))
         assert "broker-b is down" in reply.text
         assert "jobs" not in a.nodes["n0"].state.holds
+
+
+@pytest.mark.parametrize("hosts", [["broker-b"], ["broker-a", "broker-b"]], ids=["only there", "after a failed call"])
+async def test_a_limit_is_not_removed_while_a_raft_group_would_keep_it(tmp_path, hosts):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.bytes": 1 << 20}, raft_groups=hosts)
+        await trio.sleep(2 * POLL_S)
+        await b.kill("n0")
+        await trio.sleep(5)
+        if "broker-a" in hosts:
+            await mq.admin.create_topic("jobs", attributes={"reserve.bytes": None}, raft_groups=["broker-a"])
+        with pytest.raises(quorate.QuorateError, match="broker-b is down"):
+            await mq.admin.create_topic("jobs", attributes={"reserve.bytes": None})
