@@ -69,7 +69,8 @@ async def test_a_larger_header_is_accepted_only_after_authentication(tmp_path):
         large = send(padding="x" * _limits.UNAUTHENTICATED_HEADER_BYTES)
         stream = await rig.cluster.env.net.dial(*rig.broker().config.listen)
         await stream.send_parts([encode_command(await rig.signed("producer", large))])
-        assert await stream.receive_some() == b""
+        with suppress(trio.BrokenResourceError):  # TCP resets a connection that is closed with unread bytes
+            assert await stream.receive_some() == b""
         await rig.ok("producer", send())
         await rig.ok("producer", large)
         await rig.ok("producer", send(properties="k\x01" + "\x03" * 32_000 + "\x02"), via="a new connection")

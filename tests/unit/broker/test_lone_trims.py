@@ -559,8 +559,9 @@ async def test_a_lone_trim_over_tasks_that_are_held_for_a_poll_is_noticed(tmp_pa
     foreign = small_disks(monkeypatch)
     settings = {"group": DELETING, "other_groups": frozenset({"broker-b"}), **NO_WINDOW}
     async with whole_cluster(tmp_path, 3, **settings) as (mq, _, cluster):
-        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)  # a conversion needs all Raft groups
-        await declare(mq, 0, WORK, "live")
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK, raft_groups=["broker-a"])
+        await mq.admin.create_group("live", topics=["jobs"])
+        await trio.sleep(2)
         leader = await cluster.leader()
         await log(cluster.nodes[leader], "subscribers_known", ["jobs"])  # as before the other one went down
         await interleave(cluster.nodes[leader], 1, jobs=5)
