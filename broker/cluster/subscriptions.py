@@ -82,7 +82,7 @@ class SubscribedList(Body):
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
     attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    """The `RETENTION_ATTRIBUTES` of those of the request's `new` topics that exist."""
+    """The `RETENTION_ATTRIBUTES` of the request's `new` topics that exist, and of some unconfirmed ones."""
 
 
 def _retention_of(config: TopicConfig) -> dict[str, str]:
@@ -184,7 +184,7 @@ class SubscriptionExchange:
         """Return a listing without its groups. The arguments are the names of the topics that the poller asks about."""
         limit, state = 2 * CLAIMS_PER_POLL, self._state
         claims, names = ((each or "").split(maxsplit=limit)[:limit] for each in (claimed, new))
-        configs = map(state.topics.get_pending, names)
+        configs = map(state.topics.get_pending, [*names, *self._some_unconfirmed()])
         return SubscribedList(
             version=self.version,
             unheld=self.unheld(claims),
@@ -269,8 +269,7 @@ class SubscriptionExchange:
         claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
         unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
         heirs = {name: state.topics.get(name) for name in nsmallest(CLAIMS_PER_POLL, state.tables.inheriting.topics)}
-        compared = self._to_compare()
-        agreed = dict(compared)
+        agreed = {name: state.topics.get(name) for name in self._some_unconfirmed()}
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -305,9 +304,9 @@ class SubscriptionExchange:
             if is_useful and await self._log_if_upgraded([("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
         await self._end_claims(unheld if is_complete else set(), term)
-        await self._log_comparison(compared, agreed, is_complete=is_complete)
-        if is_complete and (asked := [name for name, old in heirs.items() if state.topics.get_pending(name) is old]):
-            await self._log_if_upgraded([("attributes_known", asked)])
+        for op, asked in (("attributes_known", heirs), ("retention_confirmed", agreed)) if is_complete else ():
+            if same := [name for name, old in asked.items() if state.topics.get_pending(name) is old]:
+                await self._log_if_upgraded([(op, same)])
         if is_complete and state.tables.inheriting.topics:
             self._wake_up.notify()
         names = list(unknown)
@@ -320,25 +319,10 @@ class SubscriptionExchange:
             is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
         return is_complete or not unknown
 
-    def _to_compare(self) -> dict[str, TopicConfig]:
-        """Choose the topics whose retention a poll compares: unconfirmed ones, and some that others may not hold."""
-        state, names = self._state, list[str]()
-        for topics in (state.tables.unconfirmed.topics, state.holds.long_lived.union(state.holds.topics)):
-            names += self._rng.sample(sorted(topics), min(len(topics), CLAIMS_PER_POLL // 2))
-        configs = filter(None, map(state.topics.get, names))
-        return {each.topic_name: each for each in configs}
-
-    async def _log_comparison(
-        self, asked: dict[str, TopicConfig], agreed: Collection[str], *, is_complete: bool
-    ) -> None:
-        state, unconfirmed = self._state, self._state.tables.unconfirmed.topics
-        names = [name for name, old in asked.items() if state.topics.get_pending(name) is old]
-        ops: list[tuple[Any, ...]] = [
-            ("retention_unconfirmed", each) for each in names if each not in agreed and each not in unconfirmed
-        ]
-        if is_complete and (confirmed := [each for each in names if each in agreed and each in unconfirmed]):
-            ops.append(("retention_confirmed", confirmed))
-        await self._log_if_upgraded(ops)
+    def _some_unconfirmed(self) -> list[str]:
+        """Choose topics to compare. Those that are meant to differ stay unconfirmed, and must not displace others."""
+        topics = self._state.tables.unconfirmed.topics
+        return self._rng.sample(sorted(topics), min(len(topics), CLAIMS_PER_POLL))
 
     async def _log_if_upgraded(self, ops: list[tuple[Any, ...]]) -> bool:
         """Log operations of the table of Raft groups, unless a member cannot read them. Return False if that fails."""
@@ -362,7 +346,7 @@ class SubscriptionExchange:
         versions: dict[str, str],
         unheld: set[str],
         heirs: Collection[str],
-        agreed: dict[str, TopicConfig],
+        agreed: dict[str, TopicConfig | None],
     ) -> bool:
         """Store one Raft group's subscriptions, and its attributes of `heirs`.
 
@@ -393,8 +377,10 @@ class SubscriptionExchange:
             if not is_released and name not in state.tables.raft_groups.names:
                 await self._log_if_upgraded([("raft_group_put", name)])
             for topic, attributes in listing.attributes.items():
-                if topic in agreed and attributes != _retention_of(agreed[topic]):
-                    del agreed[topic]
+                if (config := state.topics.get(topic)) is not None and attributes != _retention_of(config):
+                    agreed.pop(topic, None)
+                    if topic not in state.tables.unconfirmed.topics and not state.topics.is_pending(topic):
+                        await self._log_if_upgraded([("retention_unconfirmed", topic)])
                 is_complete &= await self._inherit(topic, attributes)
             for each in listing.groups:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)

@@ -208,8 +208,8 @@ class AdminProcessor:
         is_change = old is not None and update(config, old).attributes != old.attributes
         # The absent Raft group may keep the topic differently, as after a call that has failed there.
         is_unconfirmed = old is None or state.topics.is_pending(name) or name in state.tables.unconfirmed.topics
-        named = {each.strip()[1:].partition("=")[0] for each in changes.split(",")}
-        is_change |= is_unconfirmed and not named.isdisjoint(RETENTION_ATTRIBUTES)
+        named = {each.strip()[1:].partition("=")[0] for each in changes.split(",")}.intersection(RETENTION_ATTRIBUTES)
+        is_change |= any(is_unconfirmed or each not in attributes for each in named)
         is_everywhere = is_change and "raftGroups" in ext
         if is_everywhere and (remark := self._outage_problem(request, f"keep the former attributes of {name}")):
             return self._reject(request, ResponseCode.SYSTEM_ERROR, remark)

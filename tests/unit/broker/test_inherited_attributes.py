@@ -385,12 +385,16 @@ async def test_the_console_adds_no_hold_while_a_raft_group_would_miss_it(tmp_pat
 
 
 @pytest.mark.parametrize("hosts", [["broker-b"], ["broker-a", "broker-b"]], ids=["only there", "after a failed call"])
-async def test_a_limit_is_not_removed_while_a_raft_group_would_keep_it(tmp_path, hosts):
+@pytest.mark.parametrize("has_send", [False, True])
+async def test_a_limit_is_not_removed_while_a_raft_group_would_keep_it(tmp_path, hosts, has_send):
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
         await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.bytes": 1 << 20}, raft_groups=hosts)
         await trio.sleep(2 * POLL_S)
         await b.kill("n0")
         await trio.sleep(5)
+        if has_send:
+            async with quorate.connect(namesrv, env=mq.env) as other:
+                await other.send("jobs", "x")
         if "broker-a" in hosts:
             await mq.admin.create_topic("jobs", attributes={"reserve.bytes": None}, raft_groups=["broker-a"])
         with pytest.raises(quorate.QuorateError, match="broker-b is down"):
