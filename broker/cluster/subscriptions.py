@@ -235,7 +235,6 @@ class SubscriptionExchange:
 
     def _began_leading(self) -> None:
         state = self._state
-        state.holds.update_inheriting()
         has_others, self._leading_since_s = state.holds.has_other_raft_groups, self._clock.monotonic()
         self._polled_at = state.tables.raft_groups.polled_at if has_others else state.committed_position
         state.holds.unpolled_from = self._polled_at if state.config.namesrv else None

@@ -121,6 +121,7 @@ class Holds:
         """Any held message that `found` omits lies behind this position."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.inheriting.on_changed = self._topics_changed
+        tables.raft_groups.on_added = self._update_inheriting
         tables.groups.on_changed.append(self._groups_changed)
         tables.claims.on_changed.append(self._note_holder)
         tables.offsets.on_moving.append(self._offset_moving)
@@ -445,9 +446,9 @@ class Holds:
     def note_listed(self, are_others_listed: bool) -> None:
         """Record whether there are signs of other Raft groups, from which the new topics may inherit a hold."""
         self.are_others_listed = are_others_listed
-        self.update_inheriting()
+        self._update_inheriting()
 
-    def update_inheriting(self) -> None:
+    def _update_inheriting(self) -> None:
         """Hold or release the new topics, according to whether other Raft groups are known now."""
         inheriting = self._tables.inheriting.topics
         self._topics_changed(sorted(inheriting - self.topics.keys() if self.has_other_raft_groups else inheriting))

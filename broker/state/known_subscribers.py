@@ -76,6 +76,7 @@ class KnownRaftGroups:
         """The log position at which a complete poll began. Any subscription that is still unknown is newer."""
         self.is_released = False
         """Whether this Raft group's drain has finished, so that the others need not wait for it."""
+        self.on_added: Callable[[], None] = nothing
         self.on_forgetting: Callable[[str], None] = nothing
         """Called with a name when its removal is appended to the log."""
 
@@ -85,7 +86,7 @@ class KnownRaftGroups:
         ["raft_groups_polled", position] sets `polled_at`, and ["raft_group_released"] sets `is_released`.
         """
         return {
-            "raft_group_put": Operation(apply=lambda _term, name: self.names.add(name)),
+            "raft_group_put": Operation(apply=self._add),
             "raft_group_del": Operation(
                 stage=lambda name: self.on_forgetting(name), apply=lambda _term, name: self.names.discard(name)
             ),
@@ -93,6 +94,10 @@ class KnownRaftGroups:
             "raft_group_released": Operation(apply=self._release),
             "drain": Operation(apply=self._drain),
         }
+
+    def _add(self, _term: int, name: str) -> None:
+        self.names.add(name)
+        self.on_added()
 
     def _release(self, _term: int) -> None:
         self.is_released = True

@@ -11,7 +11,7 @@ from broker.consume.task_audit import INTERVAL_S, SUCCESSOR_WAIT_MS
 from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.processor_rig import heartbeat
-from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.broker.trims import SHORT, log, pass_traffic
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 from tests.support.console.web import console_of
@@ -399,3 +399,12 @@ async def test_a_limit_is_not_removed_while_a_raft_group_would_keep_it(tmp_path,
             await mq.admin.create_topic("jobs", attributes={"reserve.bytes": None}, raft_groups=["broker-a"])
         with pytest.raises(quorate.QuorateError, match="broker-b is down"):
             await mq.admin.create_topic("jobs", attributes={"reserve.bytes": None})
+
+
+async def test_a_follower_holds_a_new_topic_once_the_log_names_another_raft_group(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.cluster.registration.Registration.cluster", unreachable)
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.send("jobs", "task")
+        await log(cluster.nodes[await cluster.leader()], "raft_group_put", "broker-b")
+        await trio.sleep(1)
+        assert ["jobs" in each.state.holds for each in cluster.nodes.values()] == [True] * 3
