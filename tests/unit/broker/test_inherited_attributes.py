@@ -408,3 +408,13 @@ async def test_a_follower_holds_a_new_topic_once_the_log_names_another_raft_grou
         await log(cluster.nodes[await cluster.leader()], "raft_group_put", "broker-b")
         await trio.sleep(1)
         assert ["jobs" in each.state.holds for each in cluster.nodes.values()] == [True] * 3
+
+
+async def test_a_raft_group_that_was_listed_is_expected_although_it_never_responded(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.cluster.subscriptions.SubscriptionExchange._learn_from", unreachable)
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
+        await trio.sleep(2 * POLL_S)
+        await update_topic(mq, a, "jobs")
+        await b.kill("n0")
+        await trio.sleep(3 * POLL_S)
+        assert "jobs" in a.nodes["n0"].state.holds
