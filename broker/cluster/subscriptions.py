@@ -290,8 +290,8 @@ class SubscriptionExchange:
             except RemotingError as error:
                 state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                 is_complete = False
-                if name not in state.tables.raft_groups.names:  # followers and later leaders must wait for it too
-                    await self._log_if_upgraded([("raft_group_put", name)])
+                if name not in state.tables.raft_groups.names | state.tables.raft_groups.forgotten:
+                    await self._log_if_upgraded([("raft_group_put", name)])  # followers must wait for it too
         is_complete &= state.is_ready_leader and state.term == term  # or its buffered offsets may be gone
         # A name server that has just started lacks Raft groups that are up.
         if is_complete and (not self.missing or self._clock.monotonic() > self._leading_since_s + POLL_S):

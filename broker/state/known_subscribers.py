@@ -72,6 +72,8 @@ class KnownRaftGroups:
 
     def __init__(self) -> None:
         self.names: set[str] = set()
+        self.forgotten: set[str] = set()
+        """The names that were removed. Such a Raft group may still be listed, but a failed poll does not add it."""
         self.polled_at = 0
         """The log position at which a complete poll began. Any subscription that is still unknown is newer."""
         self.is_released = False
@@ -87,9 +89,7 @@ class KnownRaftGroups:
         """
         return {
             "raft_group_put": Operation(apply=self._add),
-            "raft_group_del": Operation(
-                stage=lambda name: self.on_forgetting(name), apply=lambda _term, name: self.names.discard(name)
-            ),
+            "raft_group_del": Operation(stage=lambda name: self.on_forgetting(name), apply=self._remove),
             "raft_groups_polled": Operation(apply=self._polled),
             "raft_group_released": Operation(apply=self._release),
             "drain": Operation(apply=self._drain),
@@ -97,7 +97,12 @@ class KnownRaftGroups:
 
     def _add(self, _term: int, name: str) -> None:
         self.names.add(name)
+        self.forgotten.discard(name)
         self.on_added()
+
+    def _remove(self, _term: int, name: str) -> None:
+        self.names.discard(name)
+        self.forgotten.add(name)
 
     def _release(self, _term: int) -> None:
         self.is_released = True
@@ -108,9 +113,9 @@ class KnownRaftGroups:
     def _polled(self, _term: int, position: int) -> None:
         self.polled_at = position
 
-    def snapshot(self) -> tuple[list[str], int, bool]:
-        return sorted(self.names), self.polled_at, self.is_released
+    def snapshot(self) -> tuple[list[str], int, bool, list[str]]:
+        return sorted(self.names), self.polled_at, self.is_released, sorted(self.forgotten)
 
-    def restore(self, snapshot: tuple[list[str], int, bool] | None) -> None:
-        names, self.polled_at, self.is_released = snapshot or ([], 0, False)
-        self.names = set(names)
+    def restore(self, snapshot: tuple[list[str], int, bool, list[str]] | None) -> None:
+        names, self.polled_at, self.is_released, forgotten = snapshot or ([], 0, False, [])
+        self.names, self.forgotten = set(names), set(forgotten)

@@ -418,3 +418,14 @@ async def test_a_raft_group_that_was_listed_is_expected_although_it_never_respon
         await b.kill("n0")
         await trio.sleep(3 * POLL_S)
         assert "jobs" in a.nodes["n0"].state.holds
+
+
+async def test_a_failed_poll_does_not_make_a_drained_raft_group_expected_again(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv):
+        await trio.sleep(2 * POLL_S)
+        drain = DrainAdmin(mq._instance)
+        await drain.set_draining("broker-b", True)
+        await drain.forget("broker-b")
+        monkeypatch.setattr("broker.cluster.subscriptions.SubscriptionExchange._learn_from", unreachable)
+        await trio.sleep(2 * POLL_S)
+        assert not a.nodes["n0"].state.tables.raft_groups.names
