@@ -360,11 +360,11 @@ async def test_a_disk_that_fills_up_forces_a_trim_and_counts_what_it_lost(
 async def test_a_node_without_a_leader_trims_alone_and_leads_only_after_the_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    free = [50]
-    one_disk(monkeypatch, free, 100)
     lonely_at_once(monkeypatch)
     async with cluster(tmp_path) as toy:
         lone, *rest = await all_but_one_killed(toy)
+        free = [50]
+        one_disk(monkeypatch, free, 100)  # no segment would have fitted on this disk
         await wait_until(lambda: lone.running.leader_id is None, what="the leader to be gone")
         free[0] = 10
         await wait_until(lambda: lone.running.first_position > 0, what="segments to go")
@@ -385,12 +385,12 @@ async def test_a_node_that_trimmed_alone_and_leads_after_all_trims_the_group_fir
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All members may have filled the same disk, so none of them may wait forever for another one's TRIM."""
-    free = [50]
-    one_disk(monkeypatch, free, 100)
     lonely_at_once(monkeypatch)
     monkeypatch.setattr(retention, "ALONE_LEADS_AFTER_SECONDS", 0.5)
     async with cluster(tmp_path, election_timeout_ms_min=400, election_timeout_ms_max=800) as toy:
         lone, *rest = await all_but_one_killed(toy)
+        free = [50]
+        one_disk(monkeypatch, free, 100)  # no segment would have fitted on this disk
         free[0] = 10
         await wait_until(lambda: not lone.running.statistics().disk_ok, what="the node to be unfit")
         free[0] = 50
