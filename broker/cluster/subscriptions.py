@@ -19,14 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from broker.peer_versions import (
-    GAINED_TOPICS_SINCE,
-    LATEST_STARTS_SINCE,
-    RAFT_GROUPS_SINCE,
-    WORK_QUEUES_SINCE,
-    upgrade_problem,
-)
-from broker.service import Done, ErrorCode, Failure, ignore_result
+from broker.cluster.raft_groups import ExpectedRaftGroups, log_if_upgraded
+from broker.peer_versions import GAINED_TOPICS_SINCE, LATEST_STARTS_SINCE, RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.claims import ANY_TOPIC
 from broker.state.offsets import ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
@@ -57,9 +51,6 @@ RETENTION_ATTRIBUTES: Final = *_INHERITED, RESERVE_BYTES.name
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
 """The number of claimed topics, and of new ones, that one poll asks about."""
-POLLERS_MAX: Final = 1_000
-"""With this many known Raft groups, further ones are learned only from the name servers. So are longer names."""
-POLLER_CHARS_MAX: Final = 255
 
 
 class Subscribed(Body):
@@ -118,20 +109,16 @@ class SubscriptionExchange:
         self._rng = state.env.rng("broker.subscriptions")
         self._new: set[str] = set()
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
-        self.missing: set[str] = set()
-        """The known Raft groups that the name servers lacked at the last poll."""
         self._polled_at = 0
         """The committed position at the start of the last complete poll, or without others, of this term.
 
         Any unknown subscription is newer. A later listing of one Raft group proves nothing, because it relays others.
         """
         self._leading_since_s = 0.0
-        self._expecting_until_s = 0.0
-        """Until then, no poll forgets a Raft group, because its `is_released` may be about to end."""
         self._stored_at_poll = -1
         """How many messages this node had applied when the last logged poll began."""
         self._wake_up = WakeUp()
-        state.tables.raft_groups.on_forgetting = self._forgetting
+        self.raft_groups = ExpectedRaftGroups(state, self._wake_up.notify)
         state.on_leading.append(self._began_leading)
         state.proposer.after_topic = self._gaining
         state.offsets.on_moving.append(self._offset_moving)
@@ -161,20 +148,6 @@ class SubscriptionExchange:
     @property
     def version(self) -> str:
         return f"{self._state.raft.group_uuid} {self._state.term} {self._serial}"
-
-    def note_poller(self, name: str) -> None:
-        """Count a Raft group from its first poll on. Until this one's next poll, it could gain subscribers and fail."""
-        state, known = self._state, self._state.tables.raft_groups.names
-        if name in ("", state.config.broker_name) or name in known:
-            return
-        state.holds.note_listed(True)
-        has_room = len(known) < POLLERS_MAX and len(name) <= POLLER_CHARS_MAX
-        if has_room and not state.raft.older_members(RAFT_GROUPS_SINCE):
-            state.proposer.propose_op(("raft_group_put", name), ignore_result)
-
-    def _forgetting(self, name: str) -> None:
-        if self._state.raft.is_serving:  # a replayed removal is older than this node's configuration
-            self._state.holds.configured.discard(name)
 
     def unheld(self, topics: Iterable[str]) -> list[str]:
         holds = self._state.holds
@@ -225,9 +198,10 @@ class SubscriptionExchange:
             return []
         is_used = any(state.holds.pending_end(topic, each) for each in queues.queues_of(topic))
         ops: list[tuple[Any, ...]] = [] if is_used else [("topic_gained", topic)]
+        may_inherit = topic in state.tables.inheriting.topics or state.topics.is_pending(topic)
         if (old := state.topics.get_pending(topic)) is None and not has_hold(config.attributes):
             ops.append(("topic_inherits", topic))
-        elif old is not None and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
+        elif old and may_inherit and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
             ops.append(("attributes_known", [topic]))  # or it would inherit the removed one
         if _retention_of(config) != ({} if old is None else _retention_of(old)):
             ops.append(("retention_unconfirmed", topic))
@@ -261,7 +235,7 @@ class SubscriptionExchange:
 
     async def _poll(self, registration: Registration) -> bool:
         """Learn the subscriptions of all other Raft groups. Return False if a topic is still waiting for some."""
-        state, versions, term = self._state, self._versions, self._state.term
+        state, others, versions, term = self._state, self.raft_groups, self._versions, self._state.term
         waiting = (state.holds.topics.keys() - state.tables.known.topics) | state.tables.gained.topics
         unknown = {name: state.topics.get(name) for name in sorted(waiting)}
         new, position, stored = self._new.copy(), state.committed_position, state.tables.put_messages
@@ -277,37 +251,31 @@ class SubscriptionExchange:
         # A name server that lacks this Raft group has just started, and may lack others too.
         is_complete = brokers.pop(state.config.broker_name, None) is not None
         up = {name for name, each in brokers.items() if each.cluster == state.config.cluster and each.broker_addrs}
-        unseen = state.holds.configured - state.tables.raft_groups.names - up
-        if not await self._log_if_upgraded([("raft_group_put", name) for name in sorted(unseen)]):
+        if not await others.note_listed(up):
             return False
-        state.holds.note_listed(bool(up))
-        before, self.missing = self.missing, state.tables.raft_groups.names - up
-        for name in sorted(self.missing - before):
-            state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
         for name in sorted(up):
             try:
                 is_complete &= await self._learn_from(registration, brokers[name], versions, unheld, heirs, agreed)
             except RemotingError as error:
                 state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                 is_complete = False
-                if name not in state.tables.raft_groups.names | state.tables.raft_groups.forgotten:
-                    await self._log_if_upgraded([("raft_group_put", name)])  # followers must wait for it too
+                await others.note_silent(name)
         is_complete &= state.is_ready_leader and state.term == term  # or its buffered offsets may be gone
         # A name server that has just started lacks Raft groups that are up.
-        if is_complete and (not self.missing or self._clock.monotonic() > self._leading_since_s + POLL_S):
+        if is_complete and (not others.missing or self._clock.monotonic() > self._leading_since_s + POLL_S):
             state.holds.unpolled_from = None  # an outage may last for days, which a new group should not replay
-        is_complete &= not self.missing
+        is_complete &= not others.missing
         state.holds.is_poll_failing = not is_complete
         if is_complete:
             state.holds.polled_at = self._polled_at = position
             self._new -= new
             is_useful = state.holds.has_other_raft_groups and stored != self._stored_at_poll
-            if is_useful and await self._log_if_upgraded([("raft_groups_polled", position)]):
+            if is_useful and await log_if_upgraded(state, [("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
         await self._end_claims(unheld if is_complete else set(), term)
         for op, asked in (("attributes_known", heirs), ("retention_confirmed", agreed)) if is_complete else ():
             if same := [name for name, old in asked.items() if state.topics.get_pending(name) is old]:
-                await self._log_if_upgraded([(op, same)])
+                await log_if_upgraded(state, [(op, same)])
         if is_complete and state.tables.inheriting.topics:
             self._wake_up.notify()
         names = list(unknown)
@@ -324,12 +292,6 @@ class SubscriptionExchange:
         """Choose topics to compare. Those that are meant to differ stay unconfirmed, and must not displace others."""
         topics = self._state.tables.unconfirmed.topics
         return self._rng.sample(sorted(topics), min(len(topics), CLAIMS_PER_POLL))
-
-    async def _log_if_upgraded(self, ops: list[tuple[Any, ...]]) -> bool:
-        """Log operations of the table of Raft groups, unless a member cannot read them. Return False if that fails."""
-        state = self._state
-        is_due = ops and not state.raft.older_members(RAFT_GROUPS_SINCE)
-        return not is_due or await is_committed(partial(state.proposer.propose_ops, ops))
 
     async def _end_claims(self, unheld: set[str], term: int) -> None:
         """End the claims on topics that no other Raft group holds, and those of groups that have left nothing."""
@@ -373,25 +335,22 @@ class SubscriptionExchange:
             listing = decode_body(response.body, SubscribedList)
             version, after = version or listing.version, response.ext.get(NEXT)
             unheld.intersection_update(listing.unheld)
-            if (is_released := listing.is_released) and not self._expects(name):
+            if (is_released := listing.is_released) and name not in self.raft_groups:
                 return True  # it may have missed the deletion of a group since it was forgotten
-            if not is_released and name not in state.tables.raft_groups.names:
-                await self._log_if_upgraded([("raft_group_put", name)])
+            if not is_released:
+                await self.raft_groups.note_running(name)
             for topic, attributes in listing.attributes.items():
                 if (config := state.topics.get(topic)) is not None and attributes != _retention_of(config):
                     agreed.pop(topic, None)
                     if topic not in state.tables.unconfirmed.topics and not state.topics.is_pending(topic):
-                        await self._log_if_upgraded([("retention_unconfirmed", topic)])
+                        await log_if_upgraded(state, [("retention_unconfirmed", topic)])
                 is_complete &= await self._inherit(topic, attributes)
             for each in listing.groups:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
-        is_released &= self._clock.monotonic() >= self._expecting_until_s
-        if is_released and is_complete and len(heirs) < CLAIMS_PER_POLL:  # nothing is left to learn from it
-            state.holds.configured.discard(name)
-            if name in state.tables.raft_groups.names:
-                await self._log_if_upgraded([("raft_group_del", name)])
+        if is_released and is_complete and len(heirs) < CLAIMS_PER_POLL:
+            await self.raft_groups.note_released(name)
         return is_complete
 
     async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
@@ -402,50 +361,7 @@ class SubscriptionExchange:
         names = _INHERITED if state.holds.is_long_lived(attributes) else _HOLDS
         gained = {name: text for name, text in attributes.items() if name in names}
         config = msgspec.structs.replace(config, attributes=gained | config.attributes)
-        return state.is_ready_leader and await self._log_if_upgraded(self._topic_operations(config))
-
-    def outage_problem(self, listed: str | None, consequence: str) -> str | None:
-        """Return an error message if another Raft group would miss a request that is meant for all of them.
-
-        `listed` has a line for each Raft group that gets the request. Without it, the last poll shows which are down.
-        """
-        known = self._state.tables.raft_groups.names
-        if not (down := known & self.missing if listed is None else known - set(listed.splitlines())):
-            return None
-        return (
-            f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
-            f"`quorate raft forget {min(down)}`"
-        )
-
-    def _expects(self, name: str) -> bool:
-        return name in self._state.tables.raft_groups.names or name in self._state.holds.configured
-
-    def expect(self, name: str, done: Done) -> None:
-        """Undo `forget`, because that Raft group's drain is about to end."""
-        self._expecting_until_s = self._clock.monotonic() + 3 * POLL_S
-        if self._state.raft.older_members(RAFT_GROUPS_SINCE) or len(name) > POLLER_CHARS_MAX:
-            self._state.proposer.after_in_flight(done)
-        else:
-            self._state.proposer.propose_op(("raft_group_put", name), done)
-
-    def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
-        """Stop waiting for another Raft group, which is drained or gone for good.
-
-        A drained Raft group that gets its own name tells every later poller, which would otherwise expect it again.
-        If it has done so (`is_released`), only a poll forgets it, because it may have holds and subscribers to pass on.
-        """
-        state, self._expecting_until_s = self._state, 0.0
-        is_own = name == state.config.broker_name and state.topics.is_draining
-        if is_released and self._expects(name) and not state.raft.older_members(RAFT_GROUPS_SINCE):
-            self._wake_up.notify()
-            text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
-            done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))
-        elif not is_own and name not in state.tables.raft_groups.names:
-            state.proposer.after_in_flight(done)
-        elif problem := upgrade_problem(state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
-            done(Failure(ErrorCode.FAILED, problem))
-        else:
-            state.proposer.propose_op(("raft_group_released",) if is_own else ("raft_group_del", name), done)
+        return state.is_ready_leader and await log_if_upgraded(state, self._topic_operations(config))
 
     async def _claim(self, subscribed: Subscribed) -> bool:
         """Claim a group's topics that only others hold, for the copies from before that. Return False if that fails."""

@@ -1,8 +1,9 @@
 """Drains a Raft group, and counts the work that is left in it, so that an operator can remove the group.
 
-A draining group registers its topics as read-only, so producers move to other groups when they refresh their routes. It
-rejects no send, because a producer with a stale route would fail. Consumers, delayed messages, retries and transactions
-work as before. The flag is replicated (`TopicTable.is_draining`), so it survives failovers and restarts.
+A draining group registers its topics as read-only, so producers move to other groups when they refresh their routes.
+Until the drain has finished it rejects no send, because a producer with a stale route would fail. Consumers, delayed
+messages, retries and transactions work as before. The flag is replicated (`TopicTable.is_draining`), so it survives
+failovers and restarts.
 """
 
 from __future__ import annotations

@@ -64,7 +64,14 @@ from quorate.remoting.bodies import (
     encode_body,
     encode_properties_text,
 )
-from quorate.remoting.codes import DRAINING_REMARK, IF_ABSENT, PERM_INHERIT, SYSTEM_TOPIC_TEMPLATE, ResponseCode
+from quorate.remoting.codes import (
+    DRAINING_REMARK,
+    IF_ABSENT,
+    IF_CURRENT,
+    PERM_INHERIT,
+    SYSTEM_TOPIC_TEMPLATE,
+    ResponseCode,
+)
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message import MessageQueue, java_hash
@@ -258,7 +265,7 @@ class AdminProcessor:
         return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
 
     def _outage_problem(self, request: Command, consequence: str) -> str | None:
-        return self._broker.subscriptions.outage_problem(request.ext.get("raftGroups"), consequence)
+        return self._broker.subscriptions.raft_groups.outage_problem(request.ext.get("raftGroups"), consequence)
 
     def _name_problem(self, name: str) -> str | None:
         problem = validate_topic(name)
@@ -389,7 +396,9 @@ class AdminProcessor:
     def topic_config(self, request: Command, conn: Client) -> bytes:
         name = require(request.ext, "topic", str)
         config = self._state.topics.get(name)
-        if config is None:
+        # Once its drain has finished, the others change and delete topics without this Raft group.
+        is_outdated = self._state.tables.raft_groups.is_released and optional(request.ext, IF_CURRENT, bool, False)
+        if config is None or is_outdated:
             remark = f"No topic in this broker. topic: {name}"
             return self._reject(request, ResponseCode.TOPIC_NOT_EXIST, remark)
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(config))

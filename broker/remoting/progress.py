@@ -260,7 +260,7 @@ class ProgressProcessor:
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
         exchange = self._broker.subscriptions
-        exchange.note_poller(request.ext.get("poller") or "")
+        exchange.raft_groups.note_poller(request.ext.get("poller") or "")
         listing = Listing(request, exchange.listing(request.ext.get("claimed"), request.ext.get("new")), "groups")
         steps = exchange.add_changed(listing, request.ext.get("since") or "", listing.append)
         return self._long.respond_with(request, conn, listing, steps)

@@ -215,9 +215,9 @@ class RaftProcessor:
         name, is_released = require(request.ext, "name", str), optional(request.ext, "released", bool, False)
         respond = respond_when_logged(self._broker.loop, request, conn)
         if optional(request.ext, "undo", bool, False):
-            self._broker.subscriptions.expect(name, respond)
+            self._broker.subscriptions.raft_groups.expect(name, respond)
         else:
-            self._broker.subscriptions.forget(name, respond, is_released=is_released)
+            self._broker.subscriptions.raft_groups.forget(name, respond, is_released=is_released)
 
     def drain(self, request: Command, conn: Client) -> None:
         """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""
@@ -233,7 +233,7 @@ class RaftProcessor:
 
         is_returning = not is_draining and broker.state.tables.raft_groups.is_released
         listed, consequence = request.ext.get("raftGroups"), "not wait for this one after the end of its drain"
-        if is_returning and (problem := broker.subscriptions.outage_problem(listed, consequence)):
+        if is_returning and (problem := broker.subscriptions.raft_groups.outage_problem(listed, consequence)):
             respond(Failure(ErrorCode.FAILED, problem))
         else:
             broker.group_drain.change(is_draining, done)
@@ -379,7 +379,7 @@ def description(broker: BrokerContext, *, is_brief: bool = False) -> dict[str, A
         **attrs.asdict(statistics, filter=lambda field, _: field.name not in left_out, value_serializer=_plain),
         "draining": broker.state.topics.is_draining,
         "other_groups": sorted(broker.state.tables.raft_groups.names),
-        "missing_groups": sorted(broker.subscriptions.missing & broker.state.tables.raft_groups.names),
+        "missing_groups": sorted(broker.subscriptions.raft_groups.missing & broker.state.tables.raft_groups.names),
         "held_by": held_by(broker),
         "largest_topics": largest_topics(broker, statistics),
         "tables": broker.state.statistics(),

@@ -137,6 +137,7 @@ class BrokerState:
         """
         self.on_topics_changed.append(self._warn_of_unread)
         self.on_topics_changed.append(self._forget_files)
+        self.tables.raft_groups.on_releasing = self._all_topics_outdated
         self.holds = Holds(self.tables, self.queues, raft, env.clock.monotonic)
 
     # ------------------------------------------------------------------------------------------------------ status

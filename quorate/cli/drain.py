@@ -62,9 +62,9 @@ class _Options:
 async def drain(target: Target, **given: Any) -> None:
     """Move producers off the Raft group GROUP, and wait until it can be removed.
 
-    No send fails. Consumers, delayed messages, retries and transactions continue until they are finished. The command
-    deletes nothing, and exits with 0 only once the Raft group can go. If it is interrupted, the drain continues: repeat
-    the command to resume waiting.
+    No send fails meanwhile. Consumers, delayed messages, retries and transactions continue until they are finished. The
+    command deletes nothing, and exits with 0 only once the Raft group can go, which then rejects sends. If it is
+    interrupted, the drain continues: repeat the command to resume waiting.
     """
     options = _Options(**given)
     if options.is_preview and options.is_undo:
@@ -85,6 +85,8 @@ async def drain(target: Target, **given: Any) -> None:
         obstacle = _obstacle(report, options)
         if obstacle is None and not options.is_preview:
             await admin.forget(group)
+            # The Raft group rejects sends now, but it may have accepted one since the last report.
+            obstacle = _obstacle(report := await admin.report(group), options)
     if options.as_json:
         print_json(_document(report, options, can_remove=obstacle is None))
     else:

@@ -187,7 +187,7 @@ async def test_a_claim_outlasts_an_outage_and_ends_when_that_raft_group_is_forgo
             await first.kill("n0")
             await trio.sleep(3 * POLL_S)
             assert node.state.holds.is_holder("g")
-            node.broker.subscriptions.forget("broker-a", lambda _: None)
+            node.broker.subscriptions.raft_groups.forget("broker-a", lambda _: None)
             await after_scans(lambda: not node.state.holds.is_holder("g"))
 
 

@@ -218,6 +218,8 @@ class HeirModel(Model):
         report = await self.drains.report(name)
         if report.is_finished and not report.remaining and not report.strands_producers:
             await self.drains.forget(name)
+            with suppress(quorate.RequestRefused):
+                await self.send("a", self.draining)  # as a producer that names its queue
             await self.stop(self.draining)
             self.removed, self.draining = self.draining, None
 

@@ -14,7 +14,7 @@ import trio
 
 import quorate
 from broker.cluster.subscriptions import POLL_S
-from quorate._admin.drain import QUIET_MS
+from quorate._admin.drain import QUIET_MS, DrainAdmin
 from quorate.cli import drain, topic
 from quorate.cli.exits import CHECK_FAILED, DONE, GAVE_UP_WAITING, USAGE, Failure
 from quorate.grpc import messages as pb
@@ -291,3 +291,32 @@ async def test_what_a_deleted_group_has_left_counts_as_unread(operator, attribut
     assert code and remaining(document) == {("unread", "jobs", None, 1)}
     _, text = await operator.drain(B, is_preview=True, as_json=False, abandoned=("unread",))
     assert "repeat the command without --preview" in text
+
+
+async def test_a_raft_group_that_can_be_removed_rejects_sends_until_the_drain_is_undone(operator: Operator) -> None:
+    mq, cluster = operator.mq, operator.rig.cluster
+    for _ in range(2):  # the second one takes the fast path
+        await mq.send(T, b"before", queue=OF_A)
+    assert (await operator.drain(wait_s=600, abandoned=("unread",)))[0] == DONE
+    for is_restarted in (False, True):
+        if is_restarted:
+            await cluster.kill("n0")
+            await cluster.start("n0")
+        with pytest.raises(quorate.SendFailed, match=r"not stored.*broker-a is drained"):
+            await mq.send(T, b"late", queue=OF_A)
+    assert operator.stored(A) == 2
+    await operator.drain(is_undo=True)
+    await mq.send(T, b"after", queue=OF_A)
+    assert operator.stored(A) == 3
+
+
+async def test_a_send_just_after_the_last_report_keeps_a_raft_group_from_being_removed(operator, monkeypatch) -> None:
+    forget = DrainAdmin.forget
+
+    async def send_first(admin: DrainAdmin, group: str) -> None:
+        await operator.mq.send(T, b"late", queue=OF_A)
+        await forget(admin, group)
+
+    monkeypatch.setattr(DrainAdmin, "forget", send_first)
+    code, document = await operator.drain(wait_s=600)
+    assert (code, remaining(document)) == (GAVE_UP_WAITING, {("unread", T, None, 1)})

@@ -1,0 +1,135 @@
+"""Decides which other Raft groups this one expects, and so must hear from before a poll is complete.
+
+A Raft group is expected once it is configured, listed by a name server, or has polled this one. It is forgotten when
+its drain has finished, or when an operator declares it gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.peer_versions import RAFT_GROUPS_SINCE, upgrade_problem
+from broker.service import Done, ErrorCode, Failure, ignore_result
+from broker.state.known_subscribers import RAFT_GROUPS_MAX
+from broker.state.proposer import is_committed
+
+if TYPE_CHECKING:
+    from broker.state.machine import BrokerState
+
+NAME_CHARS_MAX: Final = 255
+"""A Raft group with a longer name is learned only from the name servers."""
+UNDO_WITHIN_S: Final = 30.0
+"""How long `quorate raft drain --undo` may take from making the others expect a Raft group to ending its drain."""
+
+
+async def log_if_upgraded(state: BrokerState, ops: list[tuple[Any, ...]]) -> bool:
+    """Log what was learned from other Raft groups, unless a member cannot read it. Return False if that fails."""
+    is_due = ops and not state.raft.older_members(RAFT_GROUPS_SINCE)
+    return not is_due or await is_committed(partial(state.proposer.propose_ops, ops))
+
+
+class ExpectedRaftGroups:
+    """Maintains the replicated table of other Raft groups. `poll_soon()` starts a poll of them."""
+
+    def __init__(self, state: BrokerState, poll_soon: Callable[[], None]) -> None:
+        self._state = state
+        self._table = state.tables.raft_groups
+        self._poll_soon = poll_soon
+        self.missing: set[str] = set()
+        """The expected Raft groups that the name servers lacked at the last poll."""
+        self._undoing_until_s = 0.0
+        """Until then, no poll forgets a Raft group, because its `is_released` may be about to end."""
+        self._table.on_forgetting = self._forgetting
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._table.names or name in self._state.holds.configured
+
+    def _forgetting(self, name: str) -> None:
+        if self._state.raft.is_serving:  # a replayed removal is older than this node's configuration
+            self._state.holds.configured.discard(name)
+
+    # ----------------------------------------------------------------------------------------------------------- polls
+
+    def note_poller(self, name: str) -> None:
+        """Count a Raft group from its first poll on. Until this one's next poll, it could gain subscribers and fail."""
+        state, known = self._state, self._table.names
+        if name in ("", state.config.broker_name) or name in known:
+            return
+        state.holds.note_listed(True)
+        has_room = len(known) < RAFT_GROUPS_MAX and len(name) <= NAME_CHARS_MAX
+        if has_room and not state.raft.older_members(RAFT_GROUPS_SINCE):
+            state.proposer.propose_op(("raft_group_put", name), ignore_result)
+
+    async def note_listed(self, up: Set[str]) -> bool:
+        """Record which other Raft groups a name server lists. Return False if that fails."""
+        state = self._state
+        unseen = state.holds.configured - self._table.names - up
+        if not await log_if_upgraded(state, [("raft_group_put", name) for name in sorted(unseen)]):
+            return False
+        state.holds.note_listed(bool(up))
+        before, self.missing = self.missing, self._table.names - up
+        for name in sorted(self.missing - before):
+            state.log.warning("finished tasks are kept until another Raft group returns or is given up", group=name)
+        return True
+
+    async def note_running(self, name: str) -> None:
+        """Expect a Raft group that has responded, and whose drain has not finished."""
+        if name not in self._table.names:
+            await log_if_upgraded(self._state, [("raft_group_put", name)])
+
+    async def note_silent(self, name: str) -> None:
+        """Expect a listed Raft group that does not respond, so that followers wait for it too."""
+        if name not in self._table.forgotten:
+            await self.note_running(name)
+
+    async def note_released(self, name: str) -> None:
+        """Forget a Raft group whose drain has finished, and from which nothing is left to learn."""
+        if self._state.env.clock.monotonic() >= self._undoing_until_s:
+            self._state.holds.configured.discard(name)
+            if name in self._table.names:
+                await log_if_upgraded(self._state, [("raft_group_del", name)])
+
+    # -------------------------------------------------------------------------------------------------------- requests
+
+    def outage_problem(self, listed: str | None, consequence: str) -> str | None:
+        """Return an error message if another Raft group would miss a request that is meant for all of them.
+
+        `listed` has a line for each Raft group that gets the request. Without it, the last poll shows which are down.
+        """
+        known = self._table.names
+        if not (down := known & self.missing if listed is None else known - set(listed.splitlines())):
+            return None
+        return (
+            f"Raft group {min(down)} is down, and would {consequence}: start it first, or if it is gone for good, run "
+            f"`quorate raft forget {min(down)}`"
+        )
+
+    def expect(self, name: str, done: Done) -> None:
+        """Undo `forget`, because that Raft group's drain is about to end."""
+        state = self._state
+        self._undoing_until_s = state.env.clock.monotonic() + UNDO_WITHIN_S
+        if state.raft.older_members(RAFT_GROUPS_SINCE) or len(name) > NAME_CHARS_MAX:
+            state.proposer.after_in_flight(done)
+        else:
+            state.proposer.propose_op(("raft_group_put", name), done)
+
+    def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
+        """Stop waiting for another Raft group, which is drained or gone for good.
+
+        A drained Raft group that gets its own name tells every later poller, which would otherwise expect it again.
+        If it has done so (`is_released`), only a poll forgets it, because it may have holds and subscribers to pass on.
+        """
+        state, self._undoing_until_s = self._state, 0.0
+        is_own = name == state.config.broker_name and state.topics.is_draining
+        if is_released and name in self and not state.raft.older_members(RAFT_GROUPS_SINCE):
+            self._poll_soon()
+            text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
+            done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))
+        elif not is_own and name not in self._table.names:
+            state.proposer.after_in_flight(done)
+        elif problem := upgrade_problem(state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
+            done(Failure(ErrorCode.FAILED, problem))
+        else:
+            state.proposer.propose_op(("raft_group_released",) if is_own else ("raft_group_del", name), done)
