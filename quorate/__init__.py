@@ -32,38 +32,15 @@ from quorate._moved import MOVED, install_aliases
 if TYPE_CHECKING:
     from quorate import aio as aio
     from quorate import blocking as blocking
-    from quorate._admin.dead_letters import DeadLetter
-    from quorate._admin.group_progress import DelayedKey, GroupLag, GroupProgress
-    from quorate._admin.groups import GroupDescription, GroupMember, GroupQueue, GroupSummary, OffsetReset
-    from quorate._produce.receipt import PendingReceipt, SendReceipt
-    from quorate._produce.transactions import Transaction, TransactionProducer
-    from quorate._session.filters import Sql
-    from quorate.access.credentials import Credentials
-    from quorate.admin import Admin
-    from quorate.client import Client, connect
-    from quorate.consumer import Inbox, ReceivedMessage
-    from quorate.errors import (
-        AccessDenied,
-        CertificateError,
-        FlushFailed,
-        InvalidArgument,
-        NoGroup,
-        NoReply,
-        NoRoute,
-        NoTopic,
-        NoUser,
-        PullFailed,
-        QuorateError,
-        RequestRefused,
-        SendFailed,
-        SendRefused,
-        Unavailable,
-    )
-    from quorate.hooks import Hooks
-    from quorate.producer import by_key
-    from quorate.pull import PullConsumer, PullResult
-    from quorate.remoting.bodies import SubscriptionGroupConfig
-    from quorate.remoting.message import Message, MessageExt, MessageQueue
+    from quorate._bridge.exports import *  # noqa: F403
+    from quorate._produce.receipt import PendingReceipt as PendingReceipt
+    from quorate._produce.transactions import TransactionProducer as TransactionProducer
+    from quorate.admin import Admin as Admin
+    from quorate.client import Client as Client
+    from quorate.client import connect as connect
+    from quorate.consumer import Inbox as Inbox
+    from quorate.consumer import ReceivedMessage as ReceivedMessage
+    from quorate.pull import PullConsumer as PullConsumer
 
     __version__: str
 
@@ -74,8 +51,8 @@ _MODULE_OF = {
     "Client": "quorate.client",
     "Credentials": "quorate.access.credentials",
     "DeadLetter": "quorate._admin.dead_letters",
-    "FlushFailed": "quorate.errors",
     "DelayedKey": "quorate._admin.group_progress",
+    "FlushFailed": "quorate.errors",
     "GroupDescription": "quorate._admin.groups",
     "GroupLag": "quorate._admin.group_progress",
     "GroupMember": "quorate._admin.groups",
@@ -116,51 +93,8 @@ _MODULE_OF = {
 _VARIANTS = ("aio", "blocking")
 """Submodules that offer the same API for asyncio and for programs without an event loop."""
 
-__all__ = [
-    "AccessDenied",
-    "Admin",
-    "CertificateError",
-    "Client",
-    "Credentials",
-    "DeadLetter",
-    "DelayedKey",
-    "FlushFailed",
-    "GroupDescription",
-    "GroupLag",
-    "GroupMember",
-    "GroupProgress",
-    "GroupQueue",
-    "GroupSummary",
-    "Hooks",
-    "Inbox",
-    "InvalidArgument",
-    "Message",
-    "MessageExt",
-    "MessageQueue",
-    "NoGroup",
-    "NoReply",
-    "NoRoute",
-    "NoTopic",
-    "NoUser",
-    "OffsetReset",
-    "PendingReceipt",
-    "PullConsumer",
-    "PullFailed",
-    "PullResult",
-    "QuorateError",
-    "ReceivedMessage",
-    "RequestRefused",
-    "SendFailed",
-    "SendReceipt",
-    "SendRefused",
-    "Sql",
-    "SubscriptionGroupConfig",
-    "Transaction",
-    "TransactionProducer",
-    "Unavailable",
-    "by_key",
-    "connect",
-]
+if not TYPE_CHECKING:  # type checkers cannot evaluate this, and take the imports above instead
+    __all__ = list(_MODULE_OF)
 
 
 def _prepare_for_gevent() -> None:
@@ -187,4 +121,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted([*__all__, *_VARIANTS])
+    return sorted([*_MODULE_OF, *_VARIANTS])

@@ -1,4 +1,4 @@
-"""The public names that `quorate.aio` and `quorate.blocking` re-export from `quorate` unchanged."""
+"""The public names that are the same in `quorate`, `quorate.aio` and `quorate.blocking`."""
 
 from quorate._admin.dead_letters import DeadLetter
 from quorate._admin.group_progress import DelayedKey, GroupLag, GroupProgress
@@ -67,18 +67,3 @@ __all__ = [
     "Unavailable",
     "by_key",
 ]
-
-PUBLIC_NAMES = sorted(
-    [
-        *__all__,
-        "Admin",
-        "Client",
-        "Inbox",
-        "PendingReceipt",
-        "PullConsumer",
-        "ReceivedMessage",
-        "TransactionProducer",
-        "connect",
-    ]
-)
-"""The `__all__` of `quorate.aio` and `quorate.blocking`: these re-exports plus their own definitions."""
