@@ -40,7 +40,7 @@ class RelaySource(Protocol):
     def connection(self) -> Caller: ...
 
     def respond(self, messages: Sequence[bytes]) -> None:
-        """Send the call's encoded response messages."""
+        """End the call, and return its encoded messages to the node that has relayed it."""
 
     def push(self, message: bytes) -> None:
         """Send a further message of a Telemetry stream."""

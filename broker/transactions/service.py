@@ -80,7 +80,7 @@ class TransactionService:
             ends = ends[len(halves) :]
 
     def _settle_confirmed(self, caller: Caller, rows: Iterable[tuple[End, bytes | None, _Claim | None]]) -> None:
-        """Carry out requests, each given with its half message and what the C extension has read from that."""
+        """Commit or roll back transactions. A row has a request, its half message, and the fields that C has parsed."""
         valid: dict[int, Resolution] = {}
         access = self._access
 

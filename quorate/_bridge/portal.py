@@ -304,9 +304,9 @@ class Portal(ABC, Generic[T]):
             self.nursery.start_soon(function, *args)
 
     def pause(self, paused: ThreadEvent) -> None:
-        """Set `paused`, and block the whole trio thread until something is posted.
+        """Suspend the trio thread until the next call is posted to it. `paused` is set once it is suspended.
 
-        It waits on a socket, because it must not wait for a lock: see `is_uwsgi_parent`.
+        The thread waits on a socket, because it must not wait for a lock: see `is_uwsgi_parent`.
         """
         waiting, resumed = real_socketpair()
         with waiting, resumed:

@@ -45,7 +45,6 @@ With `start="last"`, a queue that appears after this member joined is read from 
 
 
 def by_raft_group(queues: Iterable[MessageQueue]) -> dict[str, list[MessageQueue]]:
-    """Return the queues by their broker names."""
     found: dict[str, list[MessageQueue]] = {}
     for queue in queues:
         found.setdefault(queue.broker_name, []).append(queue)

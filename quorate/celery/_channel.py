@@ -467,7 +467,7 @@ class Channel(virtual.Channel):
 
 @contextmanager
 def retried_by_kombu() -> Iterator[None]:
-    """Turn the errors that can pass into one that kombu retries."""
+    """Turn transient errors into one that kombu retries."""
     try:
         yield
     except (AccessDenied, CertificateError):

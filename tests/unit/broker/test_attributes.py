@@ -41,25 +41,41 @@ def test_an_invalid_value_that_an_earlier_release_accepted_is_stored_and_means_t
     assert PRIORITY_FACTOR.of(attributes) == 100
 
 
-@pytest.mark.parametrize("kind", ["plain", "delayed", "half", "batch", "reply"])
-async def test_a_topic_limits_the_size_of_every_kind_of_remoting_send(tmp_path, kind):
+def batch_of(size):
+    """Return the body of a batch of one message that has `size` bytes in all."""
+    return encode_batch_item(0, bytes(size - len(encode_batch_item(0, b"", b""))), b"")
+
+
+@pytest.mark.parametrize(
+    ("code", "fields", "body_of"),
+    [
+        (RequestCode.SEND_MESSAGE_V2, {}, bytes),
+        (RequestCode.SEND_MESSAGE_V2, {"i": "DELAY\x011\x02"}, bytes),
+        (RequestCode.SEND_MESSAGE_V2, {"i": "TRAN_MSG\x01true\x02"}, bytes),
+        (RequestCode.SEND_BATCH_MESSAGE, {"m": "true"}, batch_of),
+    ],
+    ids=["plain", "delayed", "half", "batch"],
+)
+async def test_a_topic_limits_the_size_of_every_kind_of_remoting_send(tmp_path, code, fields, body_of):
     rig = ProcessorRig(tmp_path)
-    properties = {"delayed": "DELAY\x011\x02", "half": "TRAN_MSG\x01true\x02"}.get(kind, "")
-    code = {"batch": RequestCode.SEND_BATCH_MESSAGE, "reply": RequestCode.SEND_REPLY_MESSAGE_V2}
-    ext = {**rig.send_ext("T"), "i": properties, "m": str(kind == "batch").lower()}
 
     def send(size):
-        body = encode_batch_item(0, bytes(size - 22), b"") if kind == "batch" else bytes(size)
-        assert len(body) == size
-        return rig.ask(code.get(kind, RequestCode.SEND_MESSAGE_V2), ext, body)
+        return rig.ask(code, {**rig.send_ext("T"), "i": "", "m": "false", **fields}, body_of(size))
 
     set_attribute(rig, "+max.message.bytes=100")
-    for _ in range(0 if kind == "reply" else 2):  # the second send takes the fast path
+    for _ in range(2):  # the second send takes the fast path
         assert send(100).code == ResponseCode.SUCCESS
     rejected = send(101)
     assert rejected.code == ResponseCode.MESSAGE_ILLEGAL and "limit 100B" in rejected.remark
     set_attribute(rig, "-max.message.bytes")
-    assert send(101).code != ResponseCode.MESSAGE_ILLEGAL
+    assert send(101).code == ResponseCode.SUCCESS
+
+
+async def test_a_topic_limits_the_size_of_a_reply(tmp_path):
+    rig = ProcessorRig(tmp_path)
+    set_attribute(rig, "+max.message.bytes=100")
+    rejected = rig.ask(RequestCode.SEND_REPLY_MESSAGE_V2, rig.send_ext("T"), bytes(101))
+    assert rejected.code == ResponseCode.MESSAGE_ILLEGAL and "limit 100B" in rejected.remark
 
 
 async def test_a_topic_cannot_raise_the_limit_of_its_raft_group(tmp_path):

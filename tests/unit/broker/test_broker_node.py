@@ -178,7 +178,7 @@ async def test_the_leader_dies_and_a_follower_answers_for_the_next(tmp_path: Pat
         answer = await client.call(
             cluster.address(survivor), RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{1:032d}"), b"after", timeout=5
         )
-        print(f"next acknowledged send after {trio.current_time() - started:.3f} s")
+        assert trio.current_time() - started < 0.5, "a closed connection starts the election at once"
         assert answer.ext["queueOffset"] == "1"
         await cluster.start(leader)
         await wait_until(lambda: cluster.nodes[leader].state.queues.max_offset("T", 0) == 2, what="catching up")
@@ -225,8 +225,7 @@ async def test_exactly_one_node_is_registered_as_leader(env: Env, tmp_path: Path
 
             async def registered(expected: dict[int, str]) -> bool:
                 with trio.move_on_after(5):
-                    while (found := await addresses()) != expected:
-                        print(found, expected)
+                    while await addresses() != expected:  # noqa: ASYNC110
                         await trio.sleep(0.02)
                     return True
                 return False

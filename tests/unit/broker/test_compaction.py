@@ -561,13 +561,14 @@ async def test_a_message_that_no_peer_can_supply_does_not_stop_compaction(tmp_pa
 
 @pytest.mark.usefixtures("quick_scans")
 async def test_two_replicas_repair_each_other_although_neighbouring_blocks_are_damaged(tmp_path, monkeypatch):
-    monkeypatch.setattr("dledger.store.retained.BLOCK_BYTES", 1_000)
+    monkeypatch.setattr("dledger.store.retained.BLOCK_BYTES", block_bytes := 1_000)
     async with small_cluster(tmp_path, 3) as (mq, _, cluster):
         bodies, leader = await compacted_audit(mq, cluster)
         await cluster.kill(follower_of(cluster, leader))
-        for node, offsets in zip(cluster.nodes.values(), ((500, 5_500), (3_000,)), strict=True):
-            for offset in offsets:
-                flip_byte(retained_files(node)[0], offset)
+        # The second replica's damaged block lies between those of the first, so neither can copy one intact range.
+        for node, blocks in zip(cluster.nodes.values(), ((0.5, 5.5), (3,)), strict=True):
+            for block in blocks:
+                flip_byte(retained_files(node)[0], int(block * block_bytes))
         await after_scans(lambda: [stored_bodies(node) for node in cluster.nodes.values()] == [bodies] * 2)
 
 

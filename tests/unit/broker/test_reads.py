@@ -12,6 +12,7 @@ import trio.lowlevel
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.remoting.routes import Effect, Lead
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.command import Command
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message import MessageQueue
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -256,32 +257,28 @@ async def test_a_pull_below_the_minimum_is_sent_to_it_on_every_role(rig: Process
     assert rig.tell(RequestCode.QUERY_CONSUME_QUEUE, {**QUEUE, "index": 0, "count": 5})[0].code == ResponseCode.SUCCESS
 
 
-async def test_a_search_by_time_waits_for_the_disk_instead_of_guessing(rig: ProcessorRig) -> None:
-    """Ending too far right would send the consumer past messages."""
+async def search_cold_log(rig: ProcessorRig, *, is_readable: bool, oneway: bool = False) -> list[Command]:
+    """Search by time in a log that has left the cache, and return the responses."""
     for _ in range(6):
         rig.send("T", b"more")
     read = rig.group.read
-    rig.group.read = lambda physical_offset, nbytes: None  # type: ignore[method-assign,assignment]
 
     async def from_disk(physical_offset: int, nbytes: int) -> bytes | None:
         await trio.lowlevel.checkpoint()
-        data = read(physical_offset, nbytes)
-        return None if data is None else bytes(data)
+        return bytes(read(physical_offset, nbytes)) if is_readable else None
 
-    rig.group.read_cold = from_disk  # type: ignore[method-assign]
+    rig.group.read, rig.group.read_cold, rig.group.is_serving = (lambda *_: None), from_disk, True
     async with trio.open_nursery() as nursery:
         rig.broker.jobs.attach(nursery)
-        assert rig.tell(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, {**QUEUE, "timestamp": 1}) == []
-    assert [answer.ext["offset"] for answer in rig.conn.received()] == ["0"]
-    rig.group.is_serving = True
+        assert rig.tell(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, {**QUEUE, "timestamp": 1}, oneway=oneway) == []
+    return rig.conn.received()
 
-    async def unreadable(physical_offset: int, nbytes: int) -> bytes | None:
-        await trio.lowlevel.checkpoint()
-        return None
 
-    rig.group.read_cold = unreadable  # type: ignore[method-assign]
-    async with trio.open_nursery() as nursery:
-        rig.broker.jobs.attach(nursery)
-        assert rig.tell(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, {**QUEUE, "timestamp": 1}) == []
-        assert rig.tell(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, {**QUEUE, "timestamp": 1}, oneway=True) == []
-    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SERVICE_NOT_AVAILABLE], "to the first only"
+async def test_a_search_by_time_waits_for_the_disk_instead_of_guessing(rig: ProcessorRig) -> None:
+    """An offset that is too high would make the consumer skip messages."""
+    assert [response.ext["offset"] for response in await search_cold_log(rig, is_readable=True)] == ["0"]
+
+
+@pytest.mark.parametrize(("oneway", "codes"), [(False, [ResponseCode.SERVICE_NOT_AVAILABLE]), (True, [])])
+async def test_a_search_by_time_fails_if_the_disk_is_unreadable(rig: ProcessorRig, oneway: bool, codes) -> None:
+    assert [response.code for response in await search_cold_log(rig, is_readable=False, oneway=oneway)] == codes

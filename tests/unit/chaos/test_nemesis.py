@@ -82,7 +82,7 @@ async def test_single_faults_wait_for_each_other(played: Played) -> None:
 async def test_no_node_loses_data_while_another_lacks_some(played: Played, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Played, "are_caught_up", False)
     assert await played.play("takes-data", "works", seconds=0.1) == [FaultBegan, FaultEnded]
-    assert len(played.nemesis.played) == 1
+    assert played.nemesis.played == {1}, "only the second step, which deletes no data"
 
 
 async def test_the_next_fault_waits_until_a_node_has_its_data_back(

@@ -64,25 +64,37 @@ async def test_settings_come_from_the_nodes_and_a_silent_node_is_named(
             assert f"No response from broker-a/{gone}, broker-a/{paused}." in page.text
 
 
-async def test_clients_are_paged_and_filtered_by_the_broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_are_paged_by_the_broker(tmp_path: Path) -> None:
+    names = [f"host-{number:02}" for number in range(60)]
     async with whole_cluster(tmp_path) as (mq, namesrv, cluster), console_of(mq.env, namesrv) as web:
-        assert "No client is connected" in (await web.get("/clients")).text
-        address = cluster.address("n0")
-        for number in range(60):
-            await register(mq, address, f"host-{number:02}", [], [f"shop-{number}"])
-        await register(mq, address, HOSTILE, ["billing"], [f"many-{number}" for number in range(600)])
-        await trio.sleep(5)
+        for name in names:
+            await register(mq, cluster.address("n0"), name, [], [f"shop-{name}"])
         first = await web.json("/clients")
         second = await web.json(f"/clients?after={first['next_after']}")
-        names = [row["client"]["client_id"] for row in first["clients"] + second["clients"]]
-        assert names == [HOSTILE, *(f"host-{number:02}" for number in range(60))] and second["next_after"] is None
+        assert [row["client"]["client_id"] for row in first["clients"] + second["clients"]] == names
+        assert second["next_after"] is None
+
+
+async def test_clients_are_filtered_also_by_groups_that_their_rows_omit(tmp_path: Path) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), console_of(mq.env, namesrv) as web:
+        assert "No client is connected" in (await web.get("/clients")).text
+        await register(mq, cluster.address("n0"), "other", [], ["shop"])
+        await register(mq, cluster.address("n0"), "host", [], [f"many-{number}" for number in range(600)])
         (row,) = (await web.json("/clients?q=MANY-599"))["clients"]
         assert len(row["client"]["producer_groups"]) == GROUPS_NAMED and row["client"]["has_more_groups"]
+
+
+async def test_a_client_id_is_shown_as_text(tmp_path: Path) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), console_of(mq.env, namesrv) as web:
+        await register(mq, cluster.address("n0"), HOSTILE, ["billing"], [])
         page = await web.get("/clients")
         assert HOSTILE in page.text and HOSTILE not in page.html and "Consumes as billing" in page.text
 
-        monkeypatch.setattr("quorate.admin.RequestCode", type("Older", (), {"LIST_CLIENTS": 99_999}))
-        assert "The clients of broker-a/n0 are unknown" in (await web.get("/clients?q=host")).text
+
+async def test_the_clients_of_an_old_broker_are_shown_as_unknown(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.admin.RequestCode", type("Older", (), {"LIST_CLIENTS": 99_999}))
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), console_of(mq.env, namesrv) as web:
+        assert "The clients of broker-a/n0 are unknown" in (await web.get("/clients")).text
 
 
 async def test_a_broker_of_the_previous_release_shows_what_it_can(

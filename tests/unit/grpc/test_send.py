@@ -188,16 +188,17 @@ async def test_every_node_of_two_raft_groups_chooses_the_same_queue(tmp_path: Pa
 
 async def test_only_message_groups_depend_on_an_unavailable_raft_group(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 2, groups=2) as rig:
-        other = rig.groups["broker-b"]
+        other, in_broker_b = rig.groups["broker-b"], send_request(message_group="d")  # by the hash of "d"
         victim = await other.leader()
         await other.kill(victim)
         for _ in range(2):
-            assert await code_of(rig, "SendMessage", send_request(message_group="d"), timeout=3) != pb.Code.OK
+            assert await code_of(rig, "SendMessage", in_broker_b, timeout=3) != pb.Code.OK
             for number in range(8):
                 await send(rig, send_request(message_id=f"M{number}"))
         assert len(await stored(rig)) == 8
         await other.start(victim)
-        await send(rig, send_request(message_group="d"))
+        await send(rig, in_broker_b)
+        assert len(await stored(rig, "broker-b")) == 1
         for number in range(8):
             await send(rig, send_request(message_id=f"N{number}"))
         assert len(await stored(rig, "broker-b")) > 1
