@@ -52,6 +52,7 @@ from quorate.remoting.errors import BodyError, HeaderError
 from quorate.remoting.headers import optional, require
 from quorate.remoting.paging import AFTER, Page
 from quorate.remoting.topic_versions import (
+    DROP_MISSING,
     TAKES_PARTS,
     TOPICS_AFTER,
     TOPICS_GONE,
@@ -227,7 +228,7 @@ class Processors:
         result = self._routes.register(
             registration,
             self._now(),
-            drop_missing_topics=self.settings.delete_topic_with_broker_registration,
+            drop_missing_topics=self.settings.delete_topic_with_broker_registration or DROP_MISSING in ext,
         )
         fields = {"broker": registration.broker_name, "id": registration.broker_id, "address": registration.address}
         if isinstance(result, Rejected):

@@ -1,7 +1,11 @@
 """Decides which other Raft groups this one expects, and so must hear from before a poll is complete.
 
 A Raft group is expected once it is configured, listed by a name server, or has polled this one. It is forgotten when
-its drain has finished, or when an operator declares it gone.
+an operator declares it gone, or when its drain ends, which takes three steps:
+
+1. It is *closed*, so that it gains no message or subscription.
+2. Each other Raft group confirms that it has learned the closed one's holds and subscriptions.
+3. It is *released*. The others forget it, and never learn from it again, because it can miss changes from now on.
 """
 
 from __future__ import annotations
@@ -39,6 +43,8 @@ class ExpectedRaftGroups:
         self._poll_soon = poll_soon
         self.missing: set[str] = set()
         """The expected Raft groups that the name servers lacked at the last poll."""
+        self._learned: dict[str, int] = {}
+        """The `closed_ms` of each closed Raft group from which nothing is left to learn."""
         self._undoing_until_s = 0.0
         """Until then, no poll forgets a Raft group, because its `is_released` may be about to end."""
         self._table.on_forgetting = self._forgetting
@@ -84,8 +90,14 @@ class ExpectedRaftGroups:
         if name not in self._table.forgotten:
             await self.note_running(name)
 
+    def note_learned(self, name: str, closed_ms: int) -> None:
+        """Record that a Raft group's listing is stored whole."""
+        if closed_ms:
+            self._learned[name] = closed_ms
+
     async def note_released(self, name: str) -> None:
-        """Forget a Raft group whose drain has finished, and from which nothing is left to learn."""
+        """Forget a Raft group whose drain has finished."""
+        self._learned.pop(name, None)
         if self._state.env.clock.monotonic() >= self._undoing_until_s:
             self._state.holds.configured.discard(name)
             if name in self._table.names:
@@ -115,21 +127,44 @@ class ExpectedRaftGroups:
         else:
             state.proposer.propose_op(("raft_group_put", name), done)
 
-    def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
-        """Stop waiting for another Raft group, which is drained or gone for good.
+    def close(self, done: Done) -> None:
+        """Close this Raft group to clients, unless it is not draining."""
+        self._propose(("raft_group_closed",), done)
 
-        A drained Raft group that gets its own name tells every later poller, which would otherwise expect it again.
-        If it has done so (`is_released`), only a poll forgets it, because it may have holds and subscribers to pass on.
+    def confirm_learned(self, name: str, closed_ms: int, done: Done) -> None:
+        """Succeed once a poll has learned all from the Raft group that was closed at `closed_ms`."""
+        if self._learned.get(name) == closed_ms:
+            self._state.proposer.after_in_flight(done)
+        else:
+            self._await_poll(name, done)
+
+    def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
+        """Stop waiting for a Raft group that is gone for good. With its own name, a closed Raft group is released.
+
+        A Raft group that `is_released` is forgotten only by a poll, because an earlier poll could otherwise undo that.
         """
-        state, self._undoing_until_s = self._state, 0.0
-        is_own = name == state.config.broker_name and state.topics.is_draining
-        if is_released and name in self and not state.raft.older_members(RAFT_GROUPS_SINCE):
-            self._poll_soon()
-            text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
-            done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))
-        elif not is_own and name not in self._table.names:
+        self._undoing_until_s = 0.0
+        if name == self._state.config.broker_name:
+            self._propose(("raft_group_released",), done)
+        elif is_released:
+            self._await_poll(name, done)
+        elif name in self._table.names:
+            self._propose(("raft_group_del", name), done)
+        else:
+            self._state.proposer.after_in_flight(done)
+
+    def _await_poll(self, name: str, done: Done) -> None:
+        """Make the client repeat its request after a poll, unless the Raft group is not expected."""
+        state = self._state
+        if name not in self or state.raft.older_members(RAFT_GROUPS_SINCE):
             state.proposer.after_in_flight(done)
-        elif problem := upgrade_problem(state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
+            return
+        self._poll_soon()
+        text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
+        done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))
+
+    def _propose(self, op: tuple[Any, ...], done: Done) -> None:
+        if problem := upgrade_problem(self._state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):
             done(Failure(ErrorCode.FAILED, problem))
         else:
-            state.proposer.propose_op(("raft_group_released",) if is_own else ("raft_group_del", name), done)
+            self._state.proposer.propose_op(op, done)

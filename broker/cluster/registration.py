@@ -46,6 +46,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed, RemotingError, ResponseError
 from quorate.remoting.pool import Client
 from quorate.remoting.topic_versions import (
+    DROP_MISSING,
     TAKES_PARTS,
     TOPICS_AFTER,
     TOPICS_GONE,
@@ -467,6 +468,8 @@ class Registration:
             TOPICS_VERSION: version_text(topics.data_version),
             **fields,
         }
+        if topics.closed_ms:
+            ext[DROP_MISSING] = "true"
         if config.group_address is not None:
             ext[GROUP_ADDRESS] = config.group_address
         return Command(code=RequestCode.REGISTER_BROKER, opaque=0, version=VERSION, ext=ext, body=body)

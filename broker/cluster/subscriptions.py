@@ -68,8 +68,10 @@ class SubscribedList(Body):
     version: str = ""
     """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
     groups: Sequence[Subscribed] = ()
+    closed_ms: int = 0
+    """When this Raft group was closed to clients, or 0. It has gained no subscription since."""
     is_released: bool = False
-    """Whether this Raft group's drain has finished."""
+    """Whether this Raft group's drain has finished. It may have missed changes since, so its listing does not count."""
     unheld: Sequence[str] = ()
     """Those of the request's `claimed` topics that are missing or not held."""
     attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
@@ -161,7 +163,8 @@ class SubscriptionExchange:
         return SubscribedList(
             version=self.version,
             unheld=self.unheld(claims),
-            is_released=state.tables.raft_groups.is_released,
+            closed_ms=state.topics.closed_ms,
+            is_released=state.topics.is_released,
             attributes={each.topic_name: _retention_of(each) for each in configs if each is not None},
         )
 
@@ -319,12 +322,12 @@ class SubscriptionExchange:
         state, name = self._state, broker.broker_name
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         after: str | None = ""
-        version, is_complete, is_released = "", True, False
+        version, is_complete, closed_ms = "", True, 0
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
             ext["new"] = "" if after else " ".join([*heirs, *agreed])
-            ext["poller"] = "" if state.tables.raft_groups.is_released else state.config.broker_name
+            ext["poller"] = "" if state.topics.is_released else state.config.broker_name
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
             if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
@@ -333,12 +336,14 @@ class SubscriptionExchange:
             if response.code != ResponseCode.SUCCESS:
                 raise ResponseError(response.code, response.remark, address)
             listing = decode_body(response.body, SubscribedList)
-            version, after = version or listing.version, response.ext.get(NEXT)
+            if not version:
+                version, closed_ms = listing.version, listing.closed_ms
+            after = response.ext.get(NEXT)
+            if listing.is_released:
+                await self.raft_groups.note_released(name)
+                return True
+            await self.raft_groups.note_running(name)
             unheld.intersection_update(listing.unheld)
-            if (is_released := listing.is_released) and name not in self.raft_groups:
-                return True  # it may have missed the deletion of a group since it was forgotten
-            if not is_released:
-                await self.raft_groups.note_running(name)
             for topic, attributes in listing.attributes.items():
                 if (config := state.topics.get(topic)) is not None and attributes != _retention_of(config):
                     agreed.pop(topic, None)
@@ -349,8 +354,8 @@ class SubscriptionExchange:
                 is_complete &= await self._learn(each, self._polled_at) and await self._claim(each)
         if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
             versions[name] = version if stores_holds else ""
-        if is_released and is_complete and len(heirs) < CLAIMS_PER_POLL:
-            await self.raft_groups.note_released(name)
+        if is_complete and len(heirs) < CLAIMS_PER_POLL:
+            self.raft_groups.note_learned(name, closed_ms)
         return is_complete
 
     async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:

@@ -78,7 +78,8 @@ class GroupDrain:
             yield from self._count_scheduled(status)
         status.transactions = state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0))
         self.sample()
-        status.draining, status.released = state.topics.is_draining, state.tables.raft_groups.is_released
+        status.draining, status.released = state.topics.is_draining, state.topics.is_released
+        status.closed_ms = state.topics.closed_ms
         status.quiet_ms = int(1000 * (self._clock.monotonic() - self._quiet_since))
 
     def _count_topics(self, page: Page, add: Callable[[DrainTopic], None]) -> Iterator[None]:

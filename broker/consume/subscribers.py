@@ -67,6 +67,8 @@ def log_starts(
 
     Its choice may depend on whether the group is new, so all are chosen before any is logged, unless it `has_begun`.
     """
+    if (closed := state.check_open()) is not None:
+        return closed
     term, offsets, had_group = state.term, state.offsets, state.groups.get_pending(group) is not None
     starts: dict[int, int] = {}
     deleted_at, was_held = state.tables.fences.get_pending(topic), state.holds.may_hold(topic)

@@ -264,7 +264,7 @@ class SendBackService:
             return Failure(
                 ErrorCode.FORBIDDEN, f"the broker[{self._config.advertised[0]}] sending message is forbidden"
             )
-        return group
+        return state.check_open() or group
 
     def _redeliver(
         self, principal: Principal | None, request: SendBack, group: SubscriptionGroupConfig, record: Record, done: Done

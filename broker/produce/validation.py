@@ -38,10 +38,8 @@ class SendValidator:
         state = self._state
         if not state.is_ready_leader:
             return Failure(ErrorCode.UNAVAILABLE, "this node is not the leader of its group")
-        if not state.tables.raft_groups.takes_sends:
-            group = self._config.broker_name
-            text = f"Raft group {group} is drained: send to another one, or run `quorate raft drain {group} --undo`"
-            return Failure(ErrorCode.FORBIDDEN, text)
+        if (failure := state.check_open()) is not None:
+            return failure
         known = state.topics.get(name)
         if not state.broker_permission & PERM_WRITE and known is not None and known.order:
             return Failure(

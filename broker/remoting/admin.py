@@ -67,7 +67,6 @@ from quorate.remoting.bodies import (
 from quorate.remoting.codes import (
     DRAINING_REMARK,
     IF_ABSENT,
-    IF_CURRENT,
     PERM_INHERIT,
     SYSTEM_TOPIC_TEMPLATE,
     ResponseCode,
@@ -396,9 +395,7 @@ class AdminProcessor:
     def topic_config(self, request: Command, conn: Client) -> bytes:
         name = require(request.ext, "topic", str)
         config = self._state.topics.get(name)
-        # Once its drain has finished, the others change and delete topics without this Raft group.
-        is_outdated = self._state.tables.raft_groups.is_released and optional(request.ext, IF_CURRENT, bool, False)
-        if config is None or is_outdated:
+        if config is None:
             remark = f"No topic in this broker. topic: {name}"
             return self._reject(request, ResponseCode.TOPIC_NOT_EXIST, remark)
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(config))

@@ -10,7 +10,7 @@
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
 | RAFT_DRAIN | `draining` | - |
 | RAFT_DRAIN_STATUS | - | `DrainStatus` |
-| RAFT_FORGET_GROUP | -; header fields `name`, `released` and `undo` | - |
+| RAFT_FORGET_GROUP | -; header fields `name`, `close`, `closedMs`, `released`, `undo` | - |
 | RAFT_BACKUP_MANIFEST | `with_retained` | the log's range, closed segments, retained files and checkpoint |
 | RAFT_BACKUP_CHUNK | `nbytes`; `position`, or `offset` in `checkpoint_index` or `retained_id` | bytes; field `crc32` |
 
@@ -212,12 +212,16 @@ class RaftProcessor:
 
     def forget_group(self, request: Command, conn: Client) -> None:
         """Handle RAFT_FORGET_GROUP."""
-        name, is_released = require(request.ext, "name", str), optional(request.ext, "released", bool, False)
-        respond = respond_when_logged(self._broker.loop, request, conn)
-        if optional(request.ext, "undo", bool, False):
-            self._broker.subscriptions.raft_groups.expect(name, respond)
+        ext, others = request.ext, self._broker.subscriptions.raft_groups
+        name, respond = require(ext, "name", str), respond_when_logged(self._broker.loop, request, conn)
+        if optional(ext, "undo", bool, False):
+            others.expect(name, respond)
+        elif optional(ext, "close", bool, False):
+            others.close(respond)
+        elif closed_ms := optional(ext, "closedMs", int, 0):
+            others.confirm_learned(name, closed_ms, respond)
         else:
-            self._broker.subscriptions.raft_groups.forget(name, respond, is_released=is_released)
+            others.forget(name, respond, is_released=optional(ext, "released", bool, False))
 
     def drain(self, request: Command, conn: Client) -> None:
         """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""
@@ -231,9 +235,9 @@ class RaftProcessor:
             else:
                 respond(failure)
 
-        is_returning = not is_draining and broker.state.tables.raft_groups.is_released
         listed, consequence = request.ext.get("raftGroups"), "not wait for this one after the end of its drain"
-        if is_returning and (problem := broker.subscriptions.raft_groups.outage_problem(listed, consequence)):
+        problem = broker.subscriptions.raft_groups.outage_problem(listed, consequence)
+        if broker.state.topics.is_released and problem:
             respond(Failure(ErrorCode.FAILED, problem))
         else:
             broker.group_drain.change(is_draining, done)

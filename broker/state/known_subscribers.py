@@ -80,31 +80,19 @@ class KnownRaftGroups:
         """The latest removed names. Such a Raft group may still be listed, but a failed poll does not add it."""
         self.polled_at = 0
         """The log position at which a complete poll began. Any subscription that is still unknown is newer."""
-        self.is_released = False
-        """Whether this Raft group's drain has finished, so that the others need not wait for it."""
-        self._is_releasing = False
-        self.on_releasing: Callable[[], None] = nothing
-        """Called when `takes_sends` becomes false."""
         self.on_added: Callable[[], None] = nothing
         self.on_forgetting: Callable[[str], None] = nothing
         """Called with a name when its removal is appended to the log."""
 
-    @property
-    def takes_sends(self) -> bool:
-        """Whether a message may be appended. No message follows the release, since nobody would wait for it."""
-        return not (self.is_released or self._is_releasing)
-
     def operations(self) -> dict[str, Operation]:
         """["raft_group_put", name] adds a name, and ["raft_group_del", name] removes it.
 
-        ["raft_groups_polled", position] sets `polled_at`, and ["raft_group_released"] sets `is_released`.
+        ["raft_groups_polled", position] sets `polled_at`.
         """
         return {
             "raft_group_put": Operation(apply=self._add),
             "raft_group_del": Operation(stage=lambda name: self.on_forgetting(name), apply=self._remove),
             "raft_groups_polled": Operation(apply=self._polled),
-            "raft_group_released": Operation(self._stage_release, self._release, self._discard_release),
-            "drain": Operation(apply=self._drain),
         }
 
     def _add(self, _term: int, name: str) -> None:
@@ -118,25 +106,12 @@ class KnownRaftGroups:
         if len(self.forgotten) > RAFT_GROUPS_MAX:
             del self.forgotten[next(iter(self.forgotten))]
 
-    def _stage_release(self) -> None:
-        self._is_releasing = True
-        self.on_releasing()
-
-    def _release(self, _term: int) -> None:
-        self.is_released, self._is_releasing = True, False
-
-    def _discard_release(self) -> None:
-        self._is_releasing = False
-
-    def _drain(self, _term: int, is_draining: bool, _wall_ms: int) -> None:
-        self.is_released &= is_draining
-
     def _polled(self, _term: int, position: int) -> None:
         self.polled_at = position
 
-    def snapshot(self) -> tuple[list[str], int, bool, list[str]]:
-        return sorted(self.names), self.polled_at, self.is_released, list(self.forgotten)
+    def snapshot(self) -> tuple[list[str], int, list[str]]:
+        return sorted(self.names), self.polled_at, list(self.forgotten)
 
-    def restore(self, snapshot: tuple[list[str], int, bool, list[str]] | None) -> None:
-        names, self.polled_at, self.is_released, forgotten = snapshot or ([], 0, False, [])
-        self.names, self.forgotten, self._is_releasing = set(names), dict.fromkeys(forgotten), False
+    def restore(self, snapshot: tuple[list[str], int, list[str]] | None) -> None:
+        names, self.polled_at, forgotten = snapshot or ([], 0, [])
+        self.names, self.forgotten = set(names), dict.fromkeys(forgotten)

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from broker.errors import InvariantBroken
-from broker.service import OUTCOME_UNKNOWN, TRUNCATED, Done, Failure
+from broker.service import OUTCOME_UNKNOWN, TRUNCATED, Done, ErrorCode, Failure
 from broker.state.changes import Changes
 from broker.state.checkpoints import Checkpoints
 from broker.state.holds import Holds
@@ -137,7 +137,6 @@ class BrokerState:
         """
         self.on_topics_changed.append(self._warn_of_unread)
         self.on_topics_changed.append(self._forget_files)
-        self.tables.raft_groups.on_releasing = self._all_topics_outdated
         self.holds = Holds(self.tables, self.queues, raft, env.clock.monotonic)
 
     # ------------------------------------------------------------------------------------------------------ status
@@ -353,17 +352,21 @@ class BrokerState:
     def show_retained(self, data: bytes | None) -> None:
         self.checkpoints.show_retained(data)
 
+    def check_open(self) -> Failure | None:
+        """Reject a new message or subscription if a finished drain has closed the Raft group. It would be lost."""
+        if not self.topics.is_closed:
+            return None
+        name = self.config.broker_name
+        text = f"Raft group {name} is drained: use another one, or run `quorate raft drain {name} --undo`"
+        return Failure(ErrorCode.FORBIDDEN, text)
+
     def change_permission(self, permission: int) -> None:
         """Set whether the broker allows reads and writes, and invalidate every cached topic."""
         self.broker_permission = permission
-        self._all_topics_outdated()
-
-    def _all_topics_outdated(self) -> None:
-        for name in {**self.topics.committed, **dict.fromkeys(self.topics.pending_keys())}:
-            self.topics.invalidate(name)
+        self.topics.invalidate_all()
 
     def _reset(self) -> None:
-        self._all_topics_outdated()
+        self.topics.invalidate_all()
         self.in_flight.clear()
         self.checkpoints.reset()
         self.staging.last_store_ms = 0

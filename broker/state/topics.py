@@ -160,7 +160,7 @@ class FirstSendConfig(TopicConfig):
 class TopicTable(ConfigTable[TopicConfig]):
     """Replicated table of topic configurations, by topic name."""
 
-    __slots__ = ("first_sends", "is_draining")
+    __slots__ = ("_is_closing", "closed_ms", "first_sends", "is_draining", "is_released")
 
     def __init__(self, config: BrokerConfig) -> None:
         super().__init__(TopicConfig, "topic_name", default_topics(config))
@@ -168,6 +168,16 @@ class TopicTable(ConfigTable[TopicConfig]):
         """Maps each topic that a send auto-created in the last hour to its creation time (Unix ms), oldest first."""
         self.is_draining = False
         """Whether the Raft group is being drained (`broker.consume.group_drain`)."""
+        self.closed_ms = 0
+        """When a finished drain has closed the Raft group to clients (Unix ms), or 0 if it is open."""
+        self.is_released = False
+        """Whether the other Raft groups have learned all that they need from this closed one."""
+        self._is_closing = False
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the Raft group is closed, or will be. No client's message may follow that operation in the log."""
+        return bool(self.closed_ms) or self._is_closing
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change topics.
@@ -175,10 +185,16 @@ class TopicTable(ConfigTable[TopicConfig]):
         - ["topic_put", configuration, wall time in ms] creates or updates a topic.
         - ["topic_del", name, wall time in ms] deletes a topic.
         - ["drain", whether the Raft group is draining, wall time in ms] changes how all topics appear in routes. It
-          notifies the `on_changed` listeners with an empty list.
+          notifies the `on_changed` listeners with an empty list. It also opens a closed Raft group.
+        - ["raft_group_closed", wall time in ms] closes a draining Raft group, and notifies them likewise.
+        - ["raft_group_released"] releases a closed one.
         """
         return {
             "drain": Operation(apply=self._apply_drain, applied=self._drain_applied, has_timestamp=True),
+            "raft_group_closed": Operation(
+                self._stage_close, self._apply_close, self._discard_close, self._drain_applied, has_timestamp=True
+            ),
+            "raft_group_released": Operation(apply=self._release),
             "topic_put": self.put_operation(),
             "topic_del": Operation(
                 stage=lambda name, _wall_ms: self.stage_change(name, None),
@@ -190,20 +206,42 @@ class TopicTable(ConfigTable[TopicConfig]):
         }
 
     def _apply_drain(self, term: int, is_draining: bool, wall_ms: int) -> None:
-        self.is_draining = is_draining
+        self.is_draining, self.closed_ms, self.is_released = is_draining, 0, False
         self.data_version = self.data_version.next(wall_ms, term)
 
-    def _drain_applied(self, _is_draining: bool, _wall_ms: int) -> None:
+    def _stage_close(self, _wall_ms: int) -> None:
+        self._is_closing = True
+        self.invalidate_all()
+
+    def _apply_close(self, term: int, wall_ms: int) -> None:
+        self.closed_ms, self._is_closing = (self.closed_ms or wall_ms) if self.is_draining else 0, False
+        self.data_version = self.data_version.next(wall_ms, term)
+
+    def _discard_close(self, _wall_ms: int) -> None:
+        self._is_closing = False
+
+    def _release(self, _term: int) -> None:
+        self.is_released = bool(self.closed_ms)
+
+    def _drain_applied(self, *_arguments: object) -> None:
         for listener in self.on_changed:
             listener([])
+
+    def invalidate_all(self) -> None:
+        for name in {**self.committed, **dict.fromkeys(self.pending_keys())}:
+            self.invalidate(name)
 
     def as_routed(self, configs: dict[str, TopicConfig]) -> dict[str, TopicConfig]:
         """Return the topics as name servers must list them: read-only while the Raft group is draining.
 
         Retry and dead-letter topics stay writable, because they receive messages that the group already holds.
+        A closed Raft group lists only its system topics, so that clients stop using it.
         """
         if not self.is_draining:
             return configs
+        if self.closed_ms:
+            kept = (each.topic_name for each in self._defaults)
+            configs = {name: configs[name] for name in kept if name in configs}
         return {
             name: config
             if name.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
@@ -228,12 +266,15 @@ class TopicTable(ConfigTable[TopicConfig]):
 
     def snapshot(self) -> dict[str, Any]:
         further = {"first_sends": dict(self.first_sends), "draining": self.is_draining}
+        further |= {"closed_ms": self.closed_ms, "released": self.is_released}
         return {**super().snapshot(), **{key: value for key, value in further.items() if value}}
 
     def restore(self, snapshot: dict[str, Any] | None) -> None:
         super().restore(snapshot)
-        self.first_sends = dict((snapshot or {}).get("first_sends", {}))
-        self.is_draining = (snapshot or {}).get("draining", False)
+        further = snapshot or {}
+        self.first_sends = dict(further.get("first_sends", {}))
+        self.is_draining, self.is_released = further.get("draining", False), further.get("released", False)
+        self.closed_ms, self._is_closing = further.get("closed_ms", 0), False
 
     def starting_with(self, prefix: str) -> list[str]:
         """Return the names with a prefix, including those with an uncommitted change."""

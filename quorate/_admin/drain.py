@@ -110,12 +110,13 @@ class DrainAdmin(AdminRequests):
         return report
 
     async def set_draining(self, group: str, is_draining: bool) -> None:
-        """Start or end the drain of a Raft group, whatever that does to its producers."""
-        others = [] if is_draining else sorted((await self._leaders()).keys() - {group})
+        """Start or end the drain of a Raft group, whatever that does to its producers. Either opens a closed one."""
+        status = await self._status(group)
+        others = sorted((await self._leaders()).keys() - {group}) if status.released or not is_draining else []
         for name in others:  # a finished drain has made them forget it
             await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group, "undo": True}, accept=_IF_KNOWN)
-        if others and (status := await self._status(group)).released:
-            await self._check_current(group, others, {each.name for each in status.topics if not each.internal})
+        if status.released and (current := [name for name in others if not (await self._status(name)).released]):
+            await self._check_current(group, current, {each.name for each in status.topics if not each.internal})
         fields, body = {"raftGroups": "\n".join(others)}, msgspec.json.encode({"draining": is_draining})
         await self._call_group(group, RequestCode.RAFT_DRAIN, fields, body)
 
@@ -140,16 +141,27 @@ class DrainAdmin(AdminRequests):
         configs = {name: config for page in topics for name, config in page.topic_config_table.items()}
         return configs, {name for page in groups for name in page.subscription_group_table}
 
+    async def close(self, group: str) -> None:
+        """Make a draining Raft group reject new messages and subscriptions, and leave the routes."""
+        await self._call_group(group, RequestCode.RAFT_FORGET_GROUP, {"name": group, "close": True}, accept=_IF_KNOWN)
+
     async def forget(self, group: str) -> None:
         """Make the other Raft groups stop waiting for one that is drained or gone for good."""
         names = await self._leaders()
-        if group in names and not (await self._status(group)).draining:
-            raise QuorateError(f"Raft group {group} is running: drain it instead")
-        forget, is_released = partial(self._call_group, code=RequestCode.RAFT_FORGET_GROUP, accept=_IF_KNOWN), False
-        if group in names:  # the drained one first, or its next poll would undo the others
+        others, is_released = sorted(names.keys() - {group}), False
+        forget = partial(
+            self._call_group, code=RequestCode.RAFT_FORGET_GROUP, accept=_IF_KNOWN, timeout=FORGET_TIMEOUT_S
+        )
+        if group in names:
+            if not (await self._status(group)).draining:
+                raise QuorateError(f"Raft group {group} is running: drain it instead")
+            await self.close(group)
+            status = await self._status(group)
+            for name in others if status.closed_ms and not status.released else ():
+                await forget(name, ext={"name": group, "closedMs": status.closed_ms})
             is_released = (await forget(group, ext={"name": group})).code == ResponseCode.SUCCESS
-        for name in sorted(names.keys() - {group}):
-            await forget(name, ext={"name": group, "released": is_released}, timeout=FORGET_TIMEOUT_S)
+        for name in others:
+            await forget(name, ext={"name": group, "released": is_released})
 
     async def report(self, group: str) -> DrainReport:
         """Collect the report for a Raft group from all Raft groups of its cluster."""

@@ -29,7 +29,6 @@ from quorate.remoting.bodies import (
 from quorate.remoting.codes import (
     DRAINING_REMARK,
     IF_ABSENT,
-    IF_CURRENT,
     PERM_READ,
     PERM_READ_WRITE,
     PERM_WRITE,
@@ -162,13 +161,9 @@ class TopicAdmin(AdminRequests):
         await self._wait_routed(topic, {name: wanted[name] for name in names})
 
     async def _configs_in(self, names: Collection[str], topic: str, *, is_needed: bool) -> dict[str, TopicConfig]:
-        """Return a topic's settings in those of the named Raft groups that respond. Raises Unavailable if none does.
-
-        A Raft group whose drain has finished is left out, because it may have missed the topic's deletion.
-        """
+        """Return a topic's settings in those of the named Raft groups that respond. Raises Unavailable if none does."""
         reader = ClusterReader(self, {})
-        ask = partial(self._config_in, topic=topic, routed=None, is_needed=is_needed, if_current=True)
-        found = await reader.ask_each(ask, names)
+        found = await reader.ask_each(partial(self._config_in, topic=topic, routed=None, is_needed=is_needed), names)
         reader.require_any(found)
         return {name: config for name, config in found.items() if config is not None}
 
@@ -209,7 +204,7 @@ class TopicAdmin(AdminRequests):
         return {} if data is None else {each.broker_name: each for each in data.queue_datas}
 
     async def _config_in(
-        self, name: str, topic: str, routed: QueueData | None, *, is_needed: bool = False, if_current: bool = False
+        self, name: str, topic: str, routed: QueueData | None, *, is_needed: bool = False
     ) -> TopicConfig | None:
         """Return a topic's settings in the Raft group `name`, or None if it does not exist there.
 
@@ -217,9 +212,10 @@ class TopicAdmin(AdminRequests):
         `is_needed`, such a user gets AccessDenied.
         """
         accept = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
-        fields = {"topic": topic, "lo": False, IF_CURRENT: if_current}
         try:
-            response = await self._call_group(name, RequestCode.GET_TOPIC_CONFIG, fields, accept=accept)
+            response = await self._call_group(
+                name, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": False}, accept=accept
+            )
         except RequestRefused as error:
             if (
                 is_needed or not isinstance(error, AccessDenied)

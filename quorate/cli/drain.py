@@ -63,7 +63,7 @@ async def drain(target: Target, **given: Any) -> None:
     """Move producers off the Raft group GROUP, and wait until it can be removed.
 
     No send fails meanwhile. Consumers, delayed messages, retries and transactions continue until they are finished. The
-    command deletes nothing, and exits with 0 only once the Raft group can go, which then rejects sends. If it is
+    command deletes nothing, and exits with 0 only once the Raft group can go and is closed to clients. If it is
     interrupted, the drain continues: repeat the command to resume waiting.
     """
     options = _Options(**given)
@@ -78,15 +78,11 @@ async def drain(target: Target, **given: Any) -> None:
         if options.is_undo:
             await _undo(admin, report, options)
             return
-        if not report.status.draining and not options.is_preview:
-            report = await _start(admin, options)
-        if not options.is_preview:
-            report = await _wait(admin, mq.clock, report, options)
+        if not (options.is_preview or report.status.released):
+            report = await _drain(admin, mq.clock, report, options)
         obstacle = _obstacle(report, options)
         if obstacle is None and not options.is_preview:
             await admin.forget(group)
-            # The Raft group rejects sends now, but it may have accepted one since the last report.
-            obstacle = _obstacle(report := await admin.report(group), options)
     if options.as_json:
         print_json(_document(report, options, can_remove=obstacle is None))
     else:
@@ -119,6 +115,22 @@ async def _check_registered(mq: quorate.Client, options: _Options, target: Targe
     if options.group not in (*names, *down):
         raise Failure(f'no Raft group "{options.group}" is registered; there are {", ".join(names)}', USAGE)
     fail_if_incomplete({name: why for name, why in down.items() if name == options.group or not options.is_undo})
+
+
+async def _drain(admin: DrainAdmin, clock: Clock, report: DrainReport, options: _Options) -> DrainReport:
+    """Start or resume the drain, and return its last report. The Raft group is closed if that shows no obstacle."""
+    group = options.group
+    if not report.status.draining:
+        report = await _start(admin, options)
+    elif report.status.closed_ms:  # an earlier command was interrupted, and consumers may have work left
+        await admin.set_draining(group, True)
+    report = await _wait(admin, clock, report, options)
+    if _obstacle(report, options) is None:
+        await admin.close(group)
+        report = await admin.report(group)  # it may have stored a message since the last one
+        if _obstacle(report, options) is not None and report.status.draining:
+            await admin.set_draining(group, True)
+    return report
 
 
 async def _start(admin: DrainAdmin, options: _Options) -> DrainReport:
@@ -155,6 +167,8 @@ async def _wait(admin: DrainAdmin, clock: Clock, report: DrainReport, options: _
 def _obstacle(report: DrainReport, options: _Options) -> Failure | None:
     """Return the reason why the Raft group cannot be removed now, or None if it can."""
     group = options.group
+    if report.status.released:
+        return None
     misplaced = _placement_problem(report, group)
     if misplaced is not None:
         return misplaced

@@ -780,6 +780,8 @@ class DrainStatus(msgspec.Struct, kw_only=True):
     """Body of RAFT_DRAIN_STATUS, a Quorate extension: everything that a Raft group has yet to deliver."""
 
     draining: bool = False
+    closed_ms: int = 0
+    """When the Raft group was closed to clients at the end of its drain (Unix ms), or 0 if it is open."""
     released: bool = False
     """Whether the drain has finished, so that the other Raft groups no longer expect this one."""
     quiet_ms: int = 0

@@ -33,6 +33,8 @@ TOPICS_AFTER: Final = "topicsAfter"
 """Header field of a registration in parts: this part has the topics after this name. It is empty in the first part."""
 TOPICS_UNTIL: Final = "topicsUntil"
 """Header field of a registration in parts: this part has the topics up to this name. The last part lacks it."""
+DROP_MISSING: Final = "dropMissing"
+"""Header field of a registration whose Raft group leaves the routes of the topics that it no longer lists."""
 TAKES_PARTS: Final = "takesParts"
 """Header field with which a name server's response to QUERY_DATA_VERSION says that it takes registrations in parts."""
 

@@ -10,7 +10,6 @@ from broker.cluster.subscriptions import CLAIMS_PER_POLL, POLL_S
 from broker.consume.task_audit import INTERVAL_S, SUCCESSOR_WAIT_MS
 from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
-from tests.support.broker.node_rig import send_ext
 from tests.support.broker.processor_rig import heartbeat
 from tests.support.broker.trims import SHORT, log, pass_traffic
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive
@@ -430,26 +429,3 @@ async def test_a_failed_poll_does_not_make_a_drained_raft_group_expected_again(t
         monkeypatch.setattr("broker.cluster.subscriptions.SubscriptionExchange._learn_from", unreachable)
         await trio.sleep(2 * POLL_S)
         assert not a.nodes["n0"].state.tables.raft_groups.names
-
-
-@pytest.mark.parametrize("stale", [WORK, {"reserve.bytes": 1000}, {"reserve.time": 1}])
-@pytest.mark.parametrize("way", ["all", "named", "send", "updateTopic"])
-async def test_a_new_topic_takes_nothing_from_a_drained_raft_group_that_has_missed_its_deletion(tmp_path, way, stale):
-    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv) as b:
-        await mq.admin.create_topic("jobs", queues=1, attributes=stale)
-        drain = DrainAdmin(mq._instance)
-        await drain.set_draining("broker-b", True)
-        await drain.forget("broker-b")
-        await b.kill("n0")
-        await trio.sleep(5)
-        await mq.admin.delete_topic("jobs")
-        await b.start("n0")
-        await trio.sleep(2 * POLL_S)
-        if way == "send":
-            await mq.admin.call(a.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(topic="jobs"), b"task")
-        elif way == "updateTopic":
-            await update_topic(mq, a, "jobs")
-        else:
-            await mq.admin.create_topic("jobs", queues=1, raft_groups=["broker-a"] if way == "named" else None)
-        await trio.sleep(2 * POLL_S)
-        assert a.nodes["n0"].state.topics.get("jobs").attributes == {}

@@ -105,6 +105,8 @@ async def play(folder: Path) -> Node:
     log("retention_confirmed", ["Gone"])
     log("raft_group_put", "broker-b")
     log("raft_group_del", "broker-c")
+    log("drain", True)
+    log("raft_group_closed")
     log("raft_group_released")
     log("task_filter", "G1", "Kept", [["TAG", "t"]], True, 1)
     log("tasks_read", "G1", "Kept", 0, 0, 9, None)

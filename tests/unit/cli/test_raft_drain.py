@@ -311,12 +311,13 @@ async def test_a_raft_group_that_can_be_removed_rejects_sends_until_the_drain_is
 
 
 async def test_a_send_just_after_the_last_report_keeps_a_raft_group_from_being_removed(operator, monkeypatch) -> None:
-    forget = DrainAdmin.forget
+    close = DrainAdmin.close
 
     async def send_first(admin: DrainAdmin, group: str) -> None:
         await operator.mq.send(T, b"late", queue=OF_A)
-        await forget(admin, group)
+        await close(admin, group)
 
-    monkeypatch.setattr(DrainAdmin, "forget", send_first)
+    monkeypatch.setattr(DrainAdmin, "close", send_first)
     code, document = await operator.drain(wait_s=600)
     assert (code, remaining(document)) == (GAVE_UP_WAITING, {("unread", T, None, 1)})
+    assert await operator.groups_of(T) == ({A, B}, {B}), "consumers can finish it"
