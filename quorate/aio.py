@@ -31,7 +31,6 @@ from functools import partial, wraps
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
-import quorate as _quorate
 from quorate._bridge.asyncio_side import (
     AsyncioContextProxy,
     AsyncioEvent,
@@ -46,6 +45,7 @@ from quorate._bridge.asyncio_side import (
     this_task,
 )
 from quorate._bridge.exports import *
+from quorate._bridge.exports import PUBLIC_NAMES
 from quorate._bridge.inbox import (
     BridgedAdapter,
     BridgedMessage,
@@ -432,4 +432,4 @@ def _for_asyncio(
 connect = _for_asyncio(_connect)
 
 if not TYPE_CHECKING:  # type checkers cannot evaluate this, and export the star import without it
-    __all__ = list(_quorate.__all__)
+    __all__ = list(PUBLIC_NAMES)

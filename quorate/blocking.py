@@ -30,9 +30,9 @@ from inspect import iscoroutinefunction
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-import quorate as _quorate
 from quorate._bridge.detect import check_monkey_patches, expect_loop
 from quorate._bridge.exports import *
+from quorate._bridge.exports import PUBLIC_NAMES
 from quorate._bridge.first_attempt import SendingPortal
 from quorate._bridge.inbox import (
     BridgedAdapter,
@@ -515,4 +515,4 @@ def _connecting(connect: Callable[P, AbstractAsyncContextManager[_Client]]) -> C
 connect = _connecting(_connect)
 
 if not TYPE_CHECKING:  # type checkers cannot evaluate this, and export the star import without it
-    __all__ = list(_quorate.__all__)
+    __all__ = list(PUBLIC_NAMES)

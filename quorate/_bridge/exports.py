@@ -67,3 +67,18 @@ __all__ = [
     "Unavailable",
     "by_key",
 ]
+
+PUBLIC_NAMES = sorted(
+    [
+        *__all__,
+        "Admin",
+        "Client",
+        "Inbox",
+        "PendingReceipt",
+        "PullConsumer",
+        "ReceivedMessage",
+        "TransactionProducer",
+        "connect",
+    ]
+)
+"""The `__all__` of `quorate.aio` and `quorate.blocking`: these re-exports plus their own definitions."""

@@ -19,6 +19,7 @@ from quorate.cli import drain, topic
 from quorate.cli.exits import CHECK_FAILED, DONE, GAVE_UP_WAITING, USAGE, Failure
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import ORDER_NAMESPACE, RequestCode
+from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import G, T
 from tests.support.cli import invoke_async
 from tests.support.env import wait_until
@@ -295,19 +296,25 @@ async def test_what_a_deleted_group_has_left_counts_as_unread(operator, attribut
 
 async def test_a_raft_group_that_can_be_removed_rejects_sends_until_the_drain_is_undone(operator: Operator) -> None:
     mq, cluster = operator.mq, operator.rig.cluster
+
+    async def send_with_old_route() -> None:
+        await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(topic=T), b"m")
+
     for _ in range(2):  # the second one takes the fast path
-        await mq.send(T, b"before", queue=OF_A)
+        await send_with_old_route()
     assert (await operator.drain(wait_s=600, abandoned=("unread",)))[0] == DONE
     for is_restarted in (False, True):
         if is_restarted:
             await cluster.kill("n0")
             await cluster.start("n0")
-        with pytest.raises(quorate.SendFailed, match=r"not stored.*broker-a is drained"):
-            await mq.send(T, b"late", queue=OF_A)
+            await cluster.leader()
+        with pytest.raises(quorate.RequestRefused, match="broker-a is drained"):
+            await send_with_old_route()
+        assert await operator.groups_of(T) == ({B}, {B})
     assert operator.stored(A) == 2
     await operator.drain(is_undo=True)
-    await mq.send(T, b"after", queue=OF_A)
-    assert operator.stored(A) == 3
+    await send_with_old_route()
+    assert operator.stored(A) == 3 and await operator.groups_of(T) == ({A, B}, {A, B})
 
 
 async def test_a_send_just_after_the_last_report_keeps_a_raft_group_from_being_removed(operator, monkeypatch) -> None:
