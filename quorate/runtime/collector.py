@@ -16,7 +16,8 @@ from typing import Final
 from quorate.runtime.clock import next_tick
 from quorate.runtime.env import Clock
 
-SLOW_S: Final = 0.01
+SLOW_S: Final = 0.002
+"""A busy node repeats a faster collection every second or two, so this time shows in the p99 of its latency."""
 EVERY_CPU_S: Final = 0.8
 THOROUGH_EVERY_S: Final = 3_600.0
 THOROUGH_GROWTH: Final = 1.25
