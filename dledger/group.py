@@ -312,6 +312,11 @@ class RaftGroup:
         if self._driver is not None:
             self._driver.schedule_iteration()
 
+    def expect_request(self) -> None:
+        """Note that a client is about to send a request whose operations must not wait for more records."""
+        if self._driver is not None:
+            self._driver.leadership.pacer.expect_request()
+
     def defer_iteration(self) -> None:
         """Let proposals accumulate without waking the Raft driver's task. This saves a task switch.
 

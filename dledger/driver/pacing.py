@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from quorate.runtime.env import Env
-from quorate.runtime.poller import postpone_reads
+from quorate.runtime.poller import postpone_reads, resume_reads
 
 PACE_SECONDS: Final = 0.003
 """A batch may wait for more records until this long after the previous entry."""
@@ -44,6 +44,7 @@ class Pacer:
         self._seconds_per_record = 0.0
         self._timer = trio.CancelScope()
         self._is_armed = False
+        self._is_request_expected = False
 
     def holds(self) -> bool:
         """Return whether a batch with fewer than `wanted` records must wait now. If so, an iteration will follow."""
@@ -51,13 +52,20 @@ class Pacer:
         if left > 0 and not self._is_armed:
             self._is_armed = True
             self._timer.relative_deadline = left + GRACE_SECONDS
-            if self.wanted * self._seconds_per_record >= left:  # the batch will hardly fill sooner
+            is_sparse = self.wanted * self._seconds_per_record >= left  # the batch will hardly fill sooner
+            if is_sparse and not self._is_request_expected:
                 postpone_reads(left)  # waking up for each send costs more than the round
         return left > 0
 
+    def expect_request(self) -> None:
+        """Read clients without delay until the next entry, because a request is coming that will end the wait."""
+        self._is_request_expected = True
+        if self.wanted:
+            resume_reads()
+
     def proposed(self, now: float, records: int, in_flight: int) -> None:
         """Note a new entry with `records`. `in_flight` counts all uncommitted records, or is 0 after a lone request."""
-        self._until = now + PACE_SECONDS
+        self._until, self._is_request_expected = now + PACE_SECONDS, False
         if self._is_armed:
             self._is_armed = False
             self._timer.relative_deadline = math.inf

@@ -112,12 +112,15 @@ class _Poller:
             if reader.can_wait:
                 self._all_descriptors.modify(descriptor, select.POLLIN if until == math.inf else 0)
 
+    def resume(self) -> None:
+        if self._postponed_until < math.inf:
+            self.postpone(math.inf)
+
     async def run(self) -> None:
         with self._epoll:
             while True:
                 await trio.lowlevel.wait_readable(self._epoll.fileno())
-                if self._postponed_until < math.inf:  # or trio would wake this task again at once
-                    self.postpone(math.inf)
+                self.resume()  # or trio would wake this task again at once
                 self._call_readers()
 
     def _call_readers(self) -> None:
@@ -198,6 +201,13 @@ def postpone_reads(seconds: float) -> None:
     poller = _current_poller.get()
     if poller is not None:
         poller.postpone(PlainTime.current_time() + seconds)
+
+
+def resume_reads() -> None:
+    """End the effect of `postpone_reads`."""
+    poller = _current_poller.get()
+    if poller is not None:
+        poller.resume()
 
 
 def notify_closing(descriptor: int) -> None:

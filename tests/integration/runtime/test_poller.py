@@ -12,7 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 from quorate.runtime import poller
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.net import TcpNet
-from quorate.runtime.poller import notify_closing, postpone_reads, read_while, start_poller
+from quorate.runtime.poller import notify_closing, postpone_reads, read_while, resume_reads, start_poller
 from quorate.runtime.readable import CAN_WATCH
 from tests.support.env import HANG_S
 
@@ -186,7 +186,7 @@ def test_a_stream_that_has_ended_leaves_its_descriptor_to_the_next(is_open, ende
 
 
 @pytest.mark.skipif(not CAN_WATCH, reason="needs the polling task")
-@pytest.mark.parametrize("ending", ["time", "another task"])
+@pytest.mark.parametrize("ending", ["time", "resumption", "another task"])
 def test_only_readers_that_can_wait_are_postponed(pair, ending):
     (client, patient), (peer, urgent) = pair(), pair()
     heard, finished = [], trio.Event()
@@ -204,6 +204,8 @@ def test_only_readers_that_can_wait_are_postponed(pair, ending):
             peer.send(b"p")
         elif ending == "time":
             postpone_reads(0.001)
+        elif ending == "resumption":
+            resume_reads()
         else:
             finished.set()
         return True

@@ -203,6 +203,9 @@ class MemoryGroup:
     def call_before_append(self, callback: Callable[[], object]) -> None:
         self._before_append = callback
 
+    def expect_request(self) -> None:
+        pass
+
     def schedule_iteration(self) -> None:
         pass
 

@@ -84,3 +84,20 @@ async def test_reads_are_postponed_only_if_the_batch_would_wait_until_the_end_an
         pacer.proposed(trio.current_time(), records, 64)
     assert pacer.holds() and pacer.holds()
     assert postponed == [pytest.approx(PACE_SECONDS)] * is_postponed
+
+
+async def test_reads_are_not_postponed_while_a_request_is_expected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
+    monkeypatch.setattr("dledger.driver.pacing.postpone_reads", lambda _seconds: calls.append("postpone"))
+    monkeypatch.setattr("dledger.driver.pacing.resume_reads", lambda: calls.append("resume"))
+    async with toy_cluster(tmp_path) as toy:
+        leader = await toy.leader()
+        pacer = driver_of(leader).leadership.pacer
+        pacer.wanted, pacer._seconds_per_record, pacer._window_start = 2, PACE_SECONDS, trio.current_time()
+        pacer.proposed(trio.current_time(), 1, 4)
+        leader.running.expect_request()
+        assert pacer.holds() and calls == ["resume"]
+        pacer.proposed(trio.current_time(), 1, 4)
+        assert pacer.holds() and calls == ["resume", "postpone"]
