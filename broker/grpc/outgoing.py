@@ -100,10 +100,10 @@ class MessageEncoder:
             system.keys[:] = [key for key in keys.split(" ") if key]
         if record.born_timestamp != self._born_ms:
             self._born_ms = record.born_timestamp
-            _set_time(system.born_timestamp, record.born_timestamp)
+            set_time(system.born_timestamp, record.born_timestamp)
         if record.store_timestamp != self._store_ms:
             self._store_ms = record.store_timestamp
-            _set_time(system.store_timestamp, record.store_timestamp)
+            set_time(system.store_timestamp, record.store_timestamp)
         encoded: bytes = self._response.SerializeToString()
         return encoded
 
@@ -178,12 +178,12 @@ def _fill_type(system: pb.SystemProperties, properties: dict[str, str]) -> int:
     due = properties.get(PROPERTY_TIMER_DELIVER_MS) or properties.get("TIMER_OUT_MS")
     if due is not None:
         kind = pb.MessageType.DELAY
-        _set_time(system.delivery_timestamp, time_of(due.encode()))
+        set_time(system.delivery_timestamp, time_of(due.encode()))
     if properties.get(PROPERTY_TRAN_MSG, "").lower() == "true":
         kind = pb.MessageType.TRANSACTION
     return kind
 
 
-def _set_time(timestamp: pb.Timestamp, wall_ms: int) -> None:
+def set_time(timestamp: pb.Timestamp, wall_ms: int) -> None:
     timestamp.seconds, millis = divmod(wall_ms if 0 <= wall_ms <= TIMESTAMP_MAX_MS else 0, 1000)
     timestamp.nanos = millis * 1_000_000

@@ -10,7 +10,7 @@ from broker.consume.pop_waits import ANY_QUEUE, Waiting
 from broker.consume.subscriptions import split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
-from broker.grpc.outgoing import MessageEncoder, compressed_among, may_be_large
+from broker.grpc.outgoing import MessageEncoder, compressed_among, may_be_large, set_time
 from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
@@ -115,6 +115,7 @@ class ReceiveHandler:
             auto_renew=request.auto_renew,
             path=lease_path(rpc.path, rpc.forwarded_by or self._state.raft.node_id, is_tied=is_tied),
             deadline=rpc.deadline,
+            counts_remaining=False,
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits)
@@ -159,7 +160,7 @@ class ReceiveHandler:
     def _reply(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, has_room: bool) -> int:
         if messages := self._encode(rpc, pop, encoder, popped, RESPONSE_BYTES if has_room else 0):
             sent = pb.ReceiveMessageResponse()
-            sent.delivery_timestamp.FromMilliseconds(self._clock.wall_ms())
+            set_time(sent.delivery_timestamp, self._clock.wall_ms())
             rpc.reply(OK_RESPONSE, *messages, sent)
         else:
             rpc.reply(NO_MESSAGE)

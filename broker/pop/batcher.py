@@ -18,6 +18,7 @@ import trio
 from broker.peer_versions import POPS_SINCE, upgrade_problem
 from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure, ignore_result
 from broker.state.pop_batches import NO_OFFSET, Batch, BatchKey, QueueKey
+from dledger.wake_up import WakeUp
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
@@ -59,13 +60,15 @@ class PopBatcher:
         self._state = state
         self._loop = loop
         self._table = state.tables.pop
+        self._boundary = loop.failures.request("pop")
         self._requests: list[_Request] = []
         """The requests for the next log entry."""
         self._is_flush_due = False
         self._allow_transfer: Done | None = None
         """Set while requests wait for a round. A leadership transfer waits for this call."""
-        self._wait_ends = 0.0
-        self._wait_begun = trio.Event()
+        self._wait_begun = WakeUp()
+        self._timer: trio.CancelScope | None = None
+        """Ends the latest wait. The next one moves it, so that a steady load costs no task switches."""
         self._allows_waiting = False
         self._next: dict[QueueKey, int] = {}
         self._opening: dict[BatchKey, int] = {}
@@ -109,6 +112,8 @@ class PopBatcher:
 
     def popping_queues(self, group: str, topic: str, limit: int) -> set[int] | None:
         """Return the queues with an uncommitted pop of the group, or None if all groups have over `limit` of those."""
+        if not (self._opening or self._table.opening_keys):
+            return set()
         keys = list(islice(chain(self._opening, self._table.opening_keys), limit + 1))
         return None if len(keys) > limit else {key.queue_id for key in keys if key[:2] == (group, topic)}
 
@@ -126,7 +131,8 @@ class PopBatcher:
 
     def superseded(self, key: BatchKey) -> int:
         """Return a bitmap of the messages in the batch `key` that its receipts can no longer acknowledge."""
-        return self._superseded.get(key, 0) & ~self.in_flight(key)
+        bits = self._superseded.get(key, 0)
+        return bits and bits & ~self.in_flight(key)
 
     def supersede(self, key: BatchKey, bits: int) -> None:
         """Note that messages leave the batch `key` without being finished."""
@@ -201,8 +207,10 @@ class PopBatcher:
         if may_wait and self._allows_waiting:
             if self._allow_transfer is None and not self._is_flush_due:
                 self._allow_transfer = self._state.raft.before_transfer(ignore_result)
-                self._wait_ends = self._state.env.clock.monotonic() + WAIT_S
-                self._wait_begun.set()
+                if self._timer is None:
+                    self._wait_begun.notify()
+                else:
+                    self._timer.relative_deadline = WAIT_S
         elif not self._is_flush_due:
             self._is_flush_due = True
             self._loop.defer(self.flush_if_due)
@@ -214,12 +222,12 @@ class PopBatcher:
         clock, self._allows_waiting = self._state.env.clock, True
         while True:
             if self._allow_transfer is None:
-                self._wait_begun = trio.Event()
                 await self._wait_begun.wait()
-            await clock.sleep_until(ends := self._wait_ends)
-            if ends == self._wait_ends:
-                self.flush()
-                self._loop.flush_responses()
+            with clock.move_on_after(WAIT_S) as self._timer:
+                await trio.sleep_forever()
+            self._timer = None
+            self.flush()
+            self._loop.flush_responses()
 
     def stop_waiting(self) -> None:
         """Propose the waiting requests, and let no later one wait. Call this before the node stops."""
@@ -270,6 +278,8 @@ class PopBatcher:
         Later requests for the same queues fail too: a pop continues behind them, and a renewal may repeat one.
         """
         topics, groups = self._state.topics, self._state.groups
+        if not (topics.has_pending or groups.has_pending):
+            return requests
         kept: list[_Request] = []
         failed: dict[QueueKey, Failure] = {}
         for request in requests:
@@ -341,6 +351,4 @@ class PopBatcher:
         return rejection
 
     def _complete(self, requests: list[_Request], failure: Failure | None) -> None:
-        for request in requests:
-            with self._loop.failures.request("pop"):
-                request.done(failure)
+        self._boundary.call_each([request.done for request in requests], failure)

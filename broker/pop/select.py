@@ -9,7 +9,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Collection, Iterable
 from errno import EIO
-from itertools import accumulate, pairwise
 from operator import itemgetter
 from typing import Any, Final
 
@@ -90,11 +89,6 @@ class Selection:
     def nbytes(self) -> int:
         return sum(map(itemgetter(2), self.messages))
 
-    def split(self, joined: bytes) -> list[bytes | None]:
-        """Split the concatenated records of the selected messages into one record per message."""
-        bounds = accumulate(map(itemgetter(2), self.messages), initial=0)
-        return [joined[start:end] for start, end in pairwise(bounds)]
-
     def opened(self, pop_ms: int, invisible_ms: int) -> Opened:
         """Return (batch key, batch, next offset) for the selected messages, to pass to `PopBatcher.log`."""
         start, count = self.start, len(self.messages)
@@ -104,6 +98,12 @@ class Selection:
             bits = sum(1 << offset - start for offset, _position, _size in self.messages)
         key = BatchKey(self.group, self.topic, self.queue_id, start, pop_ms)
         return key, Batch(invisible_ms, bits), self.next_offset
+
+
+def split_records(joined: bytes, ranges: list[tuple[int, int]]) -> dict[int, bytes]:
+    """Split the concatenated records at the (position, size) `ranges`, and return them by position."""
+    end = 0
+    return {position: joined[end : (end := end + size)] for position, size in ranges}
 
 
 class DiskNeeded(Exception):

@@ -29,7 +29,7 @@ from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, 
 from broker.pop.ack import AckService, validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.memory import ResponseMemory
-from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
+from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector, split_records
 from broker.produce.policy import has_priorities
 from broker.service import (
     BUSY,
@@ -123,6 +123,8 @@ class PopRequest:
     """The monotonic time at which the client stops waiting, if known. A forwarded pop may then wait in full."""
     owner: Owner | None = None
     """If set with `receiver`, the messages stay invisible while this owner is present (see `broker.pop.owners`)."""
+    counts_remaining: bool = True
+    """Whether the client is told `Popped.remaining`, which takes a pass over the queues."""
 
 
 class PoppedBatch(NamedTuple):
@@ -500,7 +502,7 @@ class PopService:
 
     def _take(self, pop: _Pop, selections: list[Selection]) -> bool:
         """Log the pop. Return False if it must wait for the memory of its response."""
-        request, pop.nbytes = pop.request, sum(each.nbytes for each in selections)
+        request, pop.nbytes = pop.request, sum([each.nbytes for each in selections])
         key = request.group, request.topic, request.queue_id
         # Only this selection knows that a reset discards the queue's previous ordered pop.
         is_urgent = request.is_ordered and any(each.is_after_reset for each in selections)
@@ -511,14 +513,16 @@ class PopService:
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
         # Damage ends this node's leadership, so messages that it has taken by then might lose an attempt.
-        if not all(self._is_intact(each) for each in selections if self._state.raft.is_hot(each.messages[0][1])):
+        raft, committed = self._state.raft, self._state.raft.committed_position
+        hot = [each for each in selections if (position := each.messages[0][1]) < committed and raft.is_hot(position)]
+        if hot and not self._is_intact(hot):
             pop.done(LOG_UNAVAILABLE)
             return
-        self._rates.charge(request.group, sum(len(selection.messages) for selection in selections))
+        self._rates.charge(request.group, sum([len(selection.messages) for selection in selections]))
         self._state.holds.popping[id(selections)] = [
             Hold(each.messages[0][1], each.topic, each.group, each.queue_id, each.start) for each in selections
         ]
-        self.early_pops += any(self._state.in_flight.holds(selection.messages[-1][1]) for selection in selections)
+        self.early_pops += self._state.in_flight.holds(max([each.messages[-1][1] for each in selections]))
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
         lease = self._lease_operations(pop, selections, pop_ms)
@@ -605,8 +609,8 @@ class PopService:
                 self.memory.reserved.add(pop.user, -pop.nbytes)
 
         self.memory.reserved.add(pop.user, -pop.nbytes)
-        data = [self._read_cached(selection) for selection in selections]
-        if all(map(all, data)) and all(map(self._is_intact, selections)):
+        data = self._read_cached(selections, pop.nbytes)
+        if all(map(all, data)) and self._is_intact(selections):
             self._deliver(pop, selections, data, pop_ms)
         elif self._jobs.start(read_cold, pop.done, pop.caller.peer_text, user=pop.user):
             self.memory.reserved.add(pop.user, pop.nbytes)
@@ -619,16 +623,18 @@ class PopService:
         key, batch, _next = selection.opened(pop_ms, 0)
         self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
 
-    def _is_intact(self, selection: Selection) -> bool:
-        return self._state.raft.is_intact([message[1] for message in selection.messages])
+    def _is_intact(self, selections: list[Selection]) -> bool:
+        # In the order of the log, one read verifies the entries of all queues.
+        return self._state.raft.is_intact(sorted([message[1] for each in selections for message in each.messages]))
 
-    def _read_cached(self, selection: Selection) -> list[bytes | None]:
-        """Return the stored records of the selected messages, with None for each one that is not in memory."""
-        raft, ranges = self._state.raft, selection.ranges
-        joined = raft.read_parts(ranges, selection.nbytes) if len(ranges) > 1 and raft.is_hot(ranges[0][0]) else None
+    def _read_cached(self, selections: list[Selection], nbytes: int) -> list[list[bytes | None]]:
+        """Return the stored records of each selection, with None for each one that is not in memory."""
+        raft, ranges = self._state.raft, sorted([message[1:] for each in selections for message in each.messages])
+        joined = raft.read_parts(ranges, nbytes) if len(ranges) > 1 and raft.is_hot(ranges[0][0]) else None
         if joined is None:
-            return [raft.read_cached(position, size) for position, size in ranges]
-        return selection.split(joined)
+            return [[raft.read_cached(*message[1:]) for message in each.messages] for each in selections]
+        records = split_records(joined, ranges)
+        return [[records[message[1]] for message in each.messages] for each in selections]
 
     async def _read_cold(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
         """Read and deliver the selections. One with a damaged message is given back whole, so that it has no gap."""
@@ -637,12 +643,13 @@ class PopService:
         failure = MESSAGES_REMOVED
         for selection in selections:
             joined = await raft.read_cold_parts(selection.ranges)
-            records, is_damaged = [] if joined is None else selection.split(joined), False
+            records: list[bytes | None] = [] if joined is None else [*split_records(joined, selection.ranges).values()]
+            is_damaged = False
             for position, size in selection.ranges if joined is None else ():  # retention may have deleted only some
                 records.append(await raft.read_cold(position, size))
                 if is_damaged := records[-1] is None and self._state.reader.is_damaged(position):
                     break
-            if is_damaged or not self._is_intact(selection):
+            if is_damaged or not self._is_intact([selection]):
                 self._give_back(pop, selection, pop_ms)
                 records, failure = [None] * len(selection.messages), LOG_UNAVAILABLE
             data.append(records)
@@ -671,7 +678,8 @@ class PopService:
             pop.done(if_empty)
             return
         self._stats.count_get(request.topic, request.group, count, nbytes)
-        remaining = self._remaining(request) - (count if request.is_ordered else 0)
+        self._state.raft.expect_request()  # the consumer pops again at once, and gets nothing until that is read
+        remaining = self._remaining(request) - count * request.is_ordered if request.counts_remaining else 0
         pop.done(Popped(pop_ms, remaining, batches, pop.is_owned))
 
     def _remaining(self, request: PopRequest) -> int:

@@ -138,8 +138,7 @@ def respond_to_all_when_done(loop: NodeLoop, opaques: list[int], conn: Client) -
             responses = format_success_responses(opaques)
         else:
             responses = [service_failure_response(Command(0, opaque), failure) for opaque in opaques]
-        for response in responses:
-            conn.write(response)
+        conn.write(b"".join(responses))
         loop.flush_later(conn)
 
     return done

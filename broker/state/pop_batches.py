@@ -187,7 +187,7 @@ class PopTable:
         return sum(self._opening.values())
 
     @property
-    def opening_keys(self) -> Iterable[BatchKey]:
+    def opening_keys(self) -> Collection[BatchKey]:
         return self._opening.keys()
 
     def of_topic(self, group: str, topic: str) -> Iterator[tuple[BatchKey, Batch]]:

@@ -144,6 +144,10 @@ class PendingTable(Generic[K, V]):
         """Return whether `key` has an uncommitted change."""
         return key in self._pending
 
+    @property
+    def has_pending(self) -> bool:
+        return bool(self._pending)
+
     def is_being_deleted(self, key: K) -> bool:
         """Return whether `key` has an uncommitted deletion, even if a later change recreates it."""
         return None in self._pending.get(key, ())

@@ -179,7 +179,7 @@ class Peers:
     def older_members(self, version: int) -> list[str]:
         """Return the members whose last connection used a protocol older than `version`. Disconnected members count
         too, since they may return without an upgrade."""
-        return sorted(peer for peer, spoken in self._spoken.items() if spoken < version and peer in self._addresses)
+        return sorted([peer for peer, spoken in self._spoken.items() if spoken < version and peer in self._addresses])
 
     def set_members(self, addresses: Mapping[str, Address]) -> None:
         """Set the group's current members and their addresses. New members are dialled, and removed ones are
@@ -246,7 +246,8 @@ class Peers:
         return -math.inf if link is None else link.last_received
 
     def unsent_app_bytes(self, heard_since: float) -> int:
-        return sum(link.app_bytes for peer, link in self._dialled.items() if self.heard_at(peer) >= heard_since)
+        links = self._dialled.items()
+        return sum([link.app_bytes for peer, link in links if link.app_bytes and self.heard_at(peer) >= heard_since])
 
     def send_app(self, peer: str, payload: bytes) -> bool:
         """Send an application message. Returns False if the peer is not connected, the payload is too large, or the

@@ -52,7 +52,7 @@ def text_of(value: object) -> str:
         return "true"
     if value is False:
         return "false"
-    if isinstance(value, dict | list):
+    if type(value) is not int and isinstance(value, dict | list):  # most values of a response are numbers
         return dumps(value, raw_keys=True).decode()
     return str(value)
 

@@ -94,9 +94,9 @@ class PopInfo:
         parts = text.split(" ")
         if not 7 <= len(parts) <= 8:
             raise HeaderError(f"the custom field <extraInfo> has {len(parts)} parts, not 7 or 8: {text[:100]!r}")
-        start, pop_ms, invisible_ms = (parse_int(part, "extraInfo") for part in parts[:3])
+        start, pop_ms, invisible_ms = [parse_int(part, "extraInfo") for part in parts[:3]]
         offset = parse_int(parts[7], "extraInfo") if len(parts) == 8 else None
-        revive_queue, queue_id = (parse_int(parts[at], "extraInfo", 32) for at in (3, 6))
+        revive_queue, queue_id = parse_int(parts[3], "extraInfo", 32), parse_int(parts[6], "extraInfo", 32)
         return cls(start, pop_ms, invisible_ms, revive_queue, parts[4], parts[5], queue_id, offset)
 
 

@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -63,6 +64,28 @@ async def test_a_waiting_pop_is_committed_with_the_send_and_responds_only_then(t
     assert deliveries(first) == [(b"a", 0)]
     node.settle()
     assert second.received() == []
+
+
+async def test_a_delivery_makes_the_leader_read_the_next_pop_without_delay(tmp_path: Path) -> None:
+    node = Consumers(tmp_path)
+    node.rig.group.expect_request = expect_request = Mock()
+    assert node.bodies() == [] and expect_request.call_count == 0
+    node.rig.send("T", b"a")
+    assert node.bodies() == ["a"] and expect_request.call_count == 1
+
+
+async def test_a_pop_reads_and_verifies_the_messages_of_all_queues_together(tmp_path: Path) -> None:
+    client = PopClient(tmp_path, queues=8)
+    for number in range(16):
+        client.rig.send("T", b"%d" % number, queue=number % 8)
+    group = client.rig.group
+    group.is_intact, group.read_parts = Mock(wraps=group.is_intact), Mock(wraps=group.read_parts)
+    found = {int(message.body): (info.queue_id, info.offset) for message, info in client.take()}
+    assert found == {number: (number % 8, number // 8) for number in range(16)}
+    (read,) = group.read_parts.call_args_list
+    positions = [position for position, _size in read.args[0]]
+    assert len(positions) == 16 and positions == sorted(positions)
+    assert [call.args[0] for call in group.is_intact.call_args_list] == [positions] * 2, "before and after the commit"
 
 
 async def test_two_pops_take_different_uncommitted_messages(tmp_path: Path) -> None:

@@ -89,6 +89,25 @@ async def test_another_request_takes_a_waiting_acknowledgement_along(tmp_path: P
         assert len(await rig.receive(wait_s=0)) == (event != "read")
 
 
+async def test_waits_that_end_with_a_round_wake_no_task(tmp_path: Path) -> None:
+    steps: list[str] = []
+
+    class Steps(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            steps.append(task.name)
+
+    async with grpc_rig(tmp_path) as rig:
+        client, (message,) = await leased(rig)
+        trio.lowlevel.add_instrument(Steps())
+        for _ in range(20):
+            client.start("AckMessage", ack_request(message))
+            await trio.sleep(WAIT_S / 4)
+            await send_bodies(rig, b"m")
+            (message,) = await push_receive(client, batch_size=256)
+        assert steps.count("broker.pop.batcher.PopBatcher.run") == 1
+        assert await waits(client, message)
+
+
 async def test_a_transfer_begins_after_the_waiting_acknowledgements_are_logged(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         stream, front = await waiting_ack(rig), await rig.front()
