@@ -18,11 +18,12 @@ for every send, or to an id that the application chose in order to have its repe
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from broker.produce.batch_retries import has_identity, positions_of_batch
 from broker.produce.due_times import recall_handle_of, timer_property
+from broker.produce.quotas import count_messages
 from broker.produce.request import IncomingSend, RestartSend, SendResult
 from broker.service import Failure
 from broker.state.topics import HALF_TOPIC
@@ -125,60 +126,57 @@ class Duplicates:
         self,
         send: IncomingSend,
         topic: bytes,
-        keys: Sequence[tuple[bytes, int]],
+        identity: tuple[bytes, int],
         key: int,
         earlier: int,
     ) -> bool:
         """If `send` is a retry, give it the result of the first attempt once that attempt is committed.
 
-        Return False if `send` is a new message, which the caller must store.
+        Return False if `send` is a new message, which the caller must store. Raises BodyError for a malformed batch.
 
-        - `keys` holds (UNIQ_KEY, body CRC) for each message of the send.
+        - `identity` is the UNIQ_KEY and the body CRC of the send's first message.
         - `key` is the send's deduplication hash.
         - `earlier` is the log position of a recent message with the same hash.
         """
-        for position in sorted({earlier, *self._dedup.others(key, earlier)}, reverse=True):
+        candidates = sorted({earlier, *self._dedup.others(key, earlier)}, reverse=True)
+        for position in candidates:
             if position > send.newest:
                 continue
             if position >= self._state.committed_position:
-                if self._wait_for_original(send, topic, position, len(keys)):
+                if self._wait_for_original(send, topic, position):
                     return True
                 continue
-            records = self._originals(topic, keys, position)
-            if (
-                records is not None
-                and self._has_same_sender(send, records[0])
-                and self._has_same_topic(send, records[0])
-            ):
-                # Only the newest matching message matters.
-                if (send.request.has_chosen_id or _RESENT in send.pairs) and self._is_discarded(records[0]):
-                    return False
-                if self._is_rescheduled(send, records[0]):
-                    return False
-                if position < send.committed and self._was_acknowledged(send, records[0]):
-                    return False
-                self._repeat_result(send, records, keys)
-                return True
+            first = self._original(topic, identity, position)
+            if first is None or not self._has_same_sender(send, first) or not self._has_same_topic(send, first):
+                continue
+            request = send.request
+            is_new = (
+                ((request.has_chosen_id or _RESENT in send.pairs) and self._is_discarded(first))
+                or self._is_rescheduled(send, first)
+                or (position < send.committed and self._was_acknowledged(send, first))
+            )
+            if is_new and position == candidates[-1]:
+                return False  # whether the rest of a batch matches or not
+            positions = positions_of_batch(self._state, first, request.body) if request.is_batch else [position]
+            if positions is not None:  # only the newest matching message matters
+                if not is_new:
+                    self._repeat_result(send, first, positions, identity[0])
+                return not is_new
         return False
 
-    def _originals(self, topic: bytes, keys: Sequence[tuple[bytes, int]], position: int) -> list[Record] | None:
-        """Return the messages stored at log `position` if they match an incoming send, else None.
-
-        To match, they must be in `topic`, be within the deduplication window, and have the given `keys`. `keys` holds
-        (UNIQ_KEY, body CRC) for each message of the send.
-        """
+    def _original(self, topic: bytes, identity: tuple[bytes, int], position: int) -> Record | None:
+        """Return the message at log `position` if it is in `topic`, has this identity and is within the window."""
         state = self._state
-        records = state.reader.read_records(position, len(keys))
-        if records is None or not self._is_same(records, topic, keys):
+        records = state.reader.read_records(position, 1)
+        if records is None or not has_identity(first := records[0], topic, *identity):
             return None
-        first = records[0]
         if not self._dedup.is_young(position, state.staging.next_store_ms() - first.store_timestamp):
             return None
         if state.is_hidden(first) and not state.tables.fences.is_fenced(first.topic, b"", position):
-            return records  # a late retry must not bring back a purged message
+            return first  # a late retry must not bring back a purged message
         if not state.queues.points_to(first.topic.decode(), first.queue_id, first.queue_offset, position):
             return None  # the topic was deleted and created again since
-        return records
+        return first
 
     @staticmethod
     def _has_same_sender(send: IncomingSend, original: Record) -> bool:
@@ -232,10 +230,9 @@ class Duplicates:
         # A follower may forward the very same request again.
         return not send.caller.is_forwarded or 0 < send.request.born_timestamp - born_ms < FORWARDED_MS
 
-    def _repeat_result(self, send: IncomingSend, records: list[Record], keys: Sequence[tuple[bytes, int]]) -> None:
+    def _repeat_result(self, send: IncomingSend, first: Record, positions: list[int], unique_key: bytes) -> None:
         request = send.request
         self._state.dedup_hits += 1
-        first = records[0]
         client = host_to_bytes(*send.caller.peer)
         note = partial(self._acknowledged.note_repeated, first, client, request.born_timestamp)
         if request.born_timestamp < first.born_timestamp:
@@ -247,8 +244,7 @@ class Duplicates:
         queue_id = first.queue_id
         if first.topic in WAITING:
             queue_id = int_or_zero(find_property(first.properties, b"REAL_QID\x01"))
-        positions = [record.physical_offset for record in records]
-        unique = keys[0][0].decode() if not request.is_batch else ""
+        unique = unique_key.decode() if not request.is_batch else ""
         handle = self._recall_handle_of(first)
         result = SendResult(first.store_host, positions, queue_id, first.queue_offset, unique, handle)
 
@@ -272,30 +268,17 @@ class Duplicates:
             return ""
         return recall_handle_of(properties_dict(original.properties), self._state.config.broker_name)
 
-    @staticmethod
-    def _is_same(records: list[Record], topic: bytes, keys: Sequence[tuple[bytes, int]]) -> bool:
-        first = records[0]
-        return all(
-            record.topic == topic
-            and record.queue_id == first.queue_id
-            and record.queue_offset == first.queue_offset + row
-            and record.body_crc == body_crc
-            and find_property(record.properties, b"UNIQ_KEY\x01") == unique
-            for row, (record, (unique, body_crc)) in enumerate(zip(records, keys, strict=True))
-        )
-
-    def _wait_for_original(self, send: IncomingSend, topic: bytes, position: int, count: int) -> bool:
+    def _wait_for_original(self, send: IncomingSend, topic: bytes, position: int) -> bool:
         """Make `send` wait until the message at log `position`, which it may duplicate, is committed.
 
         `send` is then processed again. Return False, without waiting, if `send` cannot be a retry of that message.
-        `count` is the number of messages in `send`.
         """
         state = self._state
         if not state.in_flight.holds(position):
             # The message was applied in this driver iteration, and is readable at its end.
             self._restart_after_iteration(send)
             return True
-        found = state.in_flight.find(position, count)
+        found = state.in_flight.find(position, count_messages(send.request.body) if send.request.is_batch else 1)
         if found is None or found[1].topic_bytes != topic:
             return False
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 import zlib
 from array import array
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.policy import SendPolicy, priority_queue
@@ -22,6 +23,7 @@ from broker.storage.records import (
     UNIT,
     Facts,
     are_ordinary,
+    find_property,
     int_or_zero,
 )
 from dledger.core.types import COUNT_MAX
@@ -42,7 +44,11 @@ _pack_unit = UNIT.pack
 _pack_length = struct.Struct(">H").pack
 _PLAIN_SYS_FLAGS: Final = 0x703
 """The sysFlag bits that a plain send may have: those for compression and multiple tags."""
+LARGE_BATCH_BYTES: Final = 32 * 1024
+"""A larger batch may have thousands of messages, so the C extension encodes it if it can."""
 
+StoreBatch = Callable[[IncomingSend, SendPolicy, int], bool]
+"""See `FastSends.store_batch`."""
 _Message = tuple[int, bytes, bytes, bytes, int, Facts]
 """A parsed message: (flag, body, properties, UNIQ_KEY, body CRC, `Facts`).
 
@@ -53,7 +59,14 @@ The properties always include the UNIQ_KEY. `Facts` holds values derived from th
 class PlainSender:
     """Appends plain sends and client batches."""
 
-    def __init__(self, state: BrokerState, completer: PropertyCompleter, duplicates: Duplicates) -> None:
+    def __init__(
+        self,
+        state: BrokerState,
+        completer: PropertyCompleter,
+        duplicates: Duplicates,
+        store_natively: StoreBatch | None,
+    ) -> None:
+        self._store_natively = store_natively
         self._state = state
         self._raft = state.raft
         self._dedup = state.dedup
@@ -97,6 +110,17 @@ class PlainSender:
         born_host = host_to_bytes(*send.caller.peer)
         overhead_bytes = self._fixed_bytes + len(born_host) + len(topic.name)
         try:
+            by_priority = priority_queue(topic.config, (item[2] for item in iter_batch(request.body)))
+            queue_id = request.queue_id if by_priority is None else by_priority
+            if queue_id < 0:
+                queue_id = self._state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
+            if self._store_natively is not None and len(request.body) > LARGE_BATCH_BYTES:
+                _flag, content, properties = next(iter_batch(request.body))
+                unique = find_property(properties, b"UNIQ_KEY\x01")
+                if unique and self._is_retry(send, topic, unique, crc32(content) & 0x7FFFFFFF):
+                    return
+                if self._store_natively(send, topic, queue_id):
+                    return
             messages, total_bytes = self._read(request.body, overhead_bytes)
         except BodyError as error:
             send.done(Failure(ErrorCode.INVALID_MESSAGE, f"the batch is illegal: {error}"))
@@ -104,10 +128,6 @@ class PlainSender:
         except TooLarge as error:
             send.done(failure_of(error))
             return
-        by_priority = priority_queue(topic.config, (message[2] for message in messages))
-        queue_id = request.queue_id if by_priority is None else by_priority
-        if queue_id < 0:
-            queue_id = self._state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
         self._store(send, topic, queue_id, born_host, messages, overhead_bytes, total_bytes)
 
     def _store(
@@ -124,12 +144,8 @@ class PlainSender:
         state, request, dedup = self._state, send.request, self._dedup
         may_repeat = dedup.enabled and not request.is_oneway
         if may_repeat:
-            key = dedup_key(topic.index_seed, messages[0][3], messages[0][4])
-            earlier = dedup.find(key)
-            if earlier is not None:
-                keys = [(message[3], message[4]) for message in messages]
-                if self._duplicates.complete_retry(send, topic.name, keys, key, earlier):
-                    return
+            if self._is_retry(send, topic, messages[0][3], messages[0][4]):
+                return
             if request.has_chosen_id and len(messages) > 1 and self._may_have_repeats(topic, messages):
                 send.done(Failure(ErrorCode.INVALID_MESSAGE, "the batch repeats a message id: send it in parts"))
                 return
@@ -157,6 +173,15 @@ class PlainSender:
         unique = "" if request.is_batch else messages[0][3].decode()
         result = SendResult(self._store_host, positions, queue_id, first_offset, unique)
         send.complete_on_commit(staged.callbacks, result)
+
+    def _is_retry(self, send: IncomingSend, topic: SendPolicy, unique: bytes, body_crc: int) -> bool:
+        """Complete a send that repeats a stored one, given its first message. Return False if it is new."""
+        if not self._dedup.enabled or send.request.is_oneway:
+            return False
+        earlier = self._dedup.find(key := dedup_key(topic.index_seed, unique, body_crc))
+        return earlier is not None and self._duplicates.complete_retry(
+            send, topic.name, (unique, body_crc), key, earlier
+        )
 
     def _may_have_repeats(self, topic: SendPolicy, messages: list[_Message]) -> bool:
         """Return whether a batch may repeat a recent message or one of its own. It cannot be stored in part."""

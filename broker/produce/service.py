@@ -23,6 +23,7 @@ from broker.counters import SendCounters
 from broker.produce.deferral import Deferral
 from broker.produce.destinations import HALF, HALF_RESERVE_BYTES, Destinations
 from broker.produce.duplicates import Duplicates
+from broker.produce.native import FastSends
 from broker.produce.pending_topics import ParkedSends
 from broker.produce.plain import PlainSender
 from broker.produce.policy import SendPolicy, invalid_size
@@ -38,6 +39,7 @@ from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
 from broker.storage.records import SYS_TRANSACTION_MASK
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate._native import hot
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes
@@ -88,9 +90,10 @@ class SendService:
         self._parked = ParkedSends(state, self.process)
         self._destinations = Destinations(state, due_times, self.completer)
         self.duplicates = Duplicates(state, loop, self.process)
-        self._plain = PlainSender(state, self.completer, self.duplicates)
         self.plain_topics: dict[str, SendPolicy] = {}
         """The topics that accept plain sends. A topic is added by its first send."""
+        store_natively = None if hot is None else FastSends(state, loop, self).store_batch
+        self._plain = PlainSender(state, self.completer, self.duplicates, store_natively)
         state.on_topic_outdated.append(self._forget)
 
     def send(self, caller: Caller, request: SendRequest, done: Callback[SendResult]) -> None:
@@ -201,11 +204,11 @@ class SendService:
         may_repeat = unique and self._dedup.enabled and not request.reconsume_times and not request.is_oneway
         if may_repeat:
             seed, destination = topic_seed(target.topic), destination_of(target.topic, target.properties)
-            key, keys = dedup_key(seed, unique, body_crc, destination), [(unique, body_crc)]
+            key, identity = dedup_key(seed, unique, body_crc, destination), (unique, body_crc)
             # The files of 0.6.0 have keys without the destination.
             for known in (key, dedup_key(seed, unique, body_crc)) if destination else (key,):
                 earlier = self._dedup.find(known)
-                if earlier is not None and self.duplicates.complete_retry(send, target.topic, keys, known, earlier):
+                if earlier is not None and self.duplicates.complete_retry(send, target.topic, identity, known, earlier):
                     return
         sys_flag = request.sys_flag & ~SYS_TRANSACTION_MASK | policy.sys_flag
         properties = target.properties + self._suffix

@@ -597,8 +597,9 @@ static Outcome encode_send(Run *run, const Request *request)
     if (request->queue_id < 0 || request->queue_id >= send.topic->queues || !request->body.length
         || request->body.length > send.topic->body_max)
         return MESSAGE;
+    int is_admitted = request->is_decoded && request->is_batch; /* Python has chosen its queue, and it is no retry */
     Request prioritized;
-    if (send.topic->priorities) {
+    if (send.topic->priorities && !is_admitted) {
         if (request->is_batch)
             return SPECIAL;
         prioritized = *request;
@@ -621,7 +622,7 @@ static Outcome encode_send(Run *run, const Request *request)
     send.end = send.messages + run->validated.used / sizeof(Message);
     const Message *first = send.messages;
     /* The files of 0.6.0 have the keys of deferred messages without their destination. */
-    if (!request->is_oneway && !first->lacks_key
+    if (!request->is_oneway && !first->lacks_key && !is_admitted
         && (is_recent(run, key_of(first))
             || (send.deferred && is_recent(run, dedup_key(first->hash, first->body_crc, (Text){0})))))
         return DUPLICATE;
@@ -671,24 +672,32 @@ static const SigningKey *key_for(const Run *run, Grant *last, Text access_key, T
     return last->key;
 }
 
-/* Read a `DecodedSend` (broker/produce/native.py), whose request id is its `index`. Returns 0 for any other object. */
+/* Read a `DecodedSend` or a `DecodedBatch` (broker/produce/native.py), whose request id is its `index`. Returns 0 for
+   any other object. */
 static int read_decoded(PyObject *send, Py_ssize_t index, Request *request)
 {
-    if (!PyTuple_Check(send) || PyTuple_GET_SIZE(send) != 5)
+    if (!PyTuple_Check(send) || (PyTuple_GET_SIZE(send) != 5 && PyTuple_GET_SIZE(send) != 7))
         return 0;
     PyObject *topic = PyTuple_GET_ITEM(send, 0), *queue_id = PyTuple_GET_ITEM(send, 1), *born_ms = PyTuple_GET_ITEM(send, 2);
     PyObject *properties = PyTuple_GET_ITEM(send, 3), *body = PyTuple_GET_ITEM(send, 4);
     if (!PyBytes_Check(topic) || !PyLong_Check(queue_id) || !PyLong_Check(born_ms) || !PyBytes_Check(properties)
         || !PyBytes_Check(body))
         return 0;
-    int queue_overflow, born_overflow;
+    int queue_overflow, born_overflow, flag_overflow = 0;
     *request = (Request){.opaque = index, .following = index + 1, .is_decoded = 1};
     request->topic = text_of_bytes(topic);
     request->queue_id = PyLong_AsLongLongAndOverflow(queue_id, &queue_overflow);
     request->born_ms = PyLong_AsLongLongAndOverflow(born_ms, &born_overflow);
     request->properties = text_of_bytes(properties);
     request->body = text_of_bytes(body);
-    return !queue_overflow && !born_overflow;
+    if (PyTuple_GET_SIZE(send) == 7) {
+        if (!PyLong_Check(PyTuple_GET_ITEM(send, 5)))
+            return 0;
+        request->is_batch = 1;
+        request->sys_flag = PyLong_AsLongLongAndOverflow(PyTuple_GET_ITEM(send, 5), &flag_overflow);
+        request->is_oneway = PyTuple_GET_ITEM(send, 6) == Py_True;
+    }
+    return !queue_overflow && !born_overflow && !flag_overflow;
 }
 
 /* Read a `Frame` of quorate/remoting/frames.py. Returns 0 for any other object. */

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import pytest
 
+from broker.produce import plain
 from broker.produce.plain import PlainSender
 from quorate import _native as native
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -215,6 +216,11 @@ def handle(node: Node, frames: list[Frame], path: str) -> int:
     return together
 
 
+@pytest.fixture(autouse=True)
+def python_as_reference(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plain, "LARGE_BATCH_BYTES", 1 << 40)
+
+
 def compare(folder: Path, reads: list[list[Frame]], outcomes: list[str], setting: str = "usual") -> int:
     """Store the same sends on each path, and compare all effects. Return how many sends each C path stored."""
     together: Counter[str] = Counter()
@@ -402,6 +408,33 @@ def test_batches_of_all_sizes_are_stored_alike(tmp_path: Path) -> None:
     sizes = [(1, 9), (30, 9), (3, 1_000), (2, 200_000), (1_500, 1), (300, 1_000), (5, 9), (25_000, 1), (4, 9)]
     frames = [batch_frame(number, items, b"b" * nbytes) for number, (items, nbytes) in enumerate(sizes)]
     assert compare(tmp_path, [frames], ["stored"]) == len(sizes) - 1
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_batch_that_python_hands_over_is_stored_alike(seed: int, tmp_path: Path, monkeypatch) -> None:
+    rng, found, parsed, read = random.Random(seed), [], Counter(), PlainSender._read
+    frames = FrameReader().parse(b"".join(random_send(rng, number) for number in range(150)))
+    monkeypatch.setattr(PlainSender, "_read", lambda *args: parsed.update([plain.LARGE_BATCH_BYTES]) or read(*args))
+
+    def send_batch(sender, *args, real=PlainSender.send_batch):
+        # Python also generates keys for a batch that it does not store.
+        keys = sender._completer._unique_keys
+        start = keys._counter
+        real(sender, *args)
+        keys.skip(start + 100 - keys._counter)
+
+    monkeypatch.setattr(PlainSender, "send_batch", send_batch)
+    for limit in (1 << 40, 0):
+        monkeypatch.setattr(plain, "LARGE_BATCH_BYTES", limit)
+        node = new_node(tmp_path / str(limit), list(SETTINGS)[seed % len(SETTINGS)])
+        node.send._service.completer.skip_keys(0x100)
+        for at in range(0, len(frames), 10):
+            handle(node, frames[at : at + 10] + frames[at : at + 3], "python")
+            node.settle()
+        log = [(entry.position, bytes(entry.body)) for entry in node.group.entries]
+        found.append((log, node.conn.take(), tables_of(node.state), sorted(node.state.dedup.current.rows())))
+    assert found[0] == found[1]
+    assert parsed[0] < parsed[1 << 40] / 2
 
 
 def test_no_byte_of_a_batch_makes_a_difference(tmp_path: Path) -> None:
