@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
-import trio
 from attrs import evolve
 
 from broker.access.mirror import AccessMirror
@@ -54,7 +53,6 @@ from broker.state.deletions import remaining_holds
 from broker.state.machine import BrokerState
 from broker.state.topics import one_queue_topic
 from broker.stats import BrokerStats
-from broker.steps import PART_ROWS
 from broker.storage.records import UNIT_BYTES, bytes_of_messages
 from broker.storage.store_times import OldestMessage
 from broker.timers.cancelled import CancelledMessages
@@ -338,14 +336,12 @@ class BrokerContext:
             if config is None or not config.consume_enable:
                 self.pop_waits.end_of(name)
 
-    async def sweep(self, now: float) -> None:
+    def sweep(self, now: float) -> None:
         """Sample the statistics, and time out waiting pulls and pops. Call this every second."""
         with self._statistics_boundary:
             self.stats.sample(now, self.env.clock.wall_ms())
             self.group_drain.sample()
         self.long_poll.sweep(now)
-        if len(self.pop_waits) > PART_ROWS:
-            await trio.lowlevel.checkpoint()
         self.pop_waits.sweep(now)
 
     def evict(self) -> None:

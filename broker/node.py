@@ -404,7 +404,7 @@ class BrokerNode:
         while True:
             await clock.sleep_until(next_tick(clock, SWEEP_INTERVAL_S))
             now = clock.monotonic()
-            await broker.sweep(now)
+            broker.sweep(now)
             if now >= next_scan:
                 next_scan = now + SCAN_INTERVAL_S
                 broker.evict()

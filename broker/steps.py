@@ -7,7 +7,7 @@ the value of the `yield`. Any state may change meanwhile. Work that fits into on
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import count, islice
 from operator import length_hint
@@ -63,6 +63,7 @@ class Stepper:
         self._failures = failures
         self._paused = FairQueue(clock, SLICE_S)
         self._rows = Shares()
+        self._unfinished: set[Hashable] = set()
 
     def start(self, caller: Caller | None, steps: Steps[T | Failure], done: Callback[T], rows: int) -> None:
         """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
@@ -100,6 +101,14 @@ class Stepper:
                 self._failures.request("step").call_each(partial(call, item) for item in self.one_step(rest))
 
         self._advance(_Work(steps(), ignore_result, principal=Principal(user, "")))
+
+    def once(self, name: Hashable, steps: Steps[None], user: str = "") -> bool:
+        """Begin background work, which is never rejected. Return False instead if work of this name is unfinished."""
+        if name in self._unfinished:
+            return False
+        self._unfinished.add(name)
+        self._advance(_Work(steps, lambda _result: self._unfinished.remove(name), principal=Principal(user, "")))
+        return True
 
     def _advance(self, work: _Work, value: object = None) -> None:
         caller = work.caller

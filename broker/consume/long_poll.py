@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from broker.service import Caller
 from broker.shares import Shares
-from broker.steps import Stepper
+from broker.steps import PART_ROWS, Stepper, Steps
 from broker.storage.records import UNIT
 from quorate._limits import WAITING_POLLS
 
@@ -143,16 +143,29 @@ class LongPollTable:
 
     def sweep(self, now: float) -> None:
         """Resume the pulls whose wait has expired, and drop those whose caller has disconnected."""
+        self._steps.once(self, self._sweep(now))
+
+    def _sweep(self, now: float) -> Steps[None]:
         with_skipped = now >= self._next_skipped
         if with_skipped:
             self._next_skipped = now + SKIPPED_INTERVAL_S
         ended: list[Parked] = []
+        rows = 0
         for key in list(self._queues):
-            keep: list[Parked] = []
-            for parked in self._queues.pop(key):
-                is_over = parked.deadline <= now or (with_skipped and parked.has_skipped) or parked.caller.is_closed
-                (ended if is_over else keep).append(parked)
-            self._put_back(key, keep)
+            # Examined pulls move to the end, so that none is missed if others leave the list during a pause.
+            for left in range(len(self._queues.get(key, ())), 0, -PART_ROWS):
+                if rows >= PART_ROWS:
+                    self._steps.for_each(ended, self._release, _USER)
+                    ended, rows = [], 0
+                    yield None
+                waiting = self._queues.pop(key, [])
+                part = waiting[: min(left, PART_ROWS)]
+                del waiting[: len(part)]
+                rows += len(part)
+                for each in part:
+                    is_over = each.deadline <= now or (with_skipped and each.has_skipped) or each.caller.is_closed
+                    (ended if is_over else waiting).append(each)
+                self._put_back(key, waiting)
         self._steps.for_each(ended, self._release, _USER)
 
     def _release(self, parked: Parked) -> None:

@@ -15,6 +15,7 @@ from attrs import define
 
 from broker.service import Caller
 from broker.shares import Shares
+from broker.steps import PART_ROWS, Steps
 from quorate._limits import WAITING_POLLS
 
 if TYPE_CHECKING:
@@ -208,7 +209,19 @@ class PopWaits:
 
     def sweep(self, now: float) -> None:
         """Complete the requests whose wait has expired, and drop those whose caller has disconnected."""
-        self._end_if(list(self._by_key), lambda each: each.deadline <= now or each.caller.is_closed)
+        self._loop.steps.once(self, self._sweep(now))
+
+    def _sweep(self, now: float) -> Steps[None]:
+        rest = iter(list(self._by_key))
+        while True:
+            part, rows = [], 0
+            while rows < PART_ROWS and (key := next(rest, None)):
+                part += [key] * (key in self._by_key)
+                rows += self.count(key) or 1
+            self._end_if(part, lambda each: each.deadline <= now or each.caller.is_closed)
+            if rows < PART_ROWS:
+                return
+            yield None
 
     def end_of(self, group: str, caller: Caller | None = None) -> None:
         """Complete a group's waiting requests with an empty result.

@@ -36,7 +36,7 @@ from broker.state.locks import Holder
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of
 from broker.state.pop_leases import Owner
-from broker.steps import PART_CALLS, PART_ROWS, Steps, paced
+from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts, paced
 from quorate._limits import POP_OWNERS, USER_OWNERS
 from quorate.access.control import Principal
 from quorate.access.model import Action
@@ -227,7 +227,7 @@ class OwnerService:
         # Only the broker's own offsets become keys. A client could choose numbers whose hashes collide.
         is_listed: dict[tuple[str, int, int], bool] = {}
         term, leases, messages = self._state.term, paced(PART_CALLS), paced(PART_ROWS)
-        for lease in self._leases.of_owner(confirmation.owner):
+        for lease in list(self._leases.of_owner(confirmation.owner)):
             yield from next(leases)
             assert lease.owner is not None
             serial = lease.owner.serial
@@ -295,9 +295,9 @@ class OwnerService:
                 if rows >= PART_ROWS:
                     rows = 0
                     await trio.lowlevel.checkpoint()
-                    if not state.is_ready_leader or state.term != term:
+                    if not self._leads_in(term):
                         break
-                rows += len(self._locks.owned.get(token, ()))
+                rows += len(self._locks.owned.get(token, ())) + min(len(self._leases.of_owner(token)), PART_CALLS)
                 self._scan(token, self._clock.monotonic())
 
     def _scan(self, token: str, now: float) -> None:
@@ -315,10 +315,8 @@ class OwnerService:
 
     def _release_denied(self, token: str) -> None:
         """Release the messages and locks for which an owner's user no longer has the rights."""
-        for lease in self._leases.of_owner(token):
-            if lease.owner is not None and self._is_denied(lease.owner, *lease.receiver[:2]):
-                for key, bits in list(lease.batches.items()):
-                    self._acks.release(key, bits, ignore_result, is_ordered=lease.is_ordered)
+        if not self._state.steps.once(("denied", token), self._release_denied_leases(token)):
+            self._recheck_until = self._clock.monotonic() + RECHECK_S
         for key, owner in self._interrupted.get(token, {}).items():
             if self._is_denied(owner, key.group, key.topic):
                 self._acks.end_ordered(key, [key.start])
@@ -327,6 +325,19 @@ class OwnerService:
             self._locks.release_expired(token)
             if self._locks.has_expired(token):
                 self._recheck_until = self._clock.monotonic() + RECHECK_S
+
+    def _release_denied_leases(self, token: str) -> Steps[None]:
+        term, pauses = self._state.term, paced(PART_CALLS)
+        for lease in list(self._leases.of_owner(token)):
+            yield from next(pauses)
+            if not self._leads_in(term):
+                return
+            if lease.owner is not None and self._is_denied(lease.owner, *lease.receiver[:2]):
+                for key, bits in list(lease.batches.items()):
+                    self._acks.release(key, bits, ignore_result, is_ordered=lease.is_ordered)
+
+    def _leads_in(self, term: int) -> bool:
+        return self._state.is_ready_leader and self._state.term == term
 
     def _is_denied(self, owner: Owner | Holder, group: str, topic: str) -> bool:
         access, principal = self._access, Principal(owner.user, owner.host)
@@ -337,13 +348,23 @@ class OwnerService:
         leases = self._leases.of_owner(token)
         interrupted = self._interrupted.get(token, {})
         others: Iterable[Owner | Holder] = interrupted.values() or self._locks.owned.get(token, {}).values()
-        first = leases[0].owner if leases else next(iter(others), None)
+        first = next(iter(leases)).owner if leases else next(iter(others), None)
         self._presence.missing_since[token] = missing_since
         if first is not None and now >= missing_since + max(REPORT_VALID_S, first.invisible_ms / 1000):
-            for lease in leases:
-                self._acks.expire(lease)
+            if leases:
+                self._state.steps.once(("expired", token), self._expire_leases(token), first.user)
             for key in interrupted:
                 self._acks.end_ordered(key, [key.start])
             self._locks.release_expired(token)
-            if leases:
-                del self._presence.missing_since[token]  # its later pops get the whole time again
+
+    def _expire_leases(self, token: str) -> Steps[None]:
+        """End the leases of a missing owner. It keeps the rest if it shows a sign of life meanwhile."""
+        term, since = self._state.term, self._presence.missing_since[token]
+        for part, pause in in_parts(list(self._leases.of_owner(token)), PART_CALLS):
+            yield from pause
+            is_back = self._presence.is_present(token, self._clock.monotonic())
+            if is_back or self._presence.missing_since.get(token, math.inf) > since or not self._leads_in(term):
+                return
+            for lease in part:
+                self._acks.expire(lease)
+        del self._presence.missing_since[token]  # its later pops get the whole time again

@@ -118,8 +118,9 @@ class PopLeases:
         """Return the tokens of the owners that have leases."""
         return self._by_owner.keys()
 
-    def of_owner(self, token: str) -> list[Lease]:
-        return list(self._by_owner.get(token, ()))
+    def of_owner(self, token: str) -> Collection[Lease]:
+        """Return an owner's leases, oldest first. Copy them before anything may be applied."""
+        return self._by_owner.get(token, {}).keys()
 
     def unconfirmed(self, receiver: Receiver) -> list[Lease]:
         """Return the leases whose messages may not have reached `receiver`, oldest first."""
