@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -95,7 +95,9 @@ class Hider:
         if topic == TIMER_TOPIC:
             return state.timers.oldest_offset(state.queues)
         if topic == HALF_TOPIC:
-            return state.transactions.frontier if state.tables.pins.is_enabled else state.transactions.oldest_copy()
+            table = state.transactions
+            unpinnable = islice(table.checks, 2 * PINS_PER_TOPIC_MAX, None)  # this bounds the search for pins
+            return next(unpinnable, table.frontier) if state.tables.pins.is_enabled else table.oldest_copy()
         hold, owner = holds.found.get((topic, queue_id)), owner_of(topic)
         if owner is None:
             return self.letters.resent_to(queue) if holds.owner_of_letters(topic) is not None else NOTHING_NEEDED
@@ -120,9 +122,8 @@ class Hider:
         """Find the offsets below `floors` that are in flight, or belong to open transactions or resent letters."""
         state, found = self._state, {queue_id: set[int]() for queue_id in floors}
         if topic == HALF_TOPIC and 0 in floors:
-            found[0].update(
-                copy for copy in map(state.transactions.copy_of, state.transactions.checks) if copy < floors[0]
-            )
+            copies = map(state.transactions.copy_of, state.transactions.open_before(floors[0]))
+            found[0].update(copy for copy in copies if copy < floors[0])
         letter = self._first_letter(topic, {})
         for queue in (each for each in self.ends(topic) if letter is not None and each.queue_id in floors):
             pins = state.queues.pinned(topic, at := queue.queue_id).items()

@@ -11,7 +11,7 @@ from the retained log at startup.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, KeysView, ValuesView
 from io import BytesIO
 from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final
@@ -98,7 +98,7 @@ def parts_of(value: Any) -> Iterator[bytes]:
     elif isinstance(value, LazyRows):
         yield _head(ARRAY, value.length)
         yield from map(cbor2.dumps, value)
-    elif isinstance(value, list):
+    elif isinstance(value, list | KeysView | ValuesView):
         yield _head(ARRAY, len(value))
         remaining = iter(value)
         while rows := list(islice(remaining, ROWS_PER_PART)):
@@ -306,6 +306,8 @@ class Checkpoints:
         await indexes.queues.settle(run_in_thread)
         await indexes.keys.persist(run_in_thread)
         await indexes.queues.flush_in_thread(self._env.wait_in_thread, all_long=True)
+        while tables.pop.finish_removed():  # the snapshot would do this all at once
+            await trio.lowlevel.checkpoint()
         if self.runs != run or self._rebuild_bounds is not None:
             return
         if indexes.queues.is_full:

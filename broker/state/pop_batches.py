@@ -11,7 +11,7 @@ That is always after the pop, so a new leader never redelivers a message too ear
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from broker.errors import InvariantBroken
 from broker.shares import KeyedShares
 from broker.state.offsets import OffsetTable
-from broker.state.table import LazyRows, Operation, shared
+from broker.state.table import LazyRows, Operation, Partitions, shared
 
 K = TypeVar("K")
 
@@ -102,6 +102,16 @@ def lower_to_first(first: dict[int, int], batches: Iterable[tuple[BatchKey, Batc
     return first
 
 
+def _in_parts(batches: Mapping[BatchKey, Batch]) -> Iterator[dict[BatchKey, Batch]]:
+    rest = iter(batches.items())
+    while part := dict(islice(rest, BATCHES_PER_PART)):
+        yield part
+
+
+def _count_parts(partitions: Iterable[Mapping[BatchKey, Batch]]) -> int:
+    return sum(-(-len(batches) // BATCHES_PER_PART) for batches in partitions)
+
+
 def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int]) -> None:
     """Remove one item from `staged[key]`, a deque of uncommitted changes to the POP table.
 
@@ -123,13 +133,15 @@ class PopTable:
     ) -> None:
         """`on_finished` is called with the key of each batch that is removed."""
         self._on_finished = on_finished
-        self._removed: list[dict[BatchKey, Batch]] = []
+        self._removed: list[Iterator[dict[BatchKey, Batch]]] = []
         """The batches of deleted topics and groups for which `on_finished` is yet to be called."""
-        self.for_each: Callable[[range, Callable[[int], None]], object] = lambda items, call: list(map(call, items))
+        self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
         """Makes those calls. A broker spreads them over many passes of its event loop."""
         self._offsets = offsets
         self._monotonic = monotonic
-        self._batches: dict[tuple[str, str], dict[BatchKey, Batch]] = {}
+        self._batches: Partitions[tuple[str, str], BatchKey, Batch] = Partitions()
+        self._messages: dict[tuple[str, str], int] = {}
+        """The number of in-flight messages in each partition of `_batches`."""
         self._deadlines: list[tuple[float, BatchKey]] = []
         """Heap of redelivery deadlines. Entries of finished batches are removed lazily."""
         self._count = 0
@@ -200,8 +212,7 @@ class PopTable:
 
     def parts_of(self, group: str, topic: str) -> Iterator[dict[BatchKey, Batch]]:
         """Return the group's present batches in a topic, a few at a time. The table may change meanwhile."""
-        batches = iter(self._batches.get((group, topic), {}).copy().items())
-        return iter(lambda: dict(islice(batches, BATCHES_PER_PART)), {})
+        return _in_parts(self._batches.get((group, topic), {}).copy())
 
     def readers(self) -> list[tuple[str, str]]:
         """Return each (group, topic) that has messages in flight."""
@@ -279,16 +290,22 @@ class PopTable:
                 self._add(key, Batch(invisible_ms, bits), now)
 
     def _add(self, key: BatchKey, batch: Batch, now: float) -> None:
-        if (replaced := self.get(key)) is not None:  # leaders avoid equal keys, but any log must be applicable
+        batches = self._batches.writable(reader := key[:2])
+        if (replaced := batches.get(key)) is not None:  # leaders avoid equal keys, but any log must be applicable
             self._count -= 1
-            self.shares.count(key.group, -replaced.bits.bit_count())
-        self._batches.setdefault((key.group, key.topic), {})[key] = batch
+            self._count_messages(reader, -replaced.bits.bit_count())
+        batches[key] = batch
         self._count += 1
-        self.shares.count(key.group, batch.bits.bit_count())
+        self._count_messages(reader, batch.bits.bit_count())
         heappush(self._deadlines, (now + batch.invisible_ms / 1000, key))
         if len(self._deadlines) > 2 * self._count + STALE_DEADLINES:
             self._deadlines = [row for row in self._deadlines if self.get(row[1]) is not None]
             heapify(self._deadlines)
+
+    def _count_messages(self, reader: tuple[str, str], amount: int) -> None:
+        self.shares.count(reader[0], amount)
+        if held := self._messages.pop(reader, 0) + amount:
+            self._messages[reader] = held
 
     def _close_all(self, rows: list[list[Any]]) -> None:
         for *parts, bits in rows:
@@ -301,12 +318,10 @@ class PopTable:
 
         Messages that are already finished are ignored, because an acknowledgement may be repeated or late.
         """
-        batches = self._batches.get((key.group, key.topic), {})
-        batch = batches.get(key)
-        if batch is None:
+        if (batch := self.get(key)) is None:
             return
-        left = batch.bits & ~bits
-        self.shares.count(key.group, left.bit_count() - batch.bits.bit_count())
+        batches, left = self._batches.writable(reader := key[:2]), batch.bits & ~bits
+        self._count_messages(reader, left.bit_count() - batch.bits.bit_count())
         if left:
             batches[key] = Batch(batch.invisible_ms, left)
             return
@@ -314,7 +329,7 @@ class PopTable:
         self._on_finished(key)
         self._count -= 1
         if not batches:
-            del self._batches[key.group, key.topic]
+            self._batches.drop(reader)
 
     def _group_deleted(self, _term: int, name: str, clean: bool, _wall_ms: int) -> None:
         # A group that keeps its offsets also keeps its in-flight messages, since it may be recreated.
@@ -326,29 +341,31 @@ class PopTable:
         self._remove(lambda owner: owner[0] == group and owner[1] not in kept)
 
     def _remove(self, is_removed: Callable[[tuple[str, str]], bool]) -> None:
-        for owner in list(filter(is_removed, self._batches)):
-            batches = self._batches.pop(owner)
+        removed = {reader: self._batches.drop(reader) for reader in list(filter(is_removed, self._batches))}
+        for reader, batches in removed.items():
             self._count -= len(batches)
-            self.shares.count(owner[0], -sum([batch.bits.bit_count() for batch in batches.values()]))
-            self._removed.append(batches)
-            self.for_each(range(len(batches)), self._finish_removed)
+            self._count_messages(reader, -self._messages.get(reader, 0))
+            self._removed.append(_in_parts(batches))
+        self.for_each(range(_count_parts(removed.values()) + len(removed)), self.finish_removed)
 
-    def _finish_removed(self, _number: int = 0) -> None:
+    def finish_removed(self, _number: int = 0) -> bool:
+        """Report the next few batches of deleted topics and groups as finished. Return whether any may be left."""
         if self._removed:
-            key, _batch = self._removed[-1].popitem()
-            if not self._removed[-1]:
+            if not (part := next(self._removed[-1], {})):
                 self._removed.pop()
-            if self.get(key) is None:
-                self._on_finished(key)
+            for key in part:
+                if self.get(key) is None:
+                    self._on_finished(key)
+        return bool(self._removed)
 
     def snapshot(self) -> LazyRows:
-        while self._removed:  # the leases are saved after this table
-            self._finish_removed()
-        count = sum(-(-len(batches) // BATCHES_PER_PART) for batches in self._batches.values())
-        return LazyRows(count, chain(*[self.parts_of(*reader) for reader in self._batches]))
+        while self.finish_removed():  # the leases are saved after this table
+            pass
+        partitions = self._batches.share().values()
+        return LazyRows(_count_parts(partitions), chain.from_iterable(map(_in_parts, partitions)))
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
-        self._batches.clear()
+        self._batches, self._messages = Partitions(), {}
         self._removed.clear()
         self._deadlines.clear()
         self.shares = KeyedShares()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from broker.shares import KeyedShares
-from broker.state.table import LazyRows, Operation
+from broker.state.table import LazyRows, Operation, Partitions
 
 
 class PopMode(NamedTuple):
@@ -19,13 +19,15 @@ class RequestModes:
     """Maps (topic, group) to its `PopMode`. A group without an entry uses pull mode."""
 
     def __init__(self) -> None:
-        self._modes: dict[tuple[str, str], PopMode] = {}
+        self._modes: Partitions[str, str, int] = Partitions()
+        """`PopMode.share_queues` by topic and group."""
         self.shares: KeyedShares[str] = KeyedShares()
         """The number of modes by topic."""
 
     def get(self, topic: str, group: str) -> PopMode | None:
         """Return the group's POP settings for the topic, or None if it pulls."""
-        return self._modes.get((topic, group))
+        share = self._modes.get(topic, {}).get(group)
+        return None if share is None else PopMode(share)
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change this table, by operation name.
@@ -41,25 +43,27 @@ class RequestModes:
         }
 
     def _set(self, topic: str, group: str, share: int | None) -> None:
-        self.shares.count(topic, (share is not None) - ((topic, group) in self._modes))
+        modes = self._modes.writable(topic)
+        self.shares.count(topic, (share is not None) - (group in modes))
         if share is None:
-            self._modes.pop((topic, group), None)
+            modes.pop(group, None)
         else:
-            self._modes[topic, group] = PopMode(share)
+            modes[group] = share
+        if not modes:
+            self._modes.drop(topic)
 
     def _remove_group(self, name: str) -> None:
-        for topic in [topic for topic in self.shares.by_key if (topic, name) in self._modes]:
+        for topic in [topic for topic, modes in self._modes.items() if name in modes]:
             self._set(topic, name, None)
 
     def _remove_topic(self, name: str) -> None:
-        if count := self.shares.by_key.get(name):
-            self._modes = {key: mode for key, mode in self._modes.items() if key[0] != name}
-            self.shares.count(name, -count)
+        self.shares.count(name, -len(self._modes.drop(name)))
 
     def snapshot(self) -> LazyRows:
-        return LazyRows.of(self._modes, lambda key, mode: [*key, *mode])
+        rows = ([topic, *mode] for topic, modes in self._modes.share().items() for mode in modes.items())
+        return LazyRows(self.shares.total, rows)
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._modes, self.shares = {}, KeyedShares()
+        self._modes, self.shares = Partitions(), KeyedShares()
         for row in snapshot or ():
             self._set(*row)

@@ -40,7 +40,8 @@ class _ByQueue:
             self.rows.pop((group, topic, queue_id), None)
 
     def _remove(self, part: int, name: str) -> None:
-        self.rows = {key: row for key, row in self.rows.items() if key[part] != name}
+        for key in [key for key in self.rows if key[part] == name]:
+            del self.rows[key]
 
 
 class UnseenResets(_ByQueue):

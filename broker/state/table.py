@@ -14,7 +14,7 @@ log after a truncation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView
 from functools import lru_cache
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -29,6 +29,7 @@ from quorate.runtime.boundaries import FailStop
 
 K = TypeVar("K")
 V = TypeVar("V")
+P = TypeVar("P")
 C = TypeVar("C", bound=msgspec.Struct)
 
 
@@ -84,7 +85,7 @@ class ReplicatedTable(Protocol):
         """
 
     def snapshot(self) -> Any:
-        """Return a copy of the committed state as plain values or `LazyRows`, for a checkpoint."""
+        """Return a copy of the committed state as plain values, `LazyRows` or views of dicts, for a checkpoint."""
 
     def restore(self, snapshot: Any) -> None:
         """Replace the table's state with a snapshot, and drop its pending changes.
@@ -109,6 +110,31 @@ class LazyRows:
         return LazyRows(len(table), map(row, list(table), list(table.values())))
 
 
+class Partitions(dict[P, dict[K, V]]):
+    """Rows in partitions, each of which is dropped or saved as a whole. Change rows only through `writable`."""
+
+    __slots__ = ("_unshared",)
+
+    def __init__(self) -> None:
+        self._unshared: dict[P, dict[K, V]] = {}
+
+    def writable(self, name: P) -> dict[K, V]:
+        """Return a partition to change. It is created if it is missing, and copied if a snapshot has it too."""
+        rows = self._unshared.get(name)
+        if rows is None:
+            rows = self[name] = self._unshared[name] = self.get(name, {}).copy()
+        return rows
+
+    def drop(self, name: P) -> Mapping[K, V]:
+        self._unshared.pop(name, None)
+        return self.pop(name, {})
+
+    def share(self) -> Mapping[P, Mapping[K, V]]:
+        """Return the present rows for a snapshot, without copying any."""
+        self._unshared = {}
+        return dict(self)
+
+
 @lru_cache(maxsize=4_096)
 def shared(text: str) -> str:
     """Return a recent equal string, so that rows do not each keep a copy. `sys.intern` never frees in Python 3.12."""
@@ -116,10 +142,10 @@ def shared(text: str) -> str:
 
 
 def materialized(snapshot: Any) -> Any:
-    """Return a snapshot, or a dict of snapshots, with lists in the place of `LazyRows`."""
+    """Return a snapshot, or a dict of snapshots, with lists in the place of `LazyRows` and of views of dicts."""
     if isinstance(snapshot, dict):
         return {key: materialized(value) for key, value in snapshot.items()}
-    return list(snapshot) if isinstance(snapshot, LazyRows) else snapshot
+    return list(snapshot) if isinstance(snapshot, LazyRows | MappingView) else snapshot
 
 
 class PendingTable(Generic[K, V]):

@@ -9,6 +9,7 @@ or above it count as open. Open transactions below the boundary are listed indiv
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from typing import Any, Final
@@ -24,13 +25,15 @@ ENDS_MAX: Final = 4_096
 class TransactionTable:
     """Tracks which transactions are open, their check-back counts, and their uncommitted decisions."""
 
-    __slots__ = ("_resuming", "_settling", "checks", "ends", "frontier", "moved", "resumed", "rounds")
+    __slots__ = ("_is_shared", "_resuming", "_settling", "checks", "ends", "frontier", "moved", "resumed", "rounds")
 
     def __init__(self) -> None:
         self.frontier = 0
         """Every transaction with this id or a higher one is open and has had no check-back."""
         self.checks: dict[int, int] = {}
         """The check-back count of each open transaction with an id below `frontier`, in ascending order of ids."""
+        self._is_shared = False
+        """Whether a snapshot refers to `checks`, which must then be copied before it changes."""
         self.moved: dict[int, int] = {}
         """Maps a transaction id to the queue offset of its half message's newest copy.
 
@@ -101,6 +104,12 @@ class TransactionTable:
             yield transaction
         yield from range(self.frontier, end)
 
+    def open_now(self, end: int) -> tuple[int, Iterator[int]]:
+        """Return the number of ids that `open_before` yields now, and those ids. The table may change meanwhile."""
+        tracked, others = list(self.checks), range(self.frontier, end)
+        count = bisect_left(tracked, end)
+        return count + len(others), chain(islice(tracked, count), others)
+
     def open_after(self, transaction: int, end: int, limit: int) -> list[int]:
         """Return the ids of the oldest `limit` open transactions that lie between the ids `transaction` and `end`."""
         tracked = (each for each in self.checks if each > transaction)
@@ -144,6 +153,7 @@ class TransactionTable:
 
     def _apply_settled(self, _term: int, transactions: Iterable[int], committed: Iterable[int]) -> None:
         self._settling.difference_update(transactions)
+        self._unshare()
         settled = set(transactions)
         for tracked in (self.checks, self.moved):
             for transaction in tracked.keys() & settled:
@@ -156,6 +166,10 @@ class TransactionTable:
         for oldest in list(islice(self.ends, max(0, len(self.ends) - ENDS_MAX))):
             del self.ends[oldest]
 
+    def _unshare(self) -> None:
+        if self._is_shared:
+            self.checks, self._is_shared = self.checks.copy(), False
+
     def _settle(self, transaction: int) -> None:
         self._track(transaction)
         self.checks.pop(transaction, None)
@@ -163,6 +177,7 @@ class TransactionTable:
 
     def _track(self, transaction: int) -> None:
         """Give a check-back count of 0 to each id up to and including `transaction` that is not tracked yet."""
+        self._unshare()
         if transaction >= self.frontier:
             self.checks.update(dict.fromkeys(range(self.frontier, transaction + 1), 0))
             self.frontier = transaction + 1
@@ -189,10 +204,11 @@ class TransactionTable:
     # -------------------------------------------------------------------------------------------------- checkpoints
 
     def snapshot(self) -> dict[str, Any]:
+        self._is_shared = True
         return {
             "frontier": self.frontier,
-            "open": list(self.checks),
-            "checks": list(self.checks.values()),
+            "open": self.checks.keys(),
+            "checks": self.checks.values(),
             "moved": [[transaction, copy] for transaction, copy in self.moved.items()],
             "ends": list(self.ends),
             "committed": [transaction for transaction, is_committed in self.ends.items() if is_committed],

@@ -38,6 +38,8 @@ SHARE_OF_ROUND: Final = 0.5
 This keeps producers from being flooded.
 """
 PAUSE_MAX_S: Final = 0.1
+UNLISTED_MAX: Final = 32_768
+"""How many open transactions the leader leaves beyond the table's frontier."""
 ROWS_MAX: Final = 4_096
 """Maximum number of arrival times that `TransactionAges` keeps. Beyond it, the older ones are merged in pairs."""
 
@@ -139,6 +141,7 @@ class CheckBackScheduler:
             await self._log_reported()
             await self._resolver.settle_postponed()
             await self._reset_answered()
+            await self._advance_frontier()
             if now >= self._next_s and self._state.is_ready_leader:
                 await self._check_all(now)
                 self._rounds = self._table.rounds
@@ -182,17 +185,25 @@ class CheckBackScheduler:
         if checks := [(transaction, 0) for transaction in islice(answered, REPORTED_AT_ONCE)]:
             await self._is_logged(checks)
 
+    async def _advance_frontier(self) -> None:
+        """List the open transactions in steps. Ending a recent one would otherwise list all before it at once."""
+        state, table = self._state, self._table
+        while state.is_ready_leader and state.queues.max_offset(HALF_TOPIC, 0) > table.frontier + UNLISTED_MAX:
+            if not await self._is_logged([(table.frontier + UNLISTED_MAX, 0)]):
+                return
+
     async def _check_all(self, now: float) -> None:
         """Send a check-back for each open transaction that is old enough, in batches with pauses between them."""
         self._asked_last = set(filter(self._table.is_open, self._asked_last))
-        transactions = list(self._table.open_before(self._ages.end_before(now, self._timeout_s)))
-        pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, len(transactions)))
-        for at in range(0, len(transactions), STEP):
+        count, transactions = self._table.open_now(self._ages.end_before(now, self._timeout_s))
+        pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, count))
+        for at in range(0, count, STEP):
             if at:
                 await self._state.env.clock.sleep(pause_s)
+                await self._advance_frontier()
             if not self._state.is_ready_leader:
                 return
-            rest: Sequence[int] = transactions[at : at + STEP]
+            rest: Sequence[int] = list(islice(transactions, STEP))
             while rest:
                 rest = await self._check(rest)
 

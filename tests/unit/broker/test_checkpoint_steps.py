@@ -5,13 +5,18 @@ from __future__ import annotations
 import tracemalloc
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import cbor2
 import pytest
 import trio
 
+from broker.retention.hiding import PINS_PER_TOPIC_MAX, Hider
 from broker.state.checkpoints import decode_checkpoint, parts_of
 from broker.state.staging import Staged
+from broker.state.topics import HALF_TOPIC
+from broker.state.transactions import TransactionTable
+from broker.storage.queue_state import QueueState
 from tests.support.broker.state_kit import make_node
 
 
@@ -61,6 +66,7 @@ FILLS: dict[str, Any] = {
     "windows": lambda n: [["window", "G", "U", n, "writer", 1, {"end": 9, "unfinished": [1, 2]}]],
     "locks": lambda n: [["locks", [["G", "T", n, "client"]]]],
     "request_modes": lambda n: [["request_mode", "T", f"G{n}", 0]],
+    "transactions": lambda n: [["half_checked", [[20 * n, 1]]]],
     "open_starts": lambda n: [["start_open", ["G", "T", n], [""]]],
     "unseen_resets": lambda n: [["resets_unseen", [["G", "T", n]], 1]],
     "floors_and_pins": lambda n: [["compaction"], ["topic_floor", f"T{n // 20}", [[n, 5]], True, [[n, 1, bytes(20)]]]],
@@ -89,6 +95,30 @@ async def test_the_first_step_of_a_checkpoint_builds_no_rows(tmp_path: Path, tab
     assert allocated_by(tables.lazy_snapshot) < 70 * ROWS
 
 
+@pytest.mark.parametrize(("fill", "table"), [("pop_leases", "pop"), ("request_modes", "request_modes")])
+async def test_pops_and_modes_are_saved_and_deleted_without_a_copy(tmp_path: Path, fill: str, table: str) -> None:
+    tables = make_node(tmp_path).state.tables
+    apply(tables, [op for n in range(ROWS) for op in FILLS[fill](n)])
+    saved = getattr(tables, table)
+    before, begun = list(saved.snapshot()), []
+    tables.pop.for_each = lambda *_: None
+    assert allocated_by(lambda: begun.append(saved.snapshot())) < ROWS
+    delete = saved.operations()["topic_del"].apply
+    assert allocated_by(lambda: [delete(1, topic, 0) for topic in ("other", "orders", "T")]) < 2 * ROWS
+    assert not saved.shares.total and not list(saved.snapshot()) and list(begun[0]) == before
+
+
+async def test_retention_examines_only_the_open_transactions_that_it_could_pin(tmp_path: Path) -> None:
+    state = make_node(tmp_path).state
+    apply(state.tables, [["compaction"], ["half_checked", [[10 * PINS_PER_TOPIC_MAX, 0]]]])
+    hider, queue = Hider(state), QueueState(HALF_TOPIC, 0)
+    floor = hider._first_undelivered(queue, {})
+    assert PINS_PER_TOPIC_MAX <= floor <= 2 * PINS_PER_TOPIC_MAX
+    with patch.object(TransactionTable, "copy_of", side_effect=int) as copy_of, pytest.raises(StopIteration) as end:
+        next(hider._in_flight(HALF_TOPIC, {0: floor}))
+    assert end.value.value == {0: set(range(floor))} and copy_of.call_count == floor
+
+
 async def test_a_single_pop_with_an_owner_takes_little_memory(tmp_path: Path) -> None:
     tables = make_node(tmp_path).state.tables
     assert allocated_by(lambda: [apply(tables, FILLS["pop_leases"](n)) for n in range(10_000)]) < 1_250 * 10_000
@@ -107,6 +137,9 @@ async def test_changes_between_the_steps_are_not_part_of_a_checkpoint(tmp_path: 
         ["pop_ordered_ack", "G", "T", 0, 1, 1],
         ["pop_ordered_later", "G", "T", 1, 1, 0, 77],
         ["topic_floor", "T0", [[0, 9]], True],
+        ["half_settled", [1], []],
+        ["half_checked", [[2, 1]]],
+        ["half_moved", [[3, 4]]],
         *(op for fill in FILLS.values() for op in fill(3) if op != ["compaction"]),
     ):
         before, begun = cbor2.dumps(tables.snapshot()), tables.lazy_snapshot()

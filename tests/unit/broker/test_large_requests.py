@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import zlib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from itertools import count
+from functools import partial
+from itertools import count, islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,14 +20,18 @@ from trio.testing import wait_all_tasks_blocked
 
 from broker.consume.filters import PropertyScan
 from broker.consume.long_poll import LongPollTable, Parked
+from broker.consume.pop_waits import Waiting
 from broker.grpc import outgoing
 from broker.loop import NodeLoop
 from broker.pop.owners import OwnerPresence
+from broker.produce.duplicates import Duplicates
 from broker.remoting import admin
 from broker.service import NOT_LEADER, ignore_result
 from broker.sql92 import numbers
+from broker.state import reader as message_reader
 from broker.state.locks import LOCKS_PER_ENTRY
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
+from broker.transactions import checkback
 from broker.turns import BUSY
 from quorate.access.control import Principal
 from quorate.remoting.bodies import decode_reset_offset
@@ -34,10 +40,11 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import encode_command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
+from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_owners import OWNED_LOCK_S
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, heartbeat, pop, pull, secured, send
-from tests.support.env import wait_until
+from tests.support.env import needs_extension, wait_until
 from tests.support.grpc.rig import grpc_rig, messages_in, receive_request
 
 WIDE, QUEUES = "wide", 2 * PART_ROWS + 1
@@ -293,7 +300,79 @@ async def test_many_pops_are_confirmed_and_deleted_in_steps(tmp_path: Path) -> N
             await rig.ok("root", Request(Code.DELETE_TOPIC_IN_BROKER, {"topic": WIDE}))
             await wait_until(lambda: not tables.pop_leases.owners())
         await rig.settle()
+        with at_most_per_pass(PART_CALLS, lagging.pop, "_on_finished"):
+            await rig.broker(rig.follower).state.checkpoint()
         assert lagging.snapshot()["pop_leases"] == []
+
+
+@pytest.mark.parametrize("case", ["gone", "back", "denied"])
+async def test_the_leases_of_an_owner_end_in_steps(tmp_path: Path, monkeypatch, case: str) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        owners, count = rig.broker().owners, 2 * PART_CALLS + 1
+        keys = [[G, WIDE, 0, offset, 1] for offset in range(count)]
+        fields = ("deleted", "10.0.0.9") if case == "denied" else ()
+        ops = [("pop_lease", G, WIDE, 0, "c", False, True, "", "", [[*key, 1]], "o", 0, 9, *fields) for key in keys]
+        method, ended = "release" if case == "denied" else "expire", set()
+        monkeypatch.setattr(owners._acks, method, lambda each, *_, **__: ended.add(each))
+        monkeypatch.setattr(
+            OwnerPresence, "is_present", lambda *_: case == "denied" or (case == "back" and bool(ended))
+        )
+        with at_most_per_pass(PART_CALLS, owners._acks, method):
+            rig.broker().state.proposer.propose_ops(ops, ignore_result)
+            await trio.sleep(2)
+        assert len(ended) == (PART_CALLS if case == "back" else count)
+
+
+async def test_waiting_polls_are_examined_in_steps_and_none_is_missed(tmp_path: Path) -> None:
+    class Client:
+        is_closed = property(lambda self: self.examine())
+        examine = staticmethod(bool)
+
+    async with with_wide_topic(tmp_path) as rig:
+        pulls, pops, caller, expired = rig.broker().long_poll, rig.broker().pop_waits, Client(), []
+        for number in range(4 * PART_ROWS):
+            deadline, expire = math.inf if number % 64 else 0, partial(expired.append, number)
+            pulls.park(Parked(caller, (WIDE, 0), number % 2 * 9, deadline, expire, frozenset()))
+            pops.park((G, WIDE, number % 32), (WIDE,), Waiting(caller, deadline, bool, expire, ""))
+        caller.peer_text = "client"
+        with at_most_per_pass(5 * PART_ROWS // 2, caller, "examine"):
+            pulls.sweep(0.5)
+            pulls.notify(WIDE, 0, 0, b"")  # replaces the list that is being swept
+            pops.sweep(0.5)
+            await wait_all_tasks_blocked()
+        assert sorted(expired) == sorted([*range(0, 4 * PART_ROWS, 64)] * 2)
+
+
+@needs_extension
+@pytest.mark.parametrize("change", [None, "TAGS\x01other\x02", "UNIQ_KEY\x01other\x02"])
+async def test_a_large_batch_and_its_retry_are_not_decoded_message_by_message(tmp_path: Path, change) -> None:
+    items = [encode_batch_item(0, b"x", b"UNIQ_KEY\x01%032d\x02" % number) for number in range(PART_ROWS)]
+    async with secured(tmp_path) as rig:
+        broker, responses = rig.broker(), []
+        with (
+            at_most_per_pass(32, message_reader, "decode_record"),
+            patch.object(broker.sends.completer, "keyed", side_effect=AssertionError),
+            patch.object(Duplicates, "_was_acknowledged", return_value=False),
+        ):
+            for extra in (None, change):
+                items[-1] = encode_batch_item(0, b"x", b"UNIQ_KEY\x01last\x02" + (extra or "").encode())
+                responses.append(await rig.ok("root", send("new", body=b"".join(items), e=0, m="true", c="TBW102")))
+        is_new = change is not None and "UNIQ_KEY" in change
+        assert broker.state.queues.max_offset("new", 0) == (1 + is_new) * PART_ROWS
+        assert (responses[0].ext["msgId"] != responses[1].ext["msgId"]) == is_new
+
+
+async def test_open_transactions_are_listed_in_steps(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(checkback, "UNLISTED_MAX", 3)
+    async with secured(tmp_path) as rig:
+        for _ in range(10):
+            await rig.half()
+        table = rig.broker(rig.follower).state.transactions
+        await wait_until(lambda: table.frontier >= 7, limit=3)
+        assert table.count_open(10) == 10 and not table.rounds and not any(table.checks.values())
+        count, transactions = table.open_now(10**12)
+        assert count == 10**12 and list(islice(transactions, 12)) == list(range(12))
+        assert list(table.open_now(2)[1]) == [0, 1]
 
 
 async def test_many_pulls_expire_in_steps(nursery: trio.Nursery) -> None:

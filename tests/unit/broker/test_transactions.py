@@ -12,6 +12,7 @@ import trio.lowlevel
 
 from broker.service import ignore_result
 from broker.state.holds import NOTHING_NEEDED
+from broker.state.table import materialized
 from broker.state.topics import HALF_TOPIC
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
@@ -229,7 +230,7 @@ async def test_each_transaction_ends_once_whatever_is_cut(tmp_path: Path, seed: 
     for entry in leader.group.entries:
         follower.group.receive(entry)
     follower.group.commit()
-    assert follower.state.transactions.snapshot() == leader.state.transactions.snapshot()
+    assert materialized(follower.state.transactions.snapshot()) == materialized(leader.state.transactions.snapshot())
 
 
 def offset_of(half: Command) -> int:
