@@ -35,6 +35,7 @@ from quorate.remoting.codes import LanguageCode, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.windows import Window
+from quorate.runtime.collector import postponed
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -56,7 +57,8 @@ class ConsumerProcessor:
 
     def heartbeat(self, request: Command, conn: Client) -> None:
         """Handle HEART_BEAT: register this connection in the groups that it names."""
-        data = decode_request(request.body, HeartbeatData)
+        with postponed():
+            data = decode_request(request.body, HeartbeatData)
         client = ClientInfo(data.client_id, request.language, request.version)
         producers = [each.group_name for each in data.producer_data_set]
 
