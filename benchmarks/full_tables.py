@@ -49,7 +49,10 @@ ROWS = {
     "polls": 2 * _limits.WAITING_POLLS,
 }
 """The size of each table. Queues and locks have no limit."""
+RETRYING = "a retry of that batch on another connection"
+THOROUGH = "a garbage collection of all objects"
 EXPIRY = "expiry of the polls"
+DELETING = "deleting the topic of all pops and modes"
 SUBSCRIBING, LEAVING = "subscribing to the widest work queue", "leaving with all locks"
 """The requests whose work continues after the response."""
 BATCH_MESSAGES = 21_000
@@ -93,6 +96,8 @@ def is_unfinished(node: BrokerNode, step: str) -> bool:
     state = node.broker.state
     if step == SUBSCRIBING:
         return state.offsets.query("keyed", "tasks", _limits.TOPIC_QUEUES - 1) is None
+    if step == DELETING:
+        return any(lease.receiver.topic == "orders" for lease in islice(state.tables.pop_leases, 1))
     if step == LEAVING:
         return state.locks.count > 0
     return step == EXPIRY and rows_of(node)["polls"] > 0
@@ -119,6 +124,9 @@ async def _serve(folder: str, pipe: Connection) -> None:
             await trio.lowlevel.wait_readable(pipe.fileno())
             if (step := pipe.recv()) == "checkpoint":
                 await node.broker.state.checkpoint()
+            if step == THOROUGH:
+                gc.unfreeze()
+                gc.collect()
             while is_unfinished(node, step):  # noqa: ASYNC110 - no event announces it
                 await trio.sleep(0.1)
             holds.after_io_wait()
@@ -175,8 +183,9 @@ def heartbeat(numbers: Iterable[int], topics: int) -> bytes:
     return frame(Code.HEART_BEAT, {}, {"clientID": "client", "consumerDataSet": consumers})
 
 
-def expect_successes(connection: socket.socket, count: int = 1) -> None:
-    """Read responses, and skip the broker's own requests."""
+def expect_successes(connection: socket.socket, count: int = 1) -> bytes:
+    """Read responses, skip the broker's own requests, and return the last response."""
+    data = b""
     while count:
         size = int.from_bytes(connection.recv(4, socket.MSG_WAITALL))
         data = connection.recv(size, socket.MSG_WAITALL)
@@ -186,6 +195,7 @@ def expect_successes(connection: socket.socket, count: int = 1) -> None:
             count -= 1
         elif response.code != Code.NOTIFY_CONSUMER_IDS_CHANGED:
             raise wire.Rejected("a request", response)
+    return data
 
 
 class Broker:
@@ -201,11 +211,12 @@ class Broker:
         connection.settimeout(None)  # MSG_WAITALL needs a blocking socket
         return connection
 
-    def ask(self, frames: Iterable[bytes], at_once: int = 100) -> None:
-        remaining = iter(frames)
+    def ask(self, frames: Iterable[bytes], at_once: int = 100) -> bytes:
+        remaining, last = iter(frames), b""
         while batch := list(islice(remaining, at_once)):
             self._connection.sendall(b"".join(batch))
-            expect_successes(self._connection, len(batch))
+            last = expect_successes(self._connection, len(batch))
+        return last
 
     def report(self, step: str) -> dict[str, Any]:
         """Return the figures since the last report. The step "checkpoint" first takes one, and some others wait."""
@@ -250,8 +261,12 @@ def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         )
     yield "pops"
     half = "TRAN_MSG\x01true\x02PGROUP\x01bench\x02"
-    broker.ask(unique_sends(half, range(1 << 32, 2 << 32)[: rows["transactions"]], f=4), 500)
+    last = broker.ask(unique_sends(half, range(1 << 32, 2 << 32)[: rows["transactions"]], f=4), 500)
     yield "transactions"
+    newest = wire.decode_response(last)[1].ext
+    place = {"tranStateTableOffset": newest["queueOffset"], "commitLogOffset": int(newest["msgId"][-16:], 16)}
+    broker.ask([frame(Code.END_TRANSACTION, {"producerGroup": "bench", "commitOrRollback": 12, **place})])
+    yield "ending the newest transaction"
     for delay_s in range(3_600, 3_600 + rows["timers"] // 1_000):
         broker.ask(
             unique_sends(f"TIMER_DELAY_SEC\x01{delay_s}\x02", range(delay_s << 32, (delay_s << 32) + 1_000)), 500
@@ -307,6 +322,7 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     }
     locks, wide = range(min(rows["locks"], _limits.REQUEST_LOCKS)), {"topic": "wide", "group": "late"}
     batch = encode_batch_item(0, b"x", b"") * BATCH_MESSAGES
+    keyed = b"".join(encode_batch_item(0, b"x", b"UNIQ_KEY\x01%032X\x02" % each) for each in range(BATCH_MESSAGES))
     topics = [{"topicName": f"listed-{each}"} for each in range(_limits.REQUEST_CHANGES)]
     groups = [{"groupName": f"listed-{each}"} for each in range(_limits.REQUEST_CHANGES)]
     commit = {"consumerGroup": "keyed", "topic": "grown", "queueId": 0, "commitOffset": 0}
@@ -324,14 +340,22 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "clone of all queues": frame(Code.CLONE_GROUP_OFFSET, {**wide, "srcGroup": "late", "destGroup": "copy"}),
         "largest batch": send("orders", body=batch, m="true"),
         "largest batch, as a topic's first send": send("empty", body=batch, m="true"),
+        "largest batch with ids": send("grown", body=keyed, m="true"),
+        "the same batch as a new send": send("grown", body=keyed, m="true"),
+        RETRYING: send("grown", body=keyed, m="true"),
         "longest list of topics": frame(Code.UPDATE_AND_CREATE_TOPIC_LIST, {}, {"topicConfigList": topics}),
         "longest list of groups": frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, {"groupConfigList": groups}),
         "widening a topic with a subscriber": create("grown", _limits.TOPIC_QUEUES),
         SUBSCRIBING: frame(Code.UPDATE_CONSUMER_OFFSET, {**commit, "topic": "tasks"}),
         LEAVING: frame(Code.UNREGISTER_CLIENT, {"clientID": "client", "consumerGroup": "keyed"}),
-        "deleting the topic of all pops and modes": frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
+        DELETING: frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
     }.items():
-        broker.ask([request])
+        if name == RETRYING:
+            connection = broker.connect()
+            connection.sendall(request)
+            expect_successes(connection)
+        else:
+            broker.ask([request])
         yield name
 
 
@@ -343,7 +367,7 @@ def main() -> None:
     rows = {name: int(count * scale) for name, count in ROWS.items()}
     kernel.exit_on_sigterm()
     with running_broker() as broker:
-        for steps in (["start"], fill(broker, rows), strain(broker, rows)):
+        for steps in (["start"], fill(broker, rows), strain(broker, rows), [THOROUGH]):
             for step in steps:
                 report = broker.report(step)
                 print(json.dumps({**report, "rows": report["rows"].get(step)}), flush=True)
