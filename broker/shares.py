@@ -28,6 +28,9 @@ class KeyedShares(Shares, Generic[K]):
         self.by_key: dict[K, int] = {}
         self._users: dict[K, str] = {}
 
+    def user_of(self, key: K) -> str:
+        return self._users.get(key, "")
+
     def count(self, key: K, amount: int) -> None:
         self.add(self._users.get(key, ""), amount)
         if held := self.by_key.pop(key, 0) + amount:

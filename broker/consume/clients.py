@@ -137,7 +137,11 @@ class ConsumerGroup:
 
     def drop_unsubscribed(self, topics: Iterable[str]) -> bool:
         """Remove those of the topics to which no member subscribes any more. Return whether there were any."""
-        gone = [topic for topic in topics if topic in self.subscriptions and not self.has_subscriber(topic)]
+        gone = self.subscriptions.keys() & topics
+        for member in self.members.values():
+            if not gone:
+                break
+            gone -= self.reported.get(member.client_id, {}).keys() & gone  # costs only as much as the smaller of them
         for topic in gone:
             del self.subscriptions[topic]
         return bool(gone)

@@ -34,6 +34,7 @@ CREATING_MAX: Final = 1_000
 Beyond the limit nothing is created, and a later client request tries again.
 """
 REJECTED_NAMED_MAX: Final = 32
+NOTIFIED_AT_ONCE: Final = 16
 
 
 class Locks(NamedTuple):
@@ -67,6 +68,7 @@ class GroupService:
         self._log = log
         self._creating: set[str] = set()
         self._joining: dict[tuple[Caller, str], dict[int, Joining]] = {}
+        self._unnotified: set[str] = set()
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
         self.subscribers = Subscribers(state, self.clients)
         self.on_rebalance: list[Callable[[Caller, str], None]] = []
@@ -243,9 +245,18 @@ class GroupService:
             listener(member, group)
 
     def _notify_members(self, group: ConsumerGroup) -> None:
-        if self.may_notify(group):
-            for member in list(group.members):
-                self.notify(member, group.name)
+        """Tell all members to rebalance. In a large group, changes that come together share one notification."""
+        if len(group.members) <= NOTIFIED_AT_ONCE:
+            self._notify_now(group.name)
+        elif group.name not in self._unnotified:
+            self._unnotified.add(group.name)
+            self._state.steps.later(self.clients.shares.user_of(group.name), [group.name], self._notify_now)
+
+    def _notify_now(self, name: str) -> None:
+        self._unnotified.discard(name)
+        if (group := self.clients.consumer_group(name)) is not None and self.may_notify(group):
+            user = self.clients.shares.user_of(name)
+            self._state.steps.for_each(list(group.members), partial(self.notify, group=name), lambda _member: user)
 
     def compile_filter(self, expression_type: str | None, expression: str) -> Filter | Failure:
         """Compile an SQL92 filter expression. Return a failure if it is invalid or the broker's settings forbid it."""

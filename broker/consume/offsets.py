@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -615,7 +614,9 @@ class OffsetService:
             found: dict[int, int] = {}
             self._with_store_times(caller, partial(self._reset, request, part, reset.is_stored, done, found), done)
 
-        for part, pause in in_parts(queue_ids, self._part_size(group, [topic])):
+        if (failure := (yield from self._subscribe_first(group, [topic], len(queue_ids)))) is not None:
+            return failure
+        for part, pause in in_parts(queue_ids):
             yield from pause
             result = yield partial(reset_part, part)
             if isinstance(result, Failure):
@@ -623,13 +624,20 @@ class OffsetService:
             reset.offsets.update(result.offsets)
         return reset
 
-    def _part_size(self, group: str, topics: list[str]) -> int:
-        """Return how many offsets to move at once. Those that subscribe a group to a work queue are not divided."""
+    def _subscribe_first(self, group: str, topics: list[str], count: int) -> Steps[Failure | None]:
+        """Subscribe a group to new work queues in steps, unless one entry can do that and move `count` offsets."""
         state = self._state
-        subscribes = any(
-            state.holds.is_work_queue(each) and not state.offsets.has_offsets(group, each) for each in topics
-        )
-        return sys.maxsize if subscribes else PART_ROWS
+        widths = {
+            topic: max(config.read_queue_nums, config.write_queue_nums)
+            for topic in topics
+            if state.holds.is_work_queue(topic)
+            and not state.offsets.has_offsets(group, topic)
+            and (config := state.topics.get(topic)) is not None
+        }
+        for topic, width in widths.items() if max(count, sum(widths.values())) > PART_ROWS else ():
+            if (failure := (yield from self._subscribers.in_steps(group, topic, width))) is not None:
+                return failure
+        return None
 
     def _after_in_flight(
         self, caller: Caller, steps: Steps[_Result | Failure], done: Callback[_Result], rows: int
@@ -808,9 +816,12 @@ class OffsetService:
 
     def _clone_parts(self, source: str, destination: str, topics: list[str]) -> Steps[Failure | None]:
         queues = [(name, queue_id) for name in topics for queue_id in sorted(self._state.offsets.row_of(source, name))]
-        for number, (part, pause) in enumerate(in_parts(queues, self._part_size(destination, topics))):
+        copied = list(dict.fromkeys(name for name, _queue_id in queues))
+        if (failure := (yield from self._subscribe_first(destination, copied, len(queues)))) is not None:
+            return failure
+        for number, (part, pause) in enumerate(in_parts(queues)):
             yield from pause
-            failure: Failure | None = yield partial(self._clone, source, destination, part)
+            failure = yield partial(self._clone, source, destination, part)
             if failure is not None:
                 return OUTCOME_UNKNOWN if number else failure
         return None

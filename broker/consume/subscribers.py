@@ -313,6 +313,10 @@ class Subscribers:
         if count or state.offsets.has_offsets(group, topic):
             self._start_closed(group, topic)
 
+    def in_steps(self, group: str, topic: str, count: int) -> Steps[Failure | None]:
+        """Log a new subscription to the topic's `count` queues, at the first messages."""
+        return log_starts(self._state, group, topic, count, partial(self._starts, group, topic))
+
     def count_new(self, group: str, topic: str) -> int:
         """Return the number of queues in which a subscription would give the group an offset."""
         state, offsets = self._state, self._state.offsets

@@ -18,6 +18,8 @@ import math
 from functools import partial
 from typing import Final
 
+import trio
+
 from broker.access.service import AccessService
 from broker.consume.sessions import SessionTable
 from broker.jobs import TOO_MANY_READS, Jobs
@@ -30,6 +32,7 @@ from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
 from broker.state.pop_leases import Lease, Receiver
+from broker.steps import PART_CALLS, in_parts
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
 
@@ -210,18 +213,19 @@ class LeaseService:
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, RELEASE_INTERVAL_S))
             gone, self._gone = self._gone, {}
-            for lease in self._leases.unowned() if gone else ():
-                lease.is_returned |= lease.auto_renew and gone.get(lease.receiver.client_id, False)
-            if not state.is_ready_leader:
-                continue
-            now = self._clock.monotonic()
-            is_new_leader, term = state.term != term, state.term
-            for lease in self._leases.unowned():
-                if is_new_leader:
-                    lease.awaited_until = lease.confirm_by = lease.reachable_at = None
-                    lease.is_released = False
-                if lease.auto_renew and not lease.is_released:
-                    self._check(lease, now, has_gone=lease.receiver.client_id in gone)
+            if is_new_leader := state.is_ready_leader and state.term != term:
+                term = state.term
+            for part, pause in in_parts(list(self._leases.unowned()), PART_CALLS) if gone or state.ready else ():
+                if pause:
+                    await trio.lowlevel.checkpoint()
+                now, leads = self._clock.monotonic(), state.is_ready_leader and state.term == term
+                for lease in filter(self._leases.unowned().__contains__, part):
+                    lease.is_returned |= lease.auto_renew and gone.get(lease.receiver.client_id, False)
+                    if is_new_leader:
+                        lease.awaited_until = lease.confirm_by = lease.reachable_at = None
+                        lease.is_released = False
+                    if leads and lease.auto_renew and not lease.is_released:
+                        self._check(lease, now, has_gone=lease.receiver.client_id in gone)
 
     def _check(self, lease: Lease, now: float, *, has_gone: bool) -> None:
         """End the lease if it is due. A client that has crashed or fallen silent costs its messages an attempt."""

@@ -6,6 +6,9 @@ log entry both stores the copy and marks the original as finished, so a crash ne
 
 from __future__ import annotations
 
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -19,6 +22,7 @@ from broker.service import Failure, ignore_result
 from broker.state.changes import IdleWait
 from broker.state.pop_batches import RELEASED_MS, BatchKey, offsets_of
 from broker.state.topics import dlq_topic, one_queue_topic
+from broker.steps import PART_CALLS, PART_ROWS
 from broker.storage.records import decode_record, join_properties
 from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
@@ -36,7 +40,6 @@ POLL_INTERVAL_S: Final = 0.1
 """Seconds between checks for popped messages whose invisible time has expired."""
 RETRY_AFTER_S: Final = 1.0
 """Delay before a batch that could not be redelivered is tried again."""
-BATCHES_PER_POLL: Final = 256
 
 
 @define
@@ -75,44 +78,75 @@ class PopReviver:
         while True:
             now = clock.monotonic()
             waits.fire_timers(now)
-            if self._state.is_ready_leader:
-                await self.revive_due(now)
+            await self.revive_due(now)
             has_work = waits.has_timers or (self._state.ready and self._table.in_flight)
             if has_work or not await idle.until_change():
                 await clock.sleep(POLL_INTERVAL_S)
 
     async def revive_due(self, now: float) -> None:
-        """Redeliver the popped messages whose invisible time has expired by `now`."""
-        while now >= self._paused_until and (keys := self._table.take_due(now, BATCHES_PER_POLL)):
-            await trio.lowlevel.checkpoint()  # there may be many after a restart
-            redeliveries: list[_Redelivery] = []
-            gone: list[tuple[BatchKey, int]] = []
-            nbytes, leadership = 0, (self._state.term, self._state.runs)
-            for key in keys:
-                self._table.reschedule(key, now + RETRY_AFTER_S)
-                if now < self._paused_until:
+        """Redeliver the popped messages whose invisible time has expired by `now`, or expires meanwhile.
+
+        Users take turns, so that none waits for all the messages that another has abandoned.
+        """
+        state, table = self._state, self._table
+        due: OrderedDict[str, deque[BatchKey]] = OrderedDict()
+        try:
+            while now >= self._paused_until and state.is_ready_leader:
+                keys = table.take_due(now, PART_ROWS)
+                for key in keys:
+                    due.setdefault(table.shares.user_of(key.group) or key.group, deque()).append(key)
+                if not due:
+                    return
+                await trio.lowlevel.checkpoint()
+                if len(keys) < PART_ROWS:
+                    await self._revive(self._take_part(due, now))
+                    now = max(now, state.env.clock.monotonic())
+                    self._waits.fire_timers(state.env.clock.monotonic())
+        finally:
+            for key in chain.from_iterable(due.values()):
+                table.reschedule(key, now)
+
+    def _take_part(self, due: OrderedDict[str, deque[BatchKey]], now: float) -> Iterable[BatchKey]:
+        """Remove the batches of one step from `due`. They become due again unless their redelivery succeeds."""
+        part: dict[BatchKey, None] = {}
+        count = 0
+        while due and count < PART_CALLS:
+            user, keys = due.popitem(last=False)
+            part[key := keys.popleft()] = None
+            self._table.reschedule(key, now + RETRY_AFTER_S)
+            count += self._batcher.in_flight(key).bit_count() or 1
+            if keys:
+                due[user] = keys
+        return part
+
+    async def _revive(self, keys: Iterable[BatchKey]) -> None:
+        redeliveries: list[_Redelivery] = []
+        gone: list[tuple[BatchKey, int]] = []
+        nbytes, leadership = 0, (self._state.term, self._state.runs)
+        for key in keys:
+            if self._state.env.clock.monotonic() < self._paused_until:
+                break
+            for offset in offsets_of(key.start, self._batcher.in_flight(key)):
+                bit = 1 << offset - key.start
+                data = await self._state.reader.read_queued(self._state.queues, key.topic, key.queue_id, offset)
+                if data is None:
                     continue
-                for offset in offsets_of(key.start, self._batcher.in_flight(key)):
-                    bit = 1 << offset - key.start
-                    data = await self._state.reader.read_queued(self._state.queues, key.topic, key.queue_id, offset)
-                    if data is None:
+                with self._state.failures.item("redelivery", key):
+                    redelivery = self._redelivery_of(key, bit, data) if data else None
+                    if redelivery is None:
+                        gone.append((key, bit))
                         continue
-                    with self._state.failures.item("redelivery", key):
-                        redelivery = self._redelivery_of(key, bit, data) if data else None
-                        if redelivery is None:
-                            gone.append((key, bit))
-                            continue
-                        size = redelivery.message.size(self._state)
-                        if redeliveries and nbytes + size > bytes_per_entry(self._state):
-                            self._log(redeliveries)
-                            redeliveries, nbytes = [], 0
-                        redeliveries.append(redelivery)
-                        nbytes += size
-            if redeliveries:
-                self._log(redeliveries)
-            # A change of leader during a read may have discarded an uncommitted deletion.
-            if gone and (self._state.term, self._state.runs) == leadership:
-                self._batcher.log((), gone, ignore_result)
+                    size = redelivery.message.size(self._state)
+                    if redeliveries and nbytes + size > bytes_per_entry(self._state):
+                        self._log(redeliveries)
+                        redeliveries, nbytes = [], 0
+                    redeliveries.append(redelivery)
+                    nbytes += size
+        if redeliveries:
+            self._log(redeliveries)
+        # A change of leader during a read may have discarded an uncommitted deletion.
+        if gone and (self._state.term, self._state.runs) == leadership:
+            self._batcher.log((), gone, ignore_result)
 
     def _redelivery_of(self, key: BatchKey, bit: int, data: bytes) -> _Redelivery | None:
         """Build the retry or dead-letter copy of a message. Return None if its topic no longer exists."""

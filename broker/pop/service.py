@@ -382,6 +382,8 @@ class PopService:
         Raises DiskNeeded if an SQL92 filter must read from disk.
         """
         selections: list[Selection] = []
+        if pop.request.is_ordered and self._is_overtaken(pop.request):
+            return selections
         bytes_left = self._settings.pull_max_bytes
         terms_end = self._selector.terms + POP_TERMS_MAX
         drained = self._drained(pop.request)
@@ -459,7 +461,7 @@ class PopService:
         )
         if not request.is_ordered:
             return self._selector.select(*where, *limits)
-        if self._is_overtaken(request) or self._is_kept_for_another(request, where):
+        if self._is_kept_for_another(request, where):
             return None
         return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
 

@@ -40,6 +40,7 @@ def positions_of_batch(state: BrokerState, first: Record, body: bytes) -> list[i
             ahead, at = bytes(data or b""), 0
         if at + _HEAD.size <= len(ahead):
             head = _HEAD.unpack_from(ahead, at)
+            properties += b"" if properties.endswith(b"\x02") else b"\x02"  # as stored; Java 4.9 omits it
             end = b"%b%b%b%b" % (before, (len(properties) + len(suffix)).to_bytes(2), properties, suffix)
             if head[1:] == (body_crc, queue_id, offset) and ahead.endswith(end, at, at + head[0]):
                 size = head[0]

@@ -8,7 +8,10 @@ from itertools import compress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from broker.errors import LogUnreadable
+from broker.steps import PART_CALLS
 from broker.storage.records import (
     HEAD_BYTES,
     MAGIC_V1,
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
     from dledger.group import RaftGroup
 
+STEP_BYTES: Final = 1024 * 1024
 _SHARED_READ_MIN: Final = 4
 _SPAN_SHARE: Final = 3
 """Several records are read with one system call if they fill at least 1 / `_SPAN_SHARE` of the range that they span."""
@@ -38,6 +42,7 @@ class MessageReader:
 
     def __init__(self, raft: RaftGroup) -> None:
         self._raft = raft
+        self._unpaused_bytes = 0
 
     def read_message(self, physical_offset: int) -> memoryview | None:
         """Return the message record at a log position, or None if no record begins there or it is not in memory."""
@@ -107,7 +112,13 @@ class MessageReader:
         return data
 
     async def read_queued(self, queues: QueueTable, topic: str, queue_id: int, offset: int) -> bytes | None:
-        """Return the message at a queue offset, b"" if retention has removed it, or None if it cannot be read now."""
+        """Return the message at a queue offset, b"" if retention has removed it, or None if it cannot be read now.
+
+        Other tasks may run meanwhile, so a caller's loop over many cached messages does not hold them up.
+        """
+        if self._unpaused_bytes >= STEP_BYTES:
+            self._unpaused_bytes = 0
+            await trio.lowlevel.checkpoint()
         if queues.is_removed(topic, queue_id, offset):
             return b""
         try:
@@ -119,6 +130,7 @@ class MessageReader:
         position = int.from_bytes(units[:8])
         cached = self.read_message(position)
         if cached is not None:
+            self._unpaused_bytes += max(len(cached), STEP_BYTES // PART_CALLS)
             return bytes(cached)
         data = await self.read_message_cold(position)
         is_gone = position < self._raft.first_position or queues.is_removed(topic, queue_id, offset)

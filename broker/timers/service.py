@@ -319,6 +319,7 @@ class TimerService:
         self._taken += self._wheel.take(self._complete_ms, _BATCH_UNITS - len(self._taken))
         self._drop_delivered()
         must_rotate = self._must_rotate()
+        is_full = len(self._taken) >= _BATCH_UNITS
         if self._taken and not (must_rotate and self._was_delivery):
             self._was_delivery = True
             await self._deliver()
@@ -327,7 +328,7 @@ class TimerService:
             await self._reappend(now_ms)
             if self._taken and not self._timers.is_pending:
                 return now_s  # the rotation waits for messages that are due
-        self._act_at = now_s + _BATCH_INTERVAL_S
+        self._act_at = now_s if is_full and self._timers.is_pending else now_s + _BATCH_INTERVAL_S
         if self._timers.is_pending:
             return now_s + self._poll_s
         return max(self._act_at, now_s + (self._wheel.next_due_ms() - now_ms) / 1000)

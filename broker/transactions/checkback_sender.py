@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from broker.loop import NodeLoop
     from broker.state.machine import BrokerState
     from broker.transactions.resolve import TransactionResolver
+    from quorate.access.control import Principal
 
 CheckBack = tuple[int, int]
 """One check-back, as (transaction id, number of check-backs for that transaction including this one)."""
@@ -79,12 +80,16 @@ class CheckBackSender:
         """
         group = find_property(half.properties, b"PGROUP\x01") or b""
         members = self._clients.producers(group.decode())
-        if self._access.is_enforcing:
-            # Any user can join any producer group.
-            members = [each for each in members if self._access.may_receive_check_back(each.principal, half)]
+        denied: set[Principal | None] = set()  # any user can join any producer group
         for _ in members:
             self._next_member += 1
-            producer = members[self._next_member % len(members)].conn
+            member = members[self._next_member % len(members)]
+            producer, principal = member.conn, member.principal
+            if principal in denied or (
+                self._access.is_enforcing and not self._access.may_receive_check_back(principal, half)
+            ):
+                denied.add(principal)
+                continue
             if isinstance(producer, Session):
                 if self._grpc.front is not None and self._grpc.front.push_check_back(
                     producer.client_id, transaction, half

@@ -43,6 +43,7 @@ from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_owners import OWNED_LOCK_S
 from tests.support.broker.node_rig import LOG
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, heartbeat, pop, pull, secured, send
 from tests.support.env import needs_extension, wait_until
 from tests.support.grpc.rig import grpc_rig, messages_in, receive_request
@@ -67,26 +68,6 @@ async def with_wide_topic(folder: Path) -> AsyncIterator[Secured]:
         await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
         set_step_clock(rig.broker(), slow_clock().monotonic)
         yield rig
-
-
-@contextmanager
-def at_most_per_pass(limit: int, owner: Any, method: str) -> Iterator[None]:
-    """Require that the method is called, but at most `limit` times in one pass of the event loop."""
-    calls, real = [0], getattr(owner, method)
-
-    def counted(*arguments: Any, **options: Any) -> Any:
-        calls[-1] += 1
-        return real(*arguments, **options)
-
-    class Passes(trio.abc.Instrument):
-        def before_io_wait(self, timeout: float) -> None:
-            calls.append(0)
-
-    trio.lowlevel.add_instrument(passes := Passes())
-    with patch.object(owner, method, counted):
-        yield
-    trio.lowlevel.remove_instrument(passes)
-    assert 0 < max(calls) <= limit
 
 
 def locks(code: int) -> Request:
@@ -229,6 +210,22 @@ async def test_a_member_subscribes_to_a_wide_work_queue_in_steps(tmp_path: Path,
             await wait_until(lambda: state.offsets.of_topic(G, WIDE) == dict.fromkeys(range(QUEUES), 0))
 
 
+@pytest.mark.parametrize("how", ["reset", "reset of one queue", "clone"])
+async def test_a_tool_subscribes_a_group_to_a_wide_work_queue_in_steps(tmp_path: Path, how: str) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        await rig.ok("root", put_topic(WIDE, QUEUES, "+work.queue=true"))
+        await rig.ok("root", Request(Code.SUBSCRIBE_GROUP, {"consumerGroup": H, "topic": WIDE}))
+        await rig.ok("root", send(WIDE, e=QUEUES - 1))
+        state, queue_id = rig.broker().state, -1 if how == "reset" else 0
+        reset = Request(
+            Code.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": WIDE, "group": G, "timestamp": 0, "queueId": queue_id}
+        )
+        clone = Request(Code.CLONE_GROUP_OFFSET, {"topic": WIDE, "srcGroup": H, "destGroup": G})
+        with at_most_per_pass(PART_ROWS + 2, state.queues, "max_offset"):
+            await rig.ok("root", clone if how == "clone" else reset)
+        assert state.offsets.of_topic(G, WIDE) == dict.fromkeys(range(QUEUES), 0)
+
+
 @pytest.mark.parametrize("entries", [1, 2])
 @pytest.mark.parametrize("how", ["declared", "learned", "held"])
 async def test_a_partly_logged_subscription_skips_nothing_under_the_next_leader(tmp_path, how, entries) -> None:
@@ -344,9 +341,12 @@ async def test_waiting_polls_are_examined_in_steps_and_none_is_missed(tmp_path: 
 
 
 @needs_extension
-@pytest.mark.parametrize("change", [None, "TAGS\x01other\x02", "UNIQ_KEY\x01other\x02"])
-async def test_a_large_batch_and_its_retry_are_not_decoded_message_by_message(tmp_path: Path, change) -> None:
-    items = [encode_batch_item(0, b"x", b"UNIQ_KEY\x01%032d\x02" % number) for number in range(PART_ROWS)]
+@pytest.mark.parametrize(
+    ("change", "end"),
+    [(None, b"\x02"), (None, b""), ("TAGS\x01other\x02", b"\x02"), ("UNIQ_KEY\x01other\x02", b"\x02")],
+)
+async def test_a_large_batch_and_its_retry_are_not_decoded_message_by_message(tmp_path: Path, change, end) -> None:
+    items = [encode_batch_item(0, b"x", b"UNIQ_KEY\x01%032d%b" % (number, end)) for number in range(PART_ROWS)]
     async with secured(tmp_path) as rig:
         broker, responses = rig.broker(), []
         with (

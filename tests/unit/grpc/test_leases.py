@@ -9,12 +9,13 @@ import pytest
 import trio
 
 from broker.pop import lease_service
-from broker.pop.lease_service import NODE_WAIT_S, RESENDS_MAX
+from broker.pop.lease_service import NODE_WAIT_S, RESENDS_MAX, LeaseService
 from broker.pop.service import UNLEASED_MS
 from broker.state.pop_leases import PopLeases
 from broker.state.table import materialized
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import CPP, DOTNET, GO, JAVA, PYTHON
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import G, T
 from tests.support.grpc.client import GrpcClient
 from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
@@ -211,3 +212,15 @@ async def test_no_lease_is_logged_while_a_member_is_too_old(tmp_path: Path, monk
         assert await push_receive(await consumer(rig, "c"))
         assert not list(leases_of(rig))
         assert [batch.invisible_ms for _key, batch in rig.broker().state.tables.pop.of_topic(G, T)] == [UNLEASED_MS]
+
+
+async def test_many_leases_are_examined_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.pop.lease_service.PART_CALLS", 2)
+    async with grpc_rig(tmp_path) as rig:
+        client = await consumer(rig, "many")
+        assert await push_receive(client) == []
+        for _ in range(5):
+            await send_bodies(rig, b"m")
+            assert len(await push_receive(client)) == 1
+        with at_most_per_pass(2, LeaseService, "_check"):
+            await trio.sleep(2)

@@ -1,0 +1,106 @@
+"""The work that abandoned messages and large groups cause is bounded in each pass of the event loop."""
+
+from pathlib import Path
+from unittest.mock import patch
+
+import trio
+
+from broker.consume.clients import ConsumerGroup
+from broker.consume.groups import NOTIFIED_AT_ONCE
+from broker.state.reader import STEP_BYTES
+from broker.steps import PART_CALLS
+from broker.timers import service as timers
+from quorate.remoting.codes import RequestCode as Code
+from quorate.remoting.message_codec import encode_batch_item
+from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
+from tests.support.broker.passes import at_most_per_pass
+from tests.support.broker.secured import G, H, Request, T, U, heartbeat, pop, secured, send
+from tests.support.env import wait_until
+
+
+async def test_abandoned_messages_are_redelivered_in_steps_and_users_take_turns(tmp_path: Path) -> None:
+    count, redelivered = 4 * PART_CALLS, []
+    async with secured(tmp_path) as rig:
+        broker = rig.broker()
+        await rig.ok("root", send(body=encode_batch_item(0, b"x", b"") * count, m="true", e=0))
+        await rig.ok("other", send(U, e=0))
+        for _ in range(count // 32):
+            await rig.ok("consumer", pop(maxMsgNums=32))
+        await rig.ok("other", pop(U, H))
+        copy_of = broker.reviver._redelivery_of
+        with (
+            patch.object(broker.reviver, "_redelivery_of", lambda *row: redelivered.append(row[0]) or copy_of(*row)),
+            at_most_per_pass(PART_CALLS + 32, broker.reviver, "_redelivery_of"),
+        ):
+            await broker.reviver.revive_due(trio.current_time() + 86_400)
+        assert [key.group for key in redelivered].index(H) <= 32
+        await wait_until(lambda: broker.state.queues.max_offset(pop_retry_topic(G, T, RETRY_V2), 0) == count)
+
+
+async def test_a_loop_over_large_cached_messages_lets_other_tasks_run(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        state = rig.broker().state
+        await rig.ok("root", send(body=bytes(STEP_BYTES // 2), e=0))
+        with at_most_per_pass(2, state.reader, "read_message"):
+            for _ in range(8):
+                assert await state.reader.read_queued(state.queues, T, 0, 1)
+
+
+async def test_members_that_leave_together_cause_one_notification_for_each_other_member(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        for number in range(4 * NOTIFIED_AT_ONCE):
+            await rig.ok("root", heartbeat(f"c{number}", {G: [T]}), via=str(number))
+        await trio.sleep(1)
+        rig.pushed.clear()
+        clients = rig.broker().clients
+        for member in list(clients.consumer_group(G).members)[: 2 * NOTIFIED_AT_ONCE]:
+            clients.disconnected(member)
+        await trio.sleep(1)
+        notified = sorted(map(int, rig.pushed_to(Code.NOTIFY_CONSUMER_IDS_CHANGED)))
+        assert notified == list(range(2 * NOTIFIED_AT_ONCE, 4 * NOTIFIED_AT_ONCE))
+
+
+async def test_a_departure_examines_each_member_once_for_all_of_its_topics(tmp_path: Path) -> None:
+    class Reports(dict):
+        def get(self, *arguments):
+            return super().get(*arguments)
+
+    async with secured(tmp_path) as rig:
+        for name, topics in {"a": [T], "b": [T, U], "c": [T, U, *(f"own-{each}" for each in range(100))]}.items():
+            await rig.ok("root", heartbeat(name, {G: topics}), via=name)
+        group: ConsumerGroup = rig.broker().clients.consumer_group(G)
+        group.reported = Reports(group.reported)
+        with at_most_per_pass(4, Reports, "get"):
+            await rig.ok("root", Request(Code.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": G}), via="c")
+        assert set(group.subscriptions) == {T, U}
+
+
+async def test_a_check_back_tests_the_rights_of_no_more_producers_than_it_needs(tmp_path: Path) -> None:
+    async with secured(tmp_path, transaction_check_interval_ms=100, transaction_timeout_ms=100) as rig:
+        for number, who in enumerate(["other"] * 8 + ["producer"] * 8):
+            await rig.ok(who, heartbeat(f"c{number}", {}, "PG"), via=str(number))
+        with at_most_per_pass(2, rig.broker().access, "may_receive_check_back"):
+            await rig.ok("producer", send(T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", f=4))
+            await wait_until(lambda: rig.pushed_to(Code.CHECK_TRANSACTION_STATE))
+        assert int(rig.pushed_to(Code.CHECK_TRANSACTION_STATE)[0]) >= 8
+
+
+async def test_an_ordered_pop_searches_the_leases_of_its_owner_once_for_all_queues(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        wide = {"topic": T, "readQueueNums": 8, "writeQueueNums": 8, "perm": 6}
+        await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, wide))
+        for queue_id in range(8):
+            await rig.ok("root", send(e=queue_id))
+        with at_most_per_pass(1, rig.broker().pops, "_is_overtaken"):
+            await rig.ok("root", pop(queueId=-1, maxMsgNums=8, order="true"))
+
+
+async def test_full_batches_of_due_messages_follow_each_other_without_a_pause(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(timers, "_BATCH_UNITS", 2)
+    monkeypatch.setattr(timers, "_BATCH_INTERVAL_S", 5.0)
+    async with secured(tmp_path) as rig:
+        due_ms, queues = rig.cluster.env.clock.wall_ms() + 10_000, rig.broker().state.queues
+        for _ in range(8):
+            await rig.ok("root", send(T, f"TIMER_DELIVER_MS\x01{due_ms}\x02", e=0))
+        await wait_until(lambda: queues.max_offset(T, 0) > 1, limit=30)
+        await wait_until(lambda: queues.max_offset(T, 0) == 9, limit=1)
