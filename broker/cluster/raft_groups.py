@@ -127,9 +127,21 @@ class ExpectedRaftGroups:
         else:
             state.proposer.propose_op(("raft_group_put", name), done)
 
-    def close(self, done: Done) -> None:
-        """Close this Raft group to clients, unless it is not draining."""
-        self._propose(("raft_group_closed",), done)
+    def close(self, listed: str | None, done: Done) -> None:
+        """Close this Raft group to clients, unless it is not draining. See `outage_problem` for `listed`."""
+        if problem := self.outage_problem(listed, "neither report its subscribers nor learn those of this one"):
+            done(Failure(ErrorCode.FAILED, problem))
+        else:
+            self._propose(("raft_group_closed",), done)
+
+    def release(self, closed_ms: int, done: Done) -> None:
+        """Release this Raft group, if it has stayed closed since `closed_ms`."""
+        text = f"{self._state.config.broker_name} was opened again meanwhile: repeat `quorate raft drain`"
+
+        def logged(failure: Failure | None) -> None:
+            done(failure or (None if self._state.topics.is_released else Failure(ErrorCode.FAILED, text)))
+
+        self._propose(("raft_group_released", closed_ms), logged)
 
     def confirm_learned(self, name: str, closed_ms: int, done: Done) -> None:
         """Succeed once a poll has learned all from the Raft group that was closed at `closed_ms`."""
@@ -139,14 +151,12 @@ class ExpectedRaftGroups:
             self._await_poll(name, done)
 
     def forget(self, name: str, done: Done, *, is_released: bool = False) -> None:
-        """Stop waiting for a Raft group that is gone for good. With its own name, a closed Raft group is released.
+        """Stop waiting for a Raft group that is gone for good.
 
         A Raft group that `is_released` is forgotten only by a poll, because an earlier poll could otherwise undo that.
         """
         self._undoing_until_s = 0.0
-        if name == self._state.config.broker_name:
-            self._propose(("raft_group_released",), done)
-        elif is_released:
+        if is_released:
             self._await_poll(name, done)
         elif name in self._table.names:
             self._propose(("raft_group_del", name), done)

@@ -174,7 +174,10 @@ class SubscriptionExchange:
         known = int(serial) if leader == self.version.rpartition(" ")[0] and serial.isdecimal() else -1
         for group in page.take(state.groups.names.after(page.after)) if known != self._serial else ():
             config = state.groups.get(group) if self._serials.get(group, 0) > known else None
-            if config is not None and (topics := list(filter(self._is_subscribable, state.offsets.topics_of(group)))):
+            topics = (
+                [] if config is None else list(filter(self._is_subscribable, state.offsets.subscriptions_of(group)))
+            )
+            if config is not None and topics:
                 add(Subscribed(config=config, topics=topics, held=[each for each in topics if each in state.holds]))
             yield
 
@@ -263,6 +266,7 @@ class SubscriptionExchange:
                 state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
                 is_complete = False
                 await others.note_silent(name)
+        is_complete &= await self._adopt_known(unknown)
         is_complete &= state.is_ready_leader and state.term == term  # or its buffered offsets may be gone
         # A name server that has just started lacks Raft groups that are up.
         if is_complete and (not others.missing or self._clock.monotonic() > self._leading_since_s + POLL_S):
@@ -290,6 +294,15 @@ class SubscriptionExchange:
                 return False
             is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
         return is_complete or not unknown
+
+    async def _adopt_known(self, topics: Iterable[str]) -> bool:
+        """Subscribe the groups that earlier polls have shown to newly held topics. Return False if that fails."""
+        state, is_complete = self._state, True
+        for topic in filter(state.holds.__contains__, topics):
+            for config in filter(None, map(state.groups.get, state.offsets.begun_elsewhere(topic))):
+                is_complete &= await self._learn(Subscribed(config=config, topics=[topic]), self._polled_at)
+                is_complete &= await is_committed(state.proposer.log_offsets)
+        return is_complete
 
     def _some_unconfirmed(self) -> list[str]:
         """Choose topics to compare. Those that are meant to differ stay unconfirmed, and must not displace others."""

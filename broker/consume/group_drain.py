@@ -118,7 +118,8 @@ class GroupDrain:
             readers = list(state.offsets.groups_of(name) if is_internal else state.holds.subscribers(name))
             if readers and not state.holds.keeps_finished(name):  # a deleted group's tasks may wait for a successor
                 readers += state.holds.departed(name)
-            for group in sorted({*readers, *subscribers[name], *self._retry_readers(name)}):
+            absent = filter(state.groups.get, state.offsets.begun_elsewhere(name))
+            for group in sorted({*readers, *absent, *subscribers[name], *self._retry_readers(name)}):
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
                 if topic.messages:

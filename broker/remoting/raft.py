@@ -10,7 +10,7 @@
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
 | RAFT_DRAIN | `draining` | - |
 | RAFT_DRAIN_STATUS | - | `DrainStatus` |
-| RAFT_FORGET_GROUP | -; header fields `name`, `close`, `closedMs`, `released`, `undo` | - |
+| RAFT_FORGET_GROUP | -; header fields `name`, `close`, `raftGroups`, `closedMs`, `released`, `undo` | - |
 | RAFT_BACKUP_MANIFEST | `with_retained` | the log's range, closed segments, retained files and checkpoint |
 | RAFT_BACKUP_CHUNK | `nbytes`; `position`, or `offset` in `checkpoint_index` or `retained_id` | bytes; field `crc32` |
 
@@ -217,7 +217,9 @@ class RaftProcessor:
         if optional(ext, "undo", bool, False):
             others.expect(name, respond)
         elif optional(ext, "close", bool, False):
-            others.close(respond)
+            others.close(ext.get("raftGroups"), respond)
+        elif name == self._broker.config.broker_name:
+            others.release(optional(ext, "closedMs", int, 0), respond)
         elif closed_ms := optional(ext, "closedMs", int, 0):
             others.confirm_learned(name, closed_ms, respond)
         else:

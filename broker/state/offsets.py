@@ -223,6 +223,16 @@ class OffsetTable:
         """Return the topics in which a consumer group has offsets, sorted."""
         return sorted(topic for topic, queues in self._committed.get(group, _NO_TOPICS).items() if _has_any(queues))
 
+    def subscriptions_of(self, group: str) -> list[str]:
+        """Like `topics_of`, with the topics in which the group has begun only in other Raft groups."""
+        rows = self._committed.get(group, _NO_TOPICS)
+        return sorted(topic for topic, queues in rows.items() if LATEST_START in queues or _has_any(queues))
+
+    def begun_elsewhere(self, topic: str) -> list[str]:
+        """Return the groups that have begun a topic only in other Raft groups, which may have been removed since."""
+        rows = ((group, self.row_of(group, topic)) for group in self._readers.get(topic, ()))
+        return [group for group, queues in rows if LATEST_START in queues and not self.has_offsets(group, topic)]
+
     def groups_of(self, topic: str) -> Iterator[str]:
         """Yield the consumer groups that have offsets in a topic, in no order. The table may change meanwhile."""
         for group in list(self._readers.get(topic, ())):

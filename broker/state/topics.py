@@ -160,7 +160,7 @@ class FirstSendConfig(TopicConfig):
 class TopicTable(ConfigTable[TopicConfig]):
     """Replicated table of topic configurations, by topic name."""
 
-    __slots__ = ("_is_closing", "closed_ms", "first_sends", "is_draining", "is_released")
+    __slots__ = ("_closing", "closed_ms", "first_sends", "is_draining", "is_released")
 
     def __init__(self, config: BrokerConfig) -> None:
         super().__init__(TopicConfig, "topic_name", default_topics(config))
@@ -172,12 +172,13 @@ class TopicTable(ConfigTable[TopicConfig]):
         """When a finished drain has closed the Raft group to clients (Unix ms), or 0 if it is open."""
         self.is_released = False
         """Whether the other Raft groups have learned all that they need from this closed one."""
-        self._is_closing = False
+        self._closing = 0
+        """The number of uncommitted operations that close the Raft group."""
 
     @property
     def is_closed(self) -> bool:
         """Whether the Raft group is closed, or will be. No client's message may follow that operation in the log."""
-        return bool(self.closed_ms) or self._is_closing
+        return bool(self.closed_ms or self._closing)
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change topics.
@@ -185,9 +186,10 @@ class TopicTable(ConfigTable[TopicConfig]):
         - ["topic_put", configuration, wall time in ms] creates or updates a topic.
         - ["topic_del", name, wall time in ms] deletes a topic.
         - ["drain", whether the Raft group is draining, wall time in ms] changes how all topics appear in routes. It
-          notifies the `on_changed` listeners with an empty list. It also opens a closed Raft group.
+          notifies the `on_changed` listeners with an empty list. It also opens a closed Raft group, and a released
+          one if the drain ends.
         - ["raft_group_closed", wall time in ms] closes a draining Raft group, and notifies them likewise.
-        - ["raft_group_released"] releases a closed one.
+        - ["raft_group_released", its `closed_ms`] releases a closed one, unless it has been open since.
         """
         return {
             "drain": Operation(apply=self._apply_drain, applied=self._drain_applied, has_timestamp=True),
@@ -206,22 +208,24 @@ class TopicTable(ConfigTable[TopicConfig]):
         }
 
     def _apply_drain(self, term: int, is_draining: bool, wall_ms: int) -> None:
-        self.is_draining, self.closed_ms, self.is_released = is_draining, 0, False
+        if not (is_draining and self.is_released):
+            self.is_draining, self.closed_ms, self.is_released = is_draining, 0, False
         self.data_version = self.data_version.next(wall_ms, term)
 
     def _stage_close(self, _wall_ms: int) -> None:
-        self._is_closing = True
+        self._closing += 1
         self.invalidate_all()
 
     def _apply_close(self, term: int, wall_ms: int) -> None:
-        self.closed_ms, self._is_closing = (self.closed_ms or wall_ms) if self.is_draining else 0, False
+        self._closing -= 1
+        self.closed_ms = (self.closed_ms or wall_ms) if self.is_draining else 0
         self.data_version = self.data_version.next(wall_ms, term)
 
     def _discard_close(self, _wall_ms: int) -> None:
-        self._is_closing = False
+        self._closing -= 1
 
-    def _release(self, _term: int) -> None:
-        self.is_released = bool(self.closed_ms)
+    def _release(self, _term: int, closed_ms: int) -> None:
+        self.is_released |= 0 < closed_ms == self.closed_ms
 
     def _drain_applied(self, *_arguments: object) -> None:
         for listener in self.on_changed:
@@ -274,7 +278,7 @@ class TopicTable(ConfigTable[TopicConfig]):
         further = snapshot or {}
         self.first_sends = dict(further.get("first_sends", {}))
         self.is_draining, self.is_released = further.get("draining", False), further.get("released", False)
-        self.closed_ms, self._is_closing = further.get("closed_ms", 0), False
+        self.closed_ms, self._closing = further.get("closed_ms", 0), 0
 
     def starting_with(self, prefix: str) -> list[str]:
         """Return the names with a prefix, including those with an uncommitted change."""

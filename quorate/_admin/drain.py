@@ -39,8 +39,6 @@ QUIET_MS: Final = 35_000
 """How long a draining group must store no message before it can go. Clients refresh their routes every 30 s."""
 FORGET_TIMEOUT_S: Final = 30.0
 """How long each other Raft group may take for its last poll of a drained one."""
-_IF_KNOWN: Final = ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-"""An earlier release waits for no other Raft group."""
 
 LAG: Final = "lag"
 RETRIES: Final = "retries"
@@ -112,9 +110,11 @@ class DrainAdmin(AdminRequests):
     async def set_draining(self, group: str, is_draining: bool) -> None:
         """Start or end the drain of a Raft group, whatever that does to its producers. Either opens a closed one."""
         status = await self._status(group)
-        others = sorted((await self._leaders()).keys() - {group}) if status.released or not is_draining else []
+        if is_draining and status.released:
+            return
+        others = [] if is_draining else await self._others(group)
         for name in others:  # a finished drain has made them forget it
-            await self._call_group(name, RequestCode.RAFT_FORGET_GROUP, {"name": group, "undo": True}, accept=_IF_KNOWN)
+            await self._forget(name, group, undo=True)
         if status.released and (current := [name for name in others if not (await self._status(name)).released]):
             await self._check_current(group, current, {each.name for each in status.topics if not each.internal})
         fields, body = {"raftGroups": "\n".join(others)}, msgspec.json.encode({"draining": is_draining})
@@ -141,27 +141,37 @@ class DrainAdmin(AdminRequests):
         configs = {name: config for page in topics for name, config in page.topic_config_table.items()}
         return configs, {name for page in groups for name in page.subscription_group_table}
 
-    async def close(self, group: str) -> None:
-        """Make a draining Raft group reject new messages and subscriptions, and leave the routes."""
-        await self._call_group(group, RequestCode.RAFT_FORGET_GROUP, {"name": group, "close": True}, accept=_IF_KNOWN)
+    async def close(self, group: str) -> DrainReport:
+        """Make a draining Raft group reject new messages and subscriptions. Return a report of what it has then."""
+        await self._forget(group, group, close=True, raftGroups="\n".join(await self._others(group)))
+        return await self.report(group)
+
+    async def release(self, group: str, report: DrainReport) -> None:
+        """End the drain of a Raft group that has stayed closed since `report`. The others stop waiting for it."""
+        others, closed_ms = await self._others(group), report.status.closed_ms
+        for name in others if closed_ms and not report.status.released else ():
+            await self._forget(name, group, closedMs=closed_ms)
+        is_released = await self._forget(group, group, closedMs=closed_ms)
+        for name in others:
+            await self._forget(name, group, released=is_released)
 
     async def forget(self, group: str) -> None:
-        """Make the other Raft groups stop waiting for one that is drained or gone for good."""
-        names = await self._leaders()
-        others, is_released = sorted(names.keys() - {group}), False
-        forget = partial(
-            self._call_group, code=RequestCode.RAFT_FORGET_GROUP, accept=_IF_KNOWN, timeout=FORGET_TIMEOUT_S
+        """Make the other Raft groups stop waiting for one that is gone for good."""
+        if group in await self._leaders():
+            raise QuorateError(f"Raft group {group} is running: remove it with `quorate raft drain {group}` instead")
+        for name in await self._others(group):
+            await self._forget(name, group)
+
+    async def _forget(self, asked: str, group: str, **fields: object) -> bool:
+        """Send RAFT_FORGET_GROUP. Return False if `asked` runs an earlier release, which waits for no Raft group."""
+        code, known = RequestCode.RAFT_FORGET_GROUP, (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        response = await self._call_group(
+            asked, code, {"name": group, **fields}, accept=known, timeout=FORGET_TIMEOUT_S
         )
-        if group in names:
-            if not (await self._status(group)).draining:
-                raise QuorateError(f"Raft group {group} is running: drain it instead")
-            await self.close(group)
-            status = await self._status(group)
-            for name in others if status.closed_ms and not status.released else ():
-                await forget(name, ext={"name": group, "closedMs": status.closed_ms})
-            is_released = (await forget(group, ext={"name": group})).code == ResponseCode.SUCCESS
-        for name in others:
-            await forget(name, ext={"name": group, "released": is_released})
+        return response.code == ResponseCode.SUCCESS
+
+    async def _others(self, group: str) -> list[str]:
+        return sorted((await self._leaders()).keys() - {group})
 
     async def report(self, group: str) -> DrainReport:
         """Collect the report for a Raft group from all Raft groups of its cluster."""

@@ -82,7 +82,7 @@ async def drain(target: Target, **given: Any) -> None:
             report = await _drain(admin, mq.clock, report, options)
         obstacle = _obstacle(report, options)
         if obstacle is None and not options.is_preview:
-            await admin.forget(group)
+            await admin.release(group, report)
     if options.as_json:
         print_json(_document(report, options, can_remove=obstacle is None))
     else:
@@ -126,8 +126,7 @@ async def _drain(admin: DrainAdmin, clock: Clock, report: DrainReport, options: 
         await admin.set_draining(group, True)
     report = await _wait(admin, clock, report, options)
     if _obstacle(report, options) is None:
-        await admin.close(group)
-        report = await admin.report(group)  # it may have stored a message since the last one
+        report = await admin.close(group)  # it may have stored a message since the last report
         if _obstacle(report, options) is not None and report.status.draining:
             await admin.set_draining(group, True)
     return report

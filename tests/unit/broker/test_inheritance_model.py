@@ -19,6 +19,7 @@ from tests.support.broker.node_rig import send_ext
 from tests.support.broker.processor_rig import heartbeat
 from tests.support.broker.task_model import GROUPS, KINDS, Model, check, seeds
 from tests.support.broker.trims import SHORT
+from tests.support.client.drains import release
 from tests.support.client.jobs import HELD, WORK
 
 GAINS = {
@@ -217,7 +218,7 @@ class HeirModel(Model):
         name = f"broker-{self.draining}"
         report = await self.drains.report(name)
         if report.is_finished and not report.remaining and not report.strands_producers:
-            await self.drains.forget(name)
+            await release(self.drains, name)
             with suppress(quorate.RequestRefused):
                 await self.send("a", self.draining)  # as a producer that names its queue
             await self.stop(self.draining)

@@ -12,6 +12,7 @@ from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.processor_rig import heartbeat
 from tests.support.broker.trims import SHORT, log, pass_traffic
+from tests.support.client.drains import release
 from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive
 from tests.support.client.whole_cluster import second_raft_group, unreachable, whole_cluster
 from tests.support.console.web import console_of
@@ -217,7 +218,7 @@ async def test_an_added_raft_group_expects_a_draining_one_until_its_drain_has_fi
         drain = DrainAdmin(mq._instance)
         await drain.set_draining("broker-a", True)
         if is_finished:
-            await drain.forget("broker-a")
+            await release(drain, "broker-a")
         async with second_raft_group(tmp_path, namesrv, other_groups=frozenset({"broker-a"})) as b:
             holds = b.nodes["n0"].state.holds
             await trio.sleep(2 * POLL_S)
@@ -286,9 +287,9 @@ async def test_a_drained_raft_group_is_not_forgotten_before_its_hold_and_subscri
         await update_topic(mq, b, "jobs")
         await drain.change("broker-a", True)
         with pytest.raises(quorate.QuorateError, match="broker-b has yet to learn the holds"):
-            await drain.forget("broker-a")
+            await release(drain, "broker-a")
         del node.registration.invoke
-        await drain.forget("broker-a")
+        await release(drain, "broker-a")
         assert node.state.holds.is_work_queue("jobs")
         assert list(node.state.holds.subscribers("jobs")) == ["g"]
 
@@ -310,7 +311,7 @@ async def test_a_finished_drain_is_undone_only_when_the_others_expect_the_raft_g
         drain = DrainAdmin(mq._instance)
         await trio.sleep(2 * POLL_S)
         await drain.set_draining("broker-b", True)
-        await drain.forget("broker-b")
+        await release(drain, "broker-b")
         await a.kill("n0")
         await trio.sleep(5)
         with pytest.raises(quorate.QuorateError, match="broker-a is down"):
@@ -349,7 +350,7 @@ async def test_a_drained_raft_group_returns_only_when_it_has_the_changes_that_it
         await trio.sleep(2 * POLL_S)
         drain = DrainAdmin(mq._instance)
         await drain.set_draining("broker-b", True)
-        await drain.forget("broker-b")
+        await release(drain, "broker-b")
         await b.kill("n0")
         await trio.sleep(5)
         await mq.admin.create_topic("jobs", attributes=WORK)
@@ -425,7 +426,7 @@ async def test_a_failed_poll_does_not_make_a_drained_raft_group_expected_again(t
         await trio.sleep(2 * POLL_S)
         drain = DrainAdmin(mq._instance)
         await drain.set_draining("broker-b", True)
-        await drain.forget("broker-b")
+        await release(drain, "broker-b")
         monkeypatch.setattr("broker.cluster.subscriptions.SubscriptionExchange._learn_from", unreachable)
         await trio.sleep(2 * POLL_S)
         assert not a.nodes["n0"].state.tables.raft_groups.names

@@ -1,6 +1,7 @@
 """Once its drain has ended, a Raft group has no effect on the cluster, whatever it misses and whenever it runs."""
 
 import random
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
@@ -8,20 +9,26 @@ import trio
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
 from quorate._admin.drain import DrainAdmin
+from quorate.cli.exits import GAVE_UP_WAITING
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import cluster_of, send_ext
 from tests.support.broker.task_model import seeds
+from tests.support.client.drains import drain_command, release
 from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
 ATTRIBUTES = [WORK, HELD, {"reserve.bytes": 1000}]
 
 
-async def release(mq, *names):
+def queue_of(letter):
+    return quorate.MessageQueue("jobs", f"broker-{letter}", 0)
+
+
+async def remove(mq, *names):
     drain = DrainAdmin(mq._instance)
     for name in names:
         await drain.set_draining(name, True)
-        await drain.forget(name)
+        await release(drain, name)
 
 
 async def restart(cluster):
@@ -41,7 +48,7 @@ async def test_a_deletion_that_released_raft_groups_have_missed_stays_in_effect(
         await c.leader()
         await trio.sleep(POLL_S)
         await declare(mq, 0, rng.choice(ATTRIBUTES), "old")
-        await release(mq, "broker-b", "broker-c")
+        await remove(mq, "broker-b", "broker-c")
         for cluster in (b, c):
             await cluster.kill("n0")
         await trio.sleep(POLL_S)
@@ -76,7 +83,7 @@ async def test_a_subscription_does_not_succeed_in_a_released_raft_group_alone(tm
         monkeypatch.setattr("namesrv.processors.DROP_MISSING", "unknown")
     async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv):
         await declare(mq, 0, WORK, "workers")
-        await release(mq, "broker-b")
+        await remove(mq, "broker-b")
         await a.kill("n0")
         await trio.sleep(2 * POLL_S)
         with pytest.raises(quorate.QuorateError):
@@ -86,10 +93,10 @@ async def test_a_subscription_does_not_succeed_in_a_released_raft_group_alone(tm
 async def test_a_consumer_with_an_old_route_stores_no_dead_letter_in_a_released_raft_group(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
         await declare(mq, 0, HELD, "g")
-        await mq.send("jobs", "task", queue=quorate.MessageQueue("jobs", "broker-b", 0))
+        await mq.send("jobs", "task", queue=queue_of("b"))
         async with mq.subscribe("jobs", group="g") as inbox:
             message = await receive(inbox)
-            await release(mq, "broker-b")
+            await remove(mq, "broker-b")
             stored = b.nodes["n0"].state.tables.put_messages
             message.reject()
             await trio.sleep(POLL_S)
@@ -106,8 +113,114 @@ async def test_a_subscription_from_between_two_closings_is_learned(tmp_path):
         await drain.set_draining("broker-b", True)
         await mq.admin._declare_group("broker-b", "audit")
         await mq.admin._subscribe("broker-b", "audit", "jobs")
-        await drain.forget("broker-b")
-        await mq.send("jobs", "task", queue=quorate.MessageQueue("jobs", "broker-a", 0))
+        await release(drain, "broker-b")
+        await mq.send("jobs", "task", queue=queue_of("a"))
         assert await finish_all(mq, "workers") == [b"task"]
         await trio.sleep(3 * POLL_S)
         assert await finish_all(mq, "audit") == [b"task"]
+
+
+async def test_a_running_raft_group_cannot_be_forgotten_while_it_drains(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", "task", queue=queue_of("b"))
+        drain = DrainAdmin(mq._instance)
+        await drain.set_draining("broker-b", True)
+        with pytest.raises(quorate.QuorateError, match="broker-b is running"):
+            await drain.forget("broker-b")
+        assert await finish_all(mq, "g") == [b"task"]
+
+
+@pytest.mark.parametrize("is_closed_again", [False, True])
+async def test_a_report_from_before_a_reopening_releases_nothing(tmp_path, is_closed_again):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await declare(mq, 0, WORK, "g")
+        drain = DrainAdmin(mq._instance)
+        await drain.set_draining("broker-b", True)
+        report = await drain.close("broker-b")
+        await trio.sleep(2 * POLL_S)
+        await drain.set_draining("broker-b", True)  # as a second command does
+        if is_closed_again:
+            await drain.close("broker-b")
+        with pytest.raises(quorate.QuorateError, match="opened again"):
+            await drain.release("broker-b", report)
+        assert not b.nodes["n0"].state.topics.is_released
+
+
+async def test_a_late_request_to_drain_does_not_open_a_released_raft_group(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await remove(mq, "broker-b")
+        await mq.admin.call(b.address("n0"), RequestCode.RAFT_DRAIN, {}, b'{"draining": true}')
+        assert b.nodes["n0"].state.topics.is_released
+
+
+@asynccontextmanager
+async def subscribed_only_in_c(folder):
+    """Run three Raft groups with a topic that has a history, of which the group h has read only broker-c's part."""
+    async with (
+        whole_cluster(folder) as (mq, namesrv, a),
+        second_raft_group(folder, namesrv),
+        cluster_of(1, folder / "c", (namesrv,), broker_name="broker-c") as (c, _),
+    ):
+        await c.leader()
+        await trio.sleep(POLL_S)
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.admin.create_group("g", topics=["jobs"])
+        for name in "abc":
+            await mq.send("jobs", "history", queue=queue_of(name))
+        await mq.admin.purge_topic("jobs")
+        await trio.sleep(3 * POLL_S)
+        await mq.pull_consumer("h").commit(queue_of("c"), 1)
+        await trio.sleep(3 * POLL_S)
+        yield mq, namesrv, a, c
+
+
+@pytest.mark.parametrize("c_is", ["up", "down", "removed"])
+async def test_a_drain_waits_for_a_group_that_has_begun_in_another_raft_group(tmp_path, monkeypatch, c_is):
+    async with subscribed_only_in_c(tmp_path) as (mq, namesrv, a, c):
+        drain = drain_command(monkeypatch, namesrv, a.env)
+        await mq.send("jobs", "owed", queue=queue_of("b"))
+        await finish_all(mq, "g")
+        if c_is == "removed":
+            assert await drain("broker-c") == 0
+        if c_is != "up":
+            await c.kill("n0")
+            await trio.sleep(3 * POLL_S)
+        assert await drain(wait_s=40) == GAVE_UP_WAITING
+        if c_is == "down":
+            await c.start("n0")
+        await trio.sleep(3 * POLL_S)
+        async with quorate.connect(namesrv, env=a.env) as fresh:
+            assert await finish_all(fresh, "h") == [b"owed"]
+        assert await drain() == 0
+
+
+async def test_a_raft_group_is_not_closed_while_another_is_down(tmp_path):
+    async with subscribed_only_in_c(tmp_path) as (mq, _, _, c):
+        drain = DrainAdmin(mq._instance)
+        await drain.set_draining("broker-b", True)
+        await c.kill("n0")
+        await trio.sleep(POLL_S)
+        with pytest.raises(quorate.QuorateError, match="broker-c is down"):
+            await drain.close("broker-b")
+
+
+@pytest.mark.parametrize("then", [HELD, WORK, "broker-d"], ids=["held", "work queue", "new Raft group"])
+async def test_a_subscription_outlasts_the_only_raft_group_that_has_offsets_for_it(tmp_path, then):
+    async with subscribed_only_in_c(tmp_path) as (mq, namesrv, a, c), AsyncExitStack() as stack:
+        await remove(mq, "broker-c")
+        await c.kill("n0")
+        await trio.sleep(POLL_S)
+        if then == "broker-d":
+            d, _ = await stack.enter_async_context(cluster_of(1, tmp_path / "d", (namesrv,), broker_name=then))
+            await d.leader()
+            await trio.sleep(POLL_S)
+            await mq.admin.create_topic("jobs", queues=1, raft_groups=[then])
+        else:
+            await mq.admin.create_topic("jobs", attributes=then)
+        await trio.sleep(3 * POLL_S)
+        async with quorate.connect(namesrv, env=a.env) as fresh:
+            await fresh.send("jobs", "owed", queue=queue_of("d" if then == "broker-d" else "a"))
+            assert await finish_all(fresh, "g") == [b"owed"]
+            await trio.sleep(6 * POLL_S)
+            assert await finish_all(fresh, "h") == [b"owed"]

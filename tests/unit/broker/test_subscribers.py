@@ -16,6 +16,7 @@ from quorate.cluster.doctor import check_group
 from quorate.cluster.raft_groups import view_groups
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode
 from tests.support.broker.trims import SHORT, log, pass_traffic, store
+from tests.support.client.drains import release
 from tests.support.client.jobs import HELD, WORK, declare, expire, fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, secured_cluster, unreachable, whole_cluster
 from tests.support.env import wait_until
@@ -318,7 +319,7 @@ async def test_a_group_is_not_deleted_while_a_raft_group_that_would_bring_it_bac
                 await drain.forget("broker-b")
             await drain.set_draining("broker-b", then.startswith("was drain"))
             if then == "was drained":
-                await drain.forget("broker-b")
+                await release(drain, "broker-b")
             await trio.sleep(2 * POLL_S)
         await first.kill("n0")
         await first.start("n0")

@@ -268,7 +268,7 @@ async def test_a_topic_stays_in_the_groups_that_were_chosen(operator: Operator) 
     assert first == second and first is not None and first.write_queue_nums == 3
 
 
-@pytest.mark.parametrize("is_finished", [True, False], ids=["finished", "given up"])
+@pytest.mark.parametrize("is_finished", [True, False], ids=["finished", "forgotten"])
 async def test_the_others_wait_for_a_draining_raft_group_until_it_can_go(operator: Operator, is_finished: bool) -> None:
     known = operator.rig.cluster.nodes["n0"].state.tables.raft_groups
     await wait_until(lambda: known.names, limit=2 * POLL_S, every=1)
@@ -277,8 +277,9 @@ async def test_the_others_wait_for_a_draining_raft_group_until_it_can_go(operato
     if is_finished:
         assert (await operator.drain(B, wait_s=60))[0] == DONE
     else:
-        await invoke_async("raft", "forget", B, "-n", operator.namesrv)
-    assert not known.names
+        with pytest.raises(quorate.QuorateError, match="broker-b is running"):
+            await invoke_async("raft", "forget", B, "-n", operator.namesrv)
+    assert known.names == (set() if is_finished else {B})
 
 
 @pytest.mark.parametrize("attributes", [{}, {"work.queue": "true"}])
@@ -320,9 +321,9 @@ async def test_a_raft_group_that_can_be_removed_rejects_sends_until_the_drain_is
 async def test_a_send_just_after_the_last_report_keeps_a_raft_group_from_being_removed(operator, monkeypatch) -> None:
     close = DrainAdmin.close
 
-    async def send_first(admin: DrainAdmin, group: str) -> None:
+    async def send_first(admin: DrainAdmin, group: str):
         await operator.mq.send(T, b"late", queue=OF_A)
-        await close(admin, group)
+        return await close(admin, group)
 
     monkeypatch.setattr(DrainAdmin, "close", send_first)
     code, document = await operator.drain(wait_s=600)
