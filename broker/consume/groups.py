@@ -21,8 +21,9 @@ from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
-from broker.steps import PART_CALLS, Steps, in_parts
+from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
 from quorate._limits import OWNER_TOKEN_CHARS, REQUEST_LOCKS
+from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group, validate_size
@@ -153,6 +154,7 @@ class GroupService:
         joining: Joining,
     ) -> Steps[bool | Failure]:
         """Like `heartbeat`, for any number of groups. It skips those that have been removed from `joining`."""
+        yield from self._decide_rights(caller, consumers)
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         results = []
@@ -166,6 +168,15 @@ class GroupService:
             results.append((self.heartbeat if pause else self._register)(caller, client, part, producer_groups))
             producer_groups = ()
         return next((each for each in results if isinstance(each, Failure)), any(results))
+
+    def _decide_rights(self, caller: Caller, consumers: Sequence[ConsumerInfo]) -> Steps[None]:
+        """Fill the cache of access decisions in steps, so that checking a long heartbeat at once is quick."""
+        access = self._access
+        topics = [(consumer.group, each.topic) for consumer in consumers for each in consumer.subscriptions or ()]
+        for part, pause in in_parts(topics) if access.is_on and len(topics) > PART_ROWS else ():
+            for group, topic in part:
+                access.allows(caller.principal, access.topic_rights(Action.SUB, topic, group))
+            yield from pause
 
     def _register(
         self, caller: Caller, client: ClientInfo, consumers: Sequence[ConsumerInfo], producer_groups: Sequence[str]

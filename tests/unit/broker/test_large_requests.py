@@ -100,6 +100,14 @@ async def test_a_heartbeat_registers_many_groups_in_steps(tmp_path: Path) -> Non
         assert clients.groups_of_topic(WIDE) == list(groups) and clients.producers("senders")
 
 
+async def test_the_rights_for_a_long_heartbeat_are_decided_in_steps(tmp_path: Path) -> None:
+    topics = [f"{T}-{number}" for number in range(QUEUES)]
+    async with with_wide_topic(tmp_path) as rig:
+        with at_most_per_pass(PART_ROWS + 2, rig.broker().access_control, "_decide"):
+            await rig.ok("root", heartbeat("c", {G: topics}))
+        assert list(rig.broker().clients.consumer_group(G).subscriptions) == topics
+
+
 async def test_a_wide_topic_is_popped_cloned_and_reset_in_steps(tmp_path: Path) -> None:
     async with with_wide_topic(tmp_path) as rig:
         broker, zeros = rig.broker(), dict.fromkeys(range(QUEUES), 0)
