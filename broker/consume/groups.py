@@ -22,7 +22,7 @@ from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
 from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
-from quorate._limits import OWNER_TOKEN_CHARS, REQUEST_LOCKS
+from quorate._limits import HEARTBEAT_SUBSCRIPTIONS, OWNER_TOKEN_CHARS, REQUEST_LOCKS
 from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
@@ -173,7 +173,9 @@ class GroupService:
         """Fill the cache of access decisions in steps, so that checking a long heartbeat at once is quick."""
         access = self._access
         topics = [(consumer.group, each.topic) for consumer in consumers for each in consumer.subscriptions or ()]
-        for part, pause in in_parts(topics) if access.is_on and len(topics) > PART_ROWS else ():
+        for part, pause in (
+            in_parts(topics) if access.is_on and PART_ROWS < len(topics) <= HEARTBEAT_SUBSCRIPTIONS else ()
+        ):
             for group, topic in part:
                 access.allows(caller.principal, access.topic_rights(Action.SUB, topic, group))
             yield from pause

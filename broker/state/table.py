@@ -14,7 +14,7 @@ log after a truncation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView
+from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, ValuesView
 from functools import lru_cache
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -145,7 +145,7 @@ def materialized(snapshot: Any) -> Any:
     """Return a snapshot, or a dict of snapshots, with lists in the place of `LazyRows` and of views of dicts."""
     if isinstance(snapshot, dict):
         return {key: materialized(value) for key, value in snapshot.items()}
-    return list(snapshot) if isinstance(snapshot, LazyRows | MappingView) else snapshot
+    return list(snapshot) if isinstance(snapshot, LazyRows | KeysView | ValuesView) else snapshot
 
 
 class PendingTable(Generic[K, V]):
