@@ -102,6 +102,8 @@ class SubscriptionExchange:
         self._adopt = adopt
         self._is_subscribable = partial(is_subscribable, state.config)
         self._clock = state.env.clock
+        self._started_ms = self._clock.wall_ms()
+        """Part of the `version`, because a Raft group repeats its terms after a restore."""
         self._serial = 0
         self._serials: dict[str, int] = {}
         """The value of `_serial` at each group's latest new subscription."""
@@ -124,6 +126,7 @@ class SubscriptionExchange:
         state.on_leading.append(self._began_leading)
         state.proposer.after_topic = self._gaining
         state.offsets.on_moving.append(self._offset_moving)
+        state.offsets.on_begun_elsewhere.append(self._list_again)
         state.on_groups_changed.append(self._groups_changed)
         state.on_topics_changed.append(self._topics_changed)
         state.tables.claims.on_changed.append(lambda _group: self._wake_up.notify())
@@ -133,13 +136,16 @@ class SubscriptionExchange:
 
     def _offset_moving(self, group: str, _topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
         if not distance:
-            self._serial = self._serials[group] = self._serial + 1
+            self._list_again(group)
+
+    def _list_again(self, group: str) -> None:
+        self._serial = self._serials[group] = self._serial + 1
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:
             if name not in self._serials or self._state.groups.get(name) is None:
                 self._versions = {}  # what the others have listed of it is not stored
-            self._serial = self._serials[name] = self._serial + 1
+            self._list_again(name)
             if self._state.groups.get(name) is None:
                 del self._serials[name]
                 self._deleted[name] = self._clock.monotonic()
@@ -149,7 +155,7 @@ class SubscriptionExchange:
 
     @property
     def version(self) -> str:
-        return f"{self._state.raft.group_uuid} {self._state.term} {self._serial}"
+        return f"{self._state.raft.group_uuid} {self._state.term} {self._started_ms} {self._serial}"
 
     def unheld(self, topics: Iterable[str]) -> list[str]:
         holds = self._state.holds

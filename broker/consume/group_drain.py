@@ -19,13 +19,12 @@ from broker.peer_versions import DRAIN_SINCE
 from broker.service import Done, ErrorCode, Failure
 from broker.state.holds import QUEUES_PER_STEP
 from broker.state.retry_topics import possible_owners
-from broker.state.topics import HALF_TOPIC, is_forbidden_to_send, is_system_topic
+from broker.state.topics import HALF_TOPIC, is_forbidden_to_send, is_subscribable
 from broker.storage.records import UNIT
 from quorate.remoting.bodies import DrainStatus, DrainTopic
 from quorate.remoting.codes import (
     CHECK_MAX_TIME_TOPIC,
     DLQ_TOPIC_PREFIX,
-    RETRY_TOPIC_PREFIX,
     SCHEDULE_TOPIC,
     TIMER_TOPIC,
 )
@@ -95,7 +94,9 @@ class GroupDrain:
             yield
             if name == replies or (is_forbidden_to_send(name) and name != CHECK_MAX_TIME_TOPIC):
                 continue
-            is_internal = is_system_topic(name, state.config) or name.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
+            is_internal = not is_subscribable(state.config, name)
+            if name.startswith(DLQ_TOPIC_PREFIX):  # another Raft group would create it without attributes and readers
+                is_internal = not (config.attributes or any(state.holds.subscribers(name)))
             topic = DrainTopic(
                 name=name,
                 internal=is_internal,

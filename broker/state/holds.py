@@ -41,7 +41,8 @@ STEPS_AT_ONCE: Final = 100
 """The number of steps before other tasks may run. One step may have to open a queue's file."""
 QUEUES_PER_STEP: Final = 8
 """Comparing a group's offsets in this many queues takes as long as one step."""
-READERS_SAMPLED: Final = 64
+READERS_MAX: Final = 64
+"""With more subscribers, a new group starts at a work queue's floor, because comparing them all takes too long."""
 NOTHING_NEEDED: Final = (1 << 63) - 1
 """The floor of a log in which no message is needed, so that retention may delete any part of it."""
 
@@ -413,7 +414,7 @@ class Holds:
         """Return the lowest offset that a group may start at, or be reset to, in each queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
-        Any of them shows where that ends for a new group, and so do the groups that have left their offsets.
+        A new group starts at the slowest of them, or without any, of the groups that have left their offsets.
         `reached` is the group's own offset, if that is ahead of the committed one.
 
         A new group also gets what the filters of the others may have skipped. It may have subscribed in another Raft
@@ -422,9 +423,9 @@ class Holds:
         offsets, groups = self._tables.offsets, []
         is_new = not offsets.has_offsets(group, topic)
         if self.is_work_queue(topic) and (self.are_subscribers_known(topic) or not is_new):
-            groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
-            groups = groups or self.departed(topic)[-READERS_SAMPLED:] or list(islice(offsets.groups_of(topic), 1))
-            groups += [group] * (not is_new)
+            groups = list(islice(self.subscribers(topic), READERS_MAX + 1))
+            groups = groups or self.departed(topic)[-READERS_MAX - 1 :] or list(islice(offsets.groups_of(topic), 1))
+            groups = [*groups, group] if not is_new else groups if len(groups) <= READERS_MAX else []
         found = {}
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)

@@ -109,6 +109,7 @@ class OffsetTable:
         "former",
         "groups",
         "moves",
+        "on_begun_elsewhere",
         "on_buffered",
         "on_moving",
     )
@@ -128,6 +129,8 @@ class OffsetTable:
         self._delta: dict[tuple[str, str, int], int] = {}
         self._in_flight: dict[tuple[str, str, int], list[int]] = {}
         """The offsets that uncommitted entries set for each (group, topic, queue id), oldest first."""
+        self.on_begun_elsewhere: list[Callable[[str], None]] = []
+        """Called with a group whose `latest_start` in a topic is being applied."""
         self.on_buffered: list[Callable[[], None]] = []
         """Called when an update has been buffered, which must be written to the log soon."""
         self.on_moving: list[Callable[[str, str, int, int, bool], None]] = []
@@ -361,6 +364,8 @@ class OffsetTable:
             queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
             if offset >= 0 and offset != (before := queues.get(queue_id, BEGUN)):
                 self._moving(group, topic, queue_id, offset - before if before >= 0 else 0, by_pop=False)
+            for listener in self.on_begun_elsewhere if queue_id == LATEST_START else ():
+                listener(group)
             if offset >= 0 or queue_id not in queues:
                 queues[queue_id] = offset
             if self.former.queues:

@@ -7,15 +7,17 @@ import pytest
 import trio
 
 import quorate
-from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
+from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S, SubscribedList
 from quorate._admin.drain import DrainAdmin
-from quorate.cli.exits import GAVE_UP_WAITING
+from quorate.cli.exits import CHECK_FAILED, GAVE_UP_WAITING
+from quorate.remoting.bodies import decode_body
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import cluster_of, send_ext
 from tests.support.broker.task_model import seeds
 from tests.support.client.drains import drain_command, release
-from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive
+from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
 
 ATTRIBUTES = [WORK, HELD, {"reserve.bytes": 1000}]
 
@@ -29,6 +31,11 @@ async def remove(mq, *names):
     for name in names:
         await drain.set_draining(name, True)
         await release(drain, name)
+
+
+async def listed_since(mq, cluster, since):
+    response = await mq.admin.call(cluster.address("n0"), RequestCode.LIST_SUBSCRIPTIONS, {"since": since})
+    return {each.config.group_name: each.topics for each in decode_body(response.body, SubscribedList).groups}
 
 
 async def restart(cluster):
@@ -224,3 +231,42 @@ async def test_a_subscription_outlasts_the_only_raft_group_that_has_offsets_for_
             assert await finish_all(fresh, "g") == [b"owed"]
             await trio.sleep(6 * POLL_S)
             assert await finish_all(fresh, "h") == [b"owed"]
+
+
+@pytest.mark.parametrize("attributes", [{}, WORK], ids=["ordinary", "work queue"])
+async def test_a_dead_letter_topic_with_a_reader_must_be_in_another_raft_group_first(tmp_path, monkeypatch, attributes):
+    async with whole_cluster(tmp_path) as (mq, namesrv, a), second_raft_group(tmp_path, namesrv):
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("%DLQ%g", queues=1, attributes=attributes, raft_groups=["broker-b"])
+        await mq.admin.create_group("triage", topics=["%DLQ%g"])
+        drain = drain_command(monkeypatch, namesrv, a.env)
+        assert await drain() == CHECK_FAILED
+        await mq.admin.create_topic("%DLQ%g", queues=1, raft_groups=["broker-a"])
+        assert await drain() == 0
+        await mq.send("jobs", "owed", queue=queue_of("a"))
+        async with quorate.connect(namesrv, env=a.env) as fresh:
+            await reject(fresh, "g")
+            assert await finish_all(fresh, "triage", "%DLQ%g") == [b"owed"]
+        assert a.nodes["n0"].state.holds.is_work_queue("%DLQ%g") == bool(attributes)
+
+
+async def test_a_learned_subscription_of_an_existing_group_is_in_the_next_listing_of_changes(tmp_path):
+    async with subscribed_only_in_c(tmp_path) as (mq, _, a, _):
+        await mq.admin.create_group("late")
+        await trio.sleep(2 * POLL_S)
+        since = a.nodes["n0"].broker.subscriptions.version
+        await mq.pull_consumer("late").commit(queue_of("c"), 1)
+        await trio.sleep(2 * POLL_S)
+        assert await listed_since(mq, a, since) == {"late": ["jobs"]}
+
+
+async def test_a_listing_is_whole_if_its_version_is_from_a_term_that_a_restore_has_repeated(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, a):
+        await declare(mq, 0, WORK, "g")
+        since, term = a.nodes["n0"].broker.subscriptions.version, a.nodes["n0"].state.term
+        await restart(a)
+        node = a.nodes["n0"]
+        await wait_until(lambda: node.state.is_ready_leader)
+        uuid, _term, *rest = since.split()
+        assert term < node.state.term
+        assert await listed_since(mq, a, " ".join([uuid, str(node.state.term), *rest])) == {"g": ["jobs"]}

@@ -156,3 +156,17 @@ async def test_the_last_group_of_a_work_queue_leaves_its_retries_to_its_successo
         await mq.admin.delete_group("g")
         assert await mq.admin.groups() == []
         assert sorted(await finish_all(mq, "g", pop=True)) == [b"0", b"1", b"3"]
+
+
+async def test_a_new_group_gets_the_tasks_that_only_one_of_many_subscribers_has_left(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.state.holds.READERS_MAX", 2)
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, WORK, "a", "b", "c", "old")
+        await mq.send("jobs", "task")
+        for group in "abc":
+            assert await finish_all(mq, group) == [b"task"]
+        await trio.sleep(60)
+        await mq.admin.create_group("new", topics=["jobs"])
+        await mq.admin.delete_group("old")
+        await trio.sleep(60)
+        assert await finish_all(mq, "new") == [b"task"]
