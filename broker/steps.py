@@ -40,6 +40,15 @@ def in_parts(items: Sequence[T], size: int = PART_ROWS) -> list[tuple[Sequence[T
     return [(items[at : at + size], pause) for at in range(0, len(items) or 1, size)]
 
 
+def by_weight(items: Iterable[T], weight: Callable[[T], int], size: int = PART_CALLS) -> Iterator[tuple[T, list[None]]]:
+    """Yield each item with what to `yield from` before it: a pause whenever the weights have added up to `size`."""
+    total = 0
+    for item in items:
+        is_full = total >= size
+        total = weight(item) + (0 if is_full else total)
+        yield item, [None] * is_full
+
+
 def paced(size: int) -> Iterator[tuple[None, ...]]:
     """Return what to `yield from` before each item of a loop, so that it pauses after every `size` items."""
     return (() if number % size else (None,) for number in count(1))

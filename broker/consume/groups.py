@@ -35,7 +35,6 @@ CREATING_MAX: Final = 1_000
 Beyond the limit nothing is created, and a later client request tries again.
 """
 REJECTED_NAMED_MAX: Final = 32
-NOTIFIED_AT_ONCE: Final = 16
 
 
 class Locks(NamedTuple):
@@ -258,10 +257,8 @@ class GroupService:
             listener(member, group)
 
     def _notify_members(self, group: ConsumerGroup) -> None:
-        """Tell all members to rebalance. In a large group, changes that come together share one notification."""
-        if len(group.members) <= NOTIFIED_AT_ONCE:
-            self._notify_now(group.name)
-        elif group.name not in self._unnotified:
+        """Tell all members to rebalance. Changes that come together share one notification."""
+        if group.name not in self._unnotified:
             self._unnotified.add(group.name)
             self._state.steps.later(self.clients.shares.user_of(group.name), [group.name], self._notify_now)
 

@@ -63,6 +63,7 @@ class MessageEncoder:
         "_store_ms",
         "_system",
         "_topic",
+        "is_compressed",
         "tag",
     )
 
@@ -74,6 +75,8 @@ class MessageEncoder:
         self._store_ms: int | None = None
         self.tag = ""
         """The tag of the last encoded message."""
+        self.is_compressed = False
+        """Whether its body could not be decompressed, which may have taken as long as the largest body takes."""
 
     def encode(self, record: Record, receipt_handle: str = "", redeliveries: int = 0) -> bytes:
         """Return an encoded `pb.ReceiveMessageResponse` that holds the message.
@@ -84,6 +87,7 @@ class MessageEncoder:
         message_id = properties.pop(PROPERTY_UNIQ_KEY, None) or _offset_id(record, properties)
         keys = properties.pop(PROPERTY_KEYS, None)
         body, encoding = _body_of(record) if record.sys_flag & SYSFLAG_COMPRESSED else (record.body, _IDENTITY)
+        self.is_compressed = encoding != _IDENTITY
         attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, RECONSUME_TIMES_MAX)
         shared = properties, record.born_host, record.store_host, record.queue_id, attempt, encoding, keys is None
         if shared != self._shared or record.topic.startswith(_DEAD_LETTERS):

@@ -10,7 +10,7 @@ from broker.consume.pop_waits import ANY_QUEUE, Waiting
 from broker.consume.subscriptions import split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
-from broker.grpc.outgoing import MessageEncoder, compressed_among, may_be_large, set_time
+from broker.grpc.outgoing import INFLATED_BYTES_MAX, MessageEncoder, compressed_among, may_be_large, set_time
 from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
@@ -192,7 +192,7 @@ class ReceiveHandler:
                     self._acks.ack(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue
                 responses.append(response)
-                bytes_left -= len(response)
+                bytes_left -= len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
         return responses
 
 

@@ -12,7 +12,10 @@ from broker.service import Callback, Caller, Done, ErrorCode, Failure, ignore_re
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import NO_OFFSET, RELEASED_MS, Batch, BatchKey, QueueKey, bit_of, bits_of, offsets_of
 from broker.state.pop_leases import Lease
+from broker.steps import PART_ROWS, Steps, in_parts
 
+ORDERED_MAX: Final = 256
+"""No client has more messages of one queue from an ordered pop."""
 INVISIBLE_MAX_MS: Final = 43_200_000
 """The longest invisible time: 12 hours."""
 EXPIRED: Final = Failure(
@@ -107,27 +110,40 @@ class AckService:
 
     def ack_batches(self, caller: Caller, receipts: Sequence[BatchReceipt], done: Done) -> None:
         """Acknowledge many messages, skipping invalid receipts. Fails if all are invalid, or if any is too late."""
-        closed: list[Closed] = []
-        ordered: list[tuple[Any, ...]] = []
-        queues: dict[QueueKey, None] = {}
-        first_failure: Failure | None = None
-        is_void = False
-        for key, bits, is_ordered in receipts:
-            offsets = offsets_of(key.start, bits)
-            failure = self._validate_ack(caller, key, offsets[-1] if offsets else key.start)
-            if failure is not None:
-                first_failure = first_failure or failure
-                continue
-            is_void = is_void or self._is_void(key, offsets, is_ordered)
-            if is_ordered:
-                ordered += [("pop_ordered_ack", *key[:3], key.pop_ms, offset) for offset in offsets]
-                queues[key[:3]] = None
-            else:
-                closed.append((key, bits))
-        if closed or ordered:
-            self._log(closed, ordered, list(queues), partial(report_expired, done) if is_void else done)
+        failures = [self._validate_batch(caller, receipt) for receipt in receipts]
+        if valid := [receipt for receipt, failure in zip(receipts, failures, strict=True) if failure is None]:
+            self._state.steps.start(caller, self._ack_in_parts(valid), done, len(valid))
         else:
-            done(first_failure or Failure(ErrorCode.MESSAGE_NOT_FOUND, "the request acknowledges nothing"))
+            done(failures[0] if failures else Failure(ErrorCode.MESSAGE_NOT_FOUND, "the request acknowledges nothing"))
+
+    def _validate_batch(self, caller: Caller, receipt: BatchReceipt) -> Failure | None:
+        key, bits, is_ordered = receipt
+        if is_ordered and not 0 < bits.bit_count() <= ORDERED_MAX:
+            return Failure(
+                ErrorCode.MESSAGE_NOT_FOUND, f"an ordered pop has from 1 to {ORDERED_MAX} messages of a queue"
+            )
+        return self._validate_ack(caller, key, key.start + max(0, bits.bit_length() - 1))
+
+    def _ack_in_parts(self, receipts: list[BatchReceipt]) -> Steps[Failure | None]:
+        is_void = False
+        widest = max(bits.bit_count() if is_ordered else 1 for _key, bits, is_ordered in receipts)
+        for part, pause in in_parts(receipts, PART_ROWS // widest):  # each ordered message is an operation
+            yield from pause
+            closed: list[Closed] = []
+            ordered: list[tuple[Any, ...]] = []
+            queues: dict[QueueKey, None] = {}
+            for key, bits, is_ordered in part:
+                if is_ordered:
+                    is_void |= self._is_void(key, offsets := offsets_of(key.start, bits), is_ordered=True)
+                    ordered += [("pop_ordered_ack", *key[:3], key.pop_ms, offset) for offset in offsets]
+                    queues[key[:3]] = None
+                else:
+                    is_void |= bool(self._batcher.superseded(key) & bits)
+                    closed.append((key, bits))
+            failure: Failure | None = yield partial(self._log, closed, ordered, list(queues))
+            if failure is not None:
+                return failure
+        return EXPIRED if is_void else None
 
     def _validate_ack(self, caller: Caller, key: BatchKey, offset: int) -> Failure | None:
         """Like `_validate`, but accept a message that is gone. The first acknowledgement may have removed it."""

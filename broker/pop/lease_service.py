@@ -32,7 +32,7 @@ from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import offsets_of
 from broker.state.pop_leases import Lease, Receiver
-from broker.steps import PART_CALLS, in_parts
+from broker.steps import PART_CALLS
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
 
@@ -215,17 +215,20 @@ class LeaseService:
             gone, self._gone = self._gone, {}
             if is_new_leader := state.is_ready_leader and state.term != term:
                 term = state.term
-            for part, pause in in_parts(list(self._leases.unowned()), PART_CALLS) if gone or state.ready else ():
-                if pause:
+            now, calls = self._clock.monotonic(), 0
+            for lease in list(self._leases.unowned()) if gone or state.ready else ():
+                if calls >= PART_CALLS:
                     await trio.lowlevel.checkpoint()
-                now, leads = self._clock.monotonic(), state.is_ready_leader and state.term == term
-                for lease in filter(self._leases.unowned().__contains__, part):
-                    lease.is_returned |= lease.auto_renew and gone.get(lease.receiver.client_id, False)
-                    if is_new_leader:
-                        lease.awaited_until = lease.confirm_by = lease.reachable_at = None
-                        lease.is_released = False
-                    if leads and lease.auto_renew and not lease.is_released:
-                        self._check(lease, now, has_gone=lease.receiver.client_id in gone)
+                    now, calls = self._clock.monotonic(), 0
+                calls += 1
+                lease.is_returned |= lease.auto_renew and gone.get(lease.receiver.client_id, False)
+                if is_new_leader:
+                    lease.awaited_until = lease.confirm_by = lease.reachable_at = None
+                    lease.is_released = False
+                is_open = lease.auto_renew and not lease.is_released and lease in self._leases.unowned()
+                if is_open and state.is_ready_leader and state.term == term:
+                    self._check(lease, now, has_gone=lease.receiver.client_id in gone)
+                    calls += lease.count * lease.is_released
 
     def _check(self, lease: Lease, now: float, *, has_gone: bool) -> None:
         """End the lease if it is due. A client that has crashed or fallen silent costs its messages an attempt."""

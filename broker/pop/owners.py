@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final, Protocol
 
 import msgspec
@@ -36,7 +37,7 @@ from broker.state.locks import Holder
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of
 from broker.state.pop_leases import Owner
-from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts, paced
+from broker.steps import PART_CALLS, PART_ROWS, Steps, by_weight, paced
 from quorate._limits import POP_OWNERS, USER_OWNERS
 from quorate.access.control import Principal
 from quorate.access.model import Action
@@ -66,6 +67,9 @@ class OwnerConnection(Protocol):
     """A direct connection of a client. See `quorate.remoting.connection.Connection` for the methods."""
 
     def keep_open(self, unreachable_s: float | None) -> None: ...
+
+
+_COUNT: Final = attrgetter("count")
 
 
 class OwnerPresence:
@@ -226,9 +230,9 @@ class OwnerService:
         owned: list[tuple[BatchKey, bool, list[int]]] = []
         # Only the broker's own offsets become keys. A client could choose numbers whose hashes collide.
         is_listed: dict[tuple[str, int, int], bool] = {}
-        term, leases, messages = self._state.term, paced(PART_CALLS), paced(PART_ROWS)
-        for lease in list(self._leases.of_owner(confirmation.owner)):
-            yield from next(leases)
+        term, messages = self._state.term, paced(PART_ROWS)
+        for lease, pause in by_weight(list(self._leases.of_owner(confirmation.owner)), _COUNT):
+            yield from pause
             assert lease.owner is not None
             serial = lease.owner.serial
             if lease.receiver.group != group or serial >= confirmation.next_pop or serial in pending:
@@ -251,8 +255,8 @@ class OwnerService:
                     gone.append(at)
             if gone:
                 lost.append((topic, queue_id, gone))
-        for key, is_ordered, offsets in owned:
-            yield from next(leases)
+        for (key, is_ordered, offsets), pause in by_weight(owned, lambda row: len(row[2]) or 1):
+            yield from pause
             if self._state.term != term:
                 return NOT_LEADER
             if is_ordered and key[1:3] in in_use:
@@ -327,9 +331,9 @@ class OwnerService:
                 self._recheck_until = self._clock.monotonic() + RECHECK_S
 
     def _release_denied_leases(self, token: str) -> Steps[None]:
-        term, pauses = self._state.term, paced(PART_CALLS)
-        for lease in list(self._leases.of_owner(token)):
-            yield from next(pauses)
+        term = self._state.term
+        for lease, pause in by_weight(list(self._leases.of_owner(token)), _COUNT):
+            yield from pause
             if not self._leads_in(term):
                 return
             if lease.owner is not None and self._is_denied(lease.owner, *lease.receiver[:2]):
@@ -360,11 +364,10 @@ class OwnerService:
     def _expire_leases(self, token: str) -> Steps[None]:
         """End the leases of a missing owner. It keeps the rest if it shows a sign of life meanwhile."""
         term, since = self._state.term, self._presence.missing_since[token]
-        for part, pause in in_parts(list(self._leases.of_owner(token)), PART_CALLS):
+        for lease, pause in by_weight(list(self._leases.of_owner(token)), _COUNT):
             yield from pause
             is_back = self._presence.is_present(token, self._clock.monotonic())
             if is_back or self._presence.missing_since.get(token, math.inf) > since or not self._leads_in(term):
                 return
-            for lease in part:
-                self._acks.expire(lease)
+            self._acks.expire(lease)
         del self._presence.missing_since[token]  # its later pops get the whole time again

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 SYS_TRANSACTION_COMMITTED: Final = 8
 _BATCH_ENDS: Final = 1_024
 _SPAN_UNITS_MAX: Final = 8_192
+_SMALL_BYTES: Final = 16 * 1024
 _GATHERED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Maximum total size of the half messages whose commit or rollback is waiting to be written to the log.
 
@@ -152,7 +153,7 @@ class TransactionResolver:
             self._waiting.setdefault(transaction, []).append(done)
         elif table.is_settling(transaction) or not table.is_open(transaction):
             self._state.proposer.after_in_flight(done)
-        elif self._gathered_bytes > _GATHERED_BYTES_MAX:
+        elif self._is_full(len(half)):
             self._postpone({transaction: (decision, half)})
             done(BUSY)
         else:
@@ -164,10 +165,14 @@ class TransactionResolver:
         undecided = self._state.transactions.undecided(ends)
         if len(undecided) < len(ends) or not self._ends.keys().isdisjoint(undecided):
             ends = {each: end for each, end in ends.items() if each in undecided and each not in self._ends}
-        if self._gathered_bytes > _GATHERED_BYTES_MAX:
+        if self._is_full(max(map(len, map(_half_of, ends.values())), default=0)):
             self._postpone(ends)
         else:
             self._gather(ends)
+
+    def _is_full(self, nbytes: int) -> bool:
+        """Return whether a half message of this size cannot wait in memory. Large ones leave room for small ones."""
+        return self._gathered_bytes > _GATHERED_BYTES_MAX // (1 if nbytes <= _SMALL_BYTES else 4)
 
     def _postpone(self, ends: dict[int, Resolution]) -> None:
         for transaction, (decision, _half) in ends.items():

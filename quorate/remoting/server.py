@@ -290,14 +290,16 @@ class _Server:
         connection = requests.connection
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.run_writer)
-            if first:
+            if first:  # this renews no time slice, because setting up many connections would look like a break
                 await self._take(requests, first, on_read_done)
             if reader is not None and isinstance(stream, SocketStream) and not connection.is_closed:
                 reader.add(stream, requests)
                 return
             # epoll cannot watch this stream, which may be a simulated one.
             while not connection.is_closed:
-                await self._take(requests, await connection.receive(), on_read_done)
+                data = await connection.receive()
+                self.slices.begin(self._env.clock.monotonic())
+                await self._take(requests, data, on_read_done)
             nursery.cancel_scope.cancel()
 
     async def _take(self, requests: Receiver, data: bytes, on_read_done: Callable[[], None]) -> None:
@@ -306,7 +308,6 @@ class _Server:
         monotonic = self._env.clock.monotonic
         slices = self.slices
         began = connection.last_activity = monotonic()
-        slices.begin(began)
         if slices.spent > HARD_LIMIT_S:
             await slices.wait()
             began = monotonic()

@@ -6,12 +6,13 @@ import select
 import socket
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from itertools import pairwise
 
 import pytest
 import trio
 from attrs import evolve
+from trio.testing import wait_all_tasks_blocked
 
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_command
@@ -19,7 +20,7 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame
 from quorate.remoting.requests import AT_ONCE, UNPARSED_FROM_BYTES, TakeUnparsed, Unparsed
 from quorate.remoting.server import serve
-from quorate.remoting.time_slices import HARD_LIMIT_S
+from quorate.remoting.time_slices import HARD_LIMIT_S, RESET_AFTER_S, WAKEUPS_PER_PASS
 from quorate.runtime.clock import RealClock
 from quorate.runtime.env import Env, Stream
 from quorate.runtime.logs import get_logger
@@ -157,3 +158,27 @@ async def test_a_reset_in_the_middle_of_a_frame_closes_only_that_connection() ->
         other.send_nowait([REQUEST])
         await wait_until(lambda: handler.requests == 2, what="the other client's request")
         assert len(handler.closed) == 1
+
+
+async def test_setting_up_connections_does_not_renew_the_time_slice_of_their_first_requests() -> None:
+    class SlowToOpen(Busy):
+        def on_open(self, connection: Connection) -> None:
+            super().on_open(connection)
+            self.now += 2 * RESET_AFTER_S
+
+    handler, seen = SlowToOpen(seconds=HARD_LIMIT_S * 0.6), [0]
+    env: Env = evolve(test_env(), clock=RealClock(lambda: handler.now))
+    listener = await env.net.listen("127.0.0.1", 0)
+    with ExitStack() as stack:
+        clients = [stack.enter_context(socket.create_connection(listener.address)) for _ in range(40)]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: serve(env, listener, handler, log=get_logger("test"), grpc=pytest.fail))
+            await wait_all_tasks_blocked()
+            for client in clients:
+                client.sendall(REQUEST)
+            with trio.fail_after(HANG_S):
+                while seen[-1] < len(clients):
+                    await trio.lowlevel.checkpoint()
+                    seen.append(handler.reads)
+            nursery.cancel_scope.cancel()
+    assert max(after - before for before, after in pairwise(seen)) <= 2 * WAKEUPS_PER_PASS

@@ -1,20 +1,23 @@
 """The work that abandoned messages and large groups cause is bounded in each pass of the event loop."""
 
+from base64 import b64encode
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 import trio
 
 from broker.consume.clients import ConsumerGroup
-from broker.consume.groups import NOTIFIED_AT_ONCE
+from broker.pop import ack
 from broker.state.reader import STEP_BYTES
-from broker.steps import PART_CALLS
+from broker.steps import PART_CALLS, PART_ROWS, by_weight
 from broker.timers import service as timers
+from broker.transactions.resolve import Decision
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
 from tests.support.broker.passes import at_most_per_pass
-from tests.support.broker.secured import G, H, Request, T, U, heartbeat, pop, secured, send
+from tests.support.broker.secured import HOUR_MS, G, H, Request, T, U, heartbeat, pop, secured, send
 from tests.support.env import wait_until
 
 
@@ -48,16 +51,16 @@ async def test_a_loop_over_large_cached_messages_lets_other_tasks_run(tmp_path: 
 
 async def test_members_that_leave_together_cause_one_notification_for_each_other_member(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
-        for number in range(4 * NOTIFIED_AT_ONCE):
+        for number in range(8):
             await rig.ok("root", heartbeat(f"c{number}", {G: [T]}), via=str(number))
         await trio.sleep(1)
         rig.pushed.clear()
         clients = rig.broker().clients
-        for member in list(clients.consumer_group(G).members)[: 2 * NOTIFIED_AT_ONCE]:
+        for member in list(clients.consumer_group(G).members)[:4]:
             clients.disconnected(member)
         await trio.sleep(1)
         notified = sorted(map(int, rig.pushed_to(Code.NOTIFY_CONSUMER_IDS_CHANGED)))
-        assert notified == list(range(2 * NOTIFIED_AT_ONCE, 4 * NOTIFIED_AT_ONCE))
+        assert notified == list(range(4, 8))
 
 
 async def test_a_departure_examines_each_member_once_for_all_of_its_topics(tmp_path: Path) -> None:
@@ -104,3 +107,44 @@ async def test_full_batches_of_due_messages_follow_each_other_without_a_pause(tm
             await rig.ok("root", send(T, f"TIMER_DELIVER_MS\x01{due_ms}\x02", e=0))
         await wait_until(lambda: queues.max_offset(T, 0) > 1, limit=30)
         await wait_until(lambda: queues.max_offset(T, 0) == 9, limit=1)
+
+
+async def test_a_client_that_leaves_many_groups_has_their_members_notified_in_steps(tmp_path: Path) -> None:
+    groups = {f"g{number}": [T] for number in range(8)}
+    async with secured(tmp_path) as rig:
+        for name in "ab":
+            await rig.ok("root", heartbeat(name, groups), via=name)
+        await trio.sleep(1)
+        rig.pushed.clear()
+        with patch.object(rig.broker()., "notify", side_effect=AssertionError):
+            rig.broker().clients.disconnected(next(iter(rig.broker().clients.consumer_group("g0").members)))
+        await wait_until(lambda: rig.pushed_to(Code.NOTIFY_CONSUMER_IDS_CHANGED) == ["b"] * 8)
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+async def test_a_batch_of_acknowledgements_expands_few_bitmaps_at_once(tmp_path: Path, is_ordered: bool) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", send(body=encode_batch_item(0, b"x", b"") * 32, m="true", e=0))
+        pop_ms = int((await rig.ok("root", pop(maxMsgNums=32, order=str(is_ordered).lower()))).ext["popTime"])
+        receipt = {"c": G, "t": T, "r": "0", "so": 0, "q": 0, "rq": 999 * is_ordered, "pt": pop_ms, "it": HOUR_MS}
+        acks = [receipt | {"b": b64encode(b"\xff" * 4).decode()}] * 128
+        with at_most_per_pass(PART_ROWS // 32, ack, "offsets_of"):
+            ack.offsets_of(0, 0)  # unordered receipts need no call
+            await rig.ok("root", Request(Code.BATCH_ACK_MESSAGE, body={"brokerName": "broker-a", "acks": acks}))
+        assert rig.broker().state.offsets.query(G, T, 0) == 32 and not rig.broker().state.tables.pop.in_flight
+
+
+def test_heavy_items_shorten_a_step() -> None:
+    assert [bool(pause) for _item, pause in by_weight([1, 1, 9, 1, 3, 1], int, 4)] == [0, 0, 0, 1, 0, 1]
+
+
+async def test_large_commits_that_wait_for_the_log_leave_room_for_a_small_one(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 4 * 50_000)
+    async with secured(tmp_path) as rig:
+        halves = [await rig.ok("root", send(T, "TRAN_MSG\x01true\x02", bytes(50_000), f=4)) for _ in range(8)]
+        halves.append(await rig.half())
+        resolver, results = rig.broker().transactions.resolver, []
+        for number in range(len(halves)):
+            resolver.settle(number, await resolver.read_encoded(number), Decision.COMMIT, results.append)
+        assert len(results) == 6 and all(results), "these large ones are postponed"
+        await wait_until(lambda: results[6:] == [None] * 3)

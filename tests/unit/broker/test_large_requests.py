@@ -325,7 +325,7 @@ async def test_the_leases_of_an_owner_end_in_steps(tmp_path: Path, monkeypatch, 
         with at_most_per_pass(PART_CALLS, owners._acks, method):
             rig.broker().state.proposer.propose_ops(ops, ignore_result)
             await trio.sleep(2)
-        assert len(ended) == (PART_CALLS if case == "back" else count)
+        assert len(ended) == (1 if case == "back" else count)
 
 
 async def test_waiting_polls_are_examined_in_steps_and_none_is_missed(tmp_path: Path) -> None:

@@ -233,6 +233,16 @@ async def test_decompression_cannot_make_a_response_huge(
             await rig.ok("AckMessage", ack_request(got))
 
 
+async def test_a_failed_decompression_ends_the_response(tmp_path: Path) -> None:
+    huge = zlib.compress(bytes(INFLATED_BYTES_MAX + 1))
+    async with grpc_rig(tmp_path) as rig:
+        for _ in range(2):
+            await rig.admin(RequestCode.SEND_MESSAGE_V2, {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED}, huge)
+        for _ in range(2):
+            (got,) = await rig.receive()
+            assert (got.body, got.system_properties.delivery_attempt) == (huge, 1)
+
+
 async def test_a_tasks_retry_is_delivered_although_the_filter_has_changed(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path) as rig:
         await rig.create_topic(attributes="+work.queue=true")
