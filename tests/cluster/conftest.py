@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from quorate.runtime.system.ports import take_ports
+from tests.support.procedures.shell import Shell, open_shell
 
 
 @pytest.fixture(autouse=True)
@@ -23,3 +25,10 @@ def other_ports() -> Iterator[int]:
     """The port base of a cluster that `harness.cluster` does not start."""
     with take_ports() as first:
         yield first
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Iterator[Shell]:
+    """A shell in `tmp_path`, for the commands of a page."""
+    with open_shell(tmp_path) as opened:
+        yield opened

@@ -34,6 +34,10 @@ class Passage:
         assert len(found) == 1, f"expected one {language} block, but found {len(found)} in:\n{self.text}"
         return found[0]
 
+    def prompted(self) -> str:
+        """Return the commands that follow a `$` prompt, without their output."""
+        return "".join(re.findall(r"(?m)^\$ (.*\n)", self.text))
+
     def steps(self) -> list[Passage]:
         """Return the items of the numbered lists."""
         return [Passage(text) for text in _STEP.findall(self.text)]
