@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +22,12 @@ class MqAdmin:
     namesrv: str
     command: list[str]
     process: subprocess.Popen[str]
+
+    @property
+    def shell_function(self) -> str:
+        """A line that defines the command `mqadmin` for the shell script that follows it."""
+        stock = [*self.command[:-1], "org.apache.rocketmq.tools.command.MQAdminStartup"]
+        return f'mqadmin() {{ {shlex.join(stock)} "$@"; }}\n'
 
     def run(self, command: str, *words: str) -> str:
         """Everything the sub-command prints.

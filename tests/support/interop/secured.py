@@ -12,6 +12,7 @@ from quorate.access.model import Action, action_names
 from quorate.runtime.real import real_env
 from tests.support.env import HANG_S
 from tests.support.interop.target import Target
+from tests.support.procedures.guides import section
 
 CLUSTER = "DefaultCluster"
 _LANGUAGES = ("Java", "Go", "Node", "Python", "Rust")
@@ -98,9 +99,9 @@ def count_rejected(target: Target, user: str) -> int:
 
 
 def java_tls(ca: str | Path) -> dict[str, str]:
-    """Return the environment that makes a Java client use TLS, and accept only certificates that `ca` has signed."""
-    options = "-Dtls.enable=true -Dtls.test.mode.enable=false -Dtls.client.authServer=true"
-    return {"JAVA_TOOL_OPTIONS": f"{options} -Dtls.client.trustCertPath={ca}"}
+    """Return the environment with the guide's options that make a Java client use TLS, and trust only `ca`."""
+    options = section("guides/clients.md", "Keys and TLS").block("").strip()
+    return {"JAVA_TOOL_OPTIONS": options.replace("=ca.crt", f"={ca}")}
 
 
 def rejections(target: Target) -> set[str]:
