@@ -26,6 +26,7 @@ from quorate.runtime.faults import namespaces
 from quorate.runtime.real import real_env
 from tests.support.cluster.harness import QUORATE
 from tests.support.interop.programs import go_program, java_command
+from tests.support.procedures.guides import section
 from tests.support.trees import ROOT
 
 pytestmark = [
@@ -42,13 +43,13 @@ BALANCER = "balancer"
 HOSTS = {f"n{number}": f"{NETWORK}.{number + 1}.1" for number in range(3)}
 MACHINES = [CLIENTS, *HOSTS, BALANCER]
 NAMESRV = f"{NETWORK}.4.1:9876"
+GROUP = section("guides/group-address.md", "With HAProxy").block("toml").replace("10.0.0.4", f"{NETWORK}.4.1")
 CONFIG = f"""
 [cluster]
 secret = "a long text that only the nodes know"
 [[namesrv]]
 listen = "{NAMESRV}"
-[[group]]
-address = "{NETWORK}.4.1:10911"
+{GROUP}
 segment_bytes = 8388608
 """ + "".join(
     f'[[group.node]]\nname = "{name}"\nlisten = "{host}:10911"\npeer = "{host}:10915"\nmetrics = "{host}:9464"\n'
