@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.scenarios import run_scenario
+from tests.support.procedures.guides import section
 from tests.support.trees import ROOT, TESTS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -119,6 +120,19 @@ def test_only_the_faulty_twin_fails(tmp_path: Path, run: int, name: str, is_faul
 def test_the_scenario_of_an_example_passes(tmp_path: Path, example: str) -> None:
     summary = run_scenario(ROOT / "examples" / example / "chaos.toml", tmp_path)
     assert summary["outcome"] == "valid", summary["sentence"]
+
+
+@pytest.mark.parametrize(
+    ("heading", "checkers"),
+    [("Test your application", {"finished", "check", "idempotent"}), ("Writing a scenario", set())],
+    ids=["application", "faults"],
+)
+def test_the_scenarios_of_the_guide_pass(tmp_path: Path, heading: str, checkers: set[str]) -> None:
+    project = shutil.copytree(TESTS / "support/applications", tmp_path / "project")
+    (project / "guide.toml").write_text(section("guides/chaos.md", heading).block("toml"))
+    summary = run_scenario(project / "guide.toml", tmp_path, "--seed", "1")
+    assert summary["outcome"] == "valid", summary["sentence"]
+    assert checkers <= set(summary["checkers"])
 
 
 def test_the_report_shows_why_the_faulty_variant_of_the_service_fails(tmp_path: Path) -> None:
