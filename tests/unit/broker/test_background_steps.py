@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from broker.consume.clients import ConsumerGroup
+from broker.consume.groups import GroupService
 from broker.pop import ack
 from broker.state.reader import STEP_BYTES
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
@@ -116,7 +117,7 @@ async def test_a_client_that_leaves_many_groups_has_their_members_notified_in_st
             await rig.ok("root", heartbeat(name, groups), via=name)
         await trio.sleep(1)
         rig.pushed.clear()
-        with patch.object(rig.broker()., "notify", side_effect=AssertionError):
+        with patch.object(GroupService, "notify", side_effect=AssertionError):
             rig.broker().clients.disconnected(next(iter(rig.broker().clients.consumer_group("g0").members)))
         await wait_until(lambda: rig.pushed_to(Code.NOTIFY_CONSUMER_IDS_CHANGED) == ["b"] * 8)
 
