@@ -305,7 +305,8 @@ class SubscriptionExchange:
         """Subscribe the groups that earlier polls have shown to newly held topics. Return False if that fails."""
         state, is_complete = self._state, True
         for topic in filter(state.holds.__contains__, topics):
-            for config in filter(None, map(state.groups.get, state.offsets.begun_elsewhere(topic))):
+            absent = (each for each in state.offsets.subscribed_to(topic) if not state.offsets.has_offsets(each, topic))
+            for config in filter(None, map(state.groups.get, absent)):
                 is_complete &= await self._learn(Subscribed(config=config, topics=[topic]), self._polled_at)
                 is_complete &= await is_committed(state.proposer.log_offsets)
         return is_complete

@@ -95,8 +95,9 @@ class GroupDrain:
             if name == replies or (is_forbidden_to_send(name) and name != CHECK_MAX_TIME_TOPIC):
                 continue
             is_internal = not is_subscribable(state.config, name)
+            known = list(filter(state.groups.get, state.offsets.subscribed_to(name)))
             if name.startswith(DLQ_TOPIC_PREFIX):  # another Raft group would create it without attributes and readers
-                is_internal = not (config.attributes or any(state.holds.subscribers(name)))
+                is_internal = not (config.attributes or known)
             topic = DrainTopic(
                 name=name,
                 internal=is_internal,
@@ -119,8 +120,7 @@ class GroupDrain:
             readers = list(state.offsets.groups_of(name) if is_internal else state.holds.subscribers(name))
             if readers and not state.holds.keeps_finished(name):  # a deleted group's tasks may wait for a successor
                 readers += state.holds.departed(name)
-            absent = filter(state.groups.get, state.offsets.begun_elsewhere(name))
-            for group in sorted({*readers, *absent, *subscribers[name], *self._retry_readers(name)}):
+            for group in sorted({*readers, *known, *subscribers[name], *self._retry_readers(name)}):
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
                 if topic.messages:

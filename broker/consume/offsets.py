@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import starmap
 from typing import Final, NamedTuple, TypeVar
 
 from attrs import evolve, frozen
@@ -34,7 +35,7 @@ from broker.settings import BrokerSettings
 from broker.shares import Reserve, user_of
 from broker.state.locks import Fence
 from broker.state.machine import BrokerState
-from broker.state.offsets import OffsetRow
+from broker.state.offsets import LATEST_START, OffsetRow
 from broker.state.open_starts import ANYONE
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
@@ -335,6 +336,8 @@ class OffsetService:
             return False
         if self.tasks.is_beginning(topic):
             return BUSY
+        if (closed := self._check_open(group, topic)) is not None:
+            return closed
         if not self.doubts_start(caller, key := (group, topic, queue_id)):
             self._close_start(caller, key)
         elif not is_tool and offset > self._held_start(key):
@@ -343,6 +346,11 @@ class OffsetService:
             return self.tasks.advance(caller, key, offset, is_tool=is_tool) or self._update_work_queue(*key, offset)
         self._state.offsets.update(group, topic, queue_id, offset)
         return True
+
+    def _check_open(self, group: str, topic: str) -> Failure | None:
+        """Reject a group's first offset in a closed Raft group, because no other one might learn the subscription."""
+        closed = self._state.check_open()
+        return None if closed is None or self._state.offsets.is_subscribed(group, topic) else closed
 
     def _update_work_queue(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Buffer an offset so that it repeats no finished tasks."""
@@ -381,7 +389,7 @@ class OffsetService:
         """
         state, key = self._state, (group, topic, queue_id)
         is_gained = state.holds.has_other_raft_groups and topic in state.tables.gained.topics
-        if is_first and (is_gained or state.holds.may_hold(topic)):
+        if is_first and (is_gained or state.holds.may_hold(topic)) and state.check_open() is None:
             self._subscribers.subscribe(group, topic)  # the group may only seem new, or have asked before the hold
         outcome: bool | Failure
         if state.groups.get_pending(group) is None:
@@ -770,6 +778,9 @@ class OffsetService:
         if any(map(self.tasks.is_beginning, {row[1] for row in rows})):
             done(BUSY)
             return
+        if closed := next(filter(None, starmap(self._check_open, {(row[0], row[1]) for row in rows})), None):
+            done(closed)
+            return
         skips = [op for row in rows for op in self.tasks.skipping(tuple(row[:3]), row[3], is_clone=is_clone)]
         is_told = not is_clone and not self._state.raft.older_members(UNSEEN_RESETS_SINCE)
         unseen = [("resets_unseen", [row[:3] for row in rows])] if is_told else []
@@ -829,13 +840,17 @@ class OffsetService:
     def _clone(self, source: str, destination: str, queues: Sequence[tuple[str, int]], done: Done) -> None:
         state = self._state
         wanted: dict[str, dict[int, int]] = {}
+        limits: dict[str, int] = {}
         for name, queue_id in queues:
             if (offset := state.offsets.query(source, name, queue_id)) is not None:
                 wanted.setdefault(name, {})[queue_id] = offset
+            elif queue_id == LATEST_START and (position := state.offsets.latest_start(source, name)) is not None:
+                limits[name] = position  # the source may have begun only in other Raft groups
         rows: list[OffsetRow] = []
-        for name, offsets in wanted.items():
+        for name in {**wanted, **limits}:
             if state.topics.get(name) is not None and not state.topics.is_being_deleted(name):
-                rows += self._changes(destination, name, offsets)[1]
+                rows += self._changes(destination, name, wanted.get(name, {}))[1]
+                rows += [[destination, name, LATEST_START, ~limits[name]]] if name in limits else []
 
         def logged(failure: Failure | None) -> None:
             for row in rows if failure is None else ():

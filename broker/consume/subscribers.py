@@ -145,7 +145,7 @@ class Subscribers:
             while not self._waiting:
                 await self._added.wait()
                 self._added = trio.Event()
-            if not state.is_ready_leader:
+            if not state.is_ready_leader or state.check_open() is not None:
                 self._waiting.clear()  # the members' next heartbeats reach the new leader
             elif state.offsets.delta_size >= ROWS_PER_ENTRY:
                 if not await is_committed(state.proposer.log_offsets):
@@ -170,7 +170,8 @@ class Subscribers:
     def joined(self, group: str, client_id: str) -> None:
         """Subscribe a group to the held topics of a member. In other topics, the member chooses the start itself."""
         state, connected = self._state, self._clients.consumer_group(group)
-        if state.is_ready_leader and connected is not None and connected.message_model != "BROADCASTING":
+        is_open = state.is_ready_leader and state.check_open() is None
+        if is_open and connected is not None and connected.message_model != "BROADCASTING":
             for topic in connected.reported.get(client_id, ()):
                 if topic not in state.holds or state.offsets.has_offsets(group, topic):
                     continue

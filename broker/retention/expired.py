@@ -157,7 +157,7 @@ class ExpiredMessages:
         offsets, offset = self._state.offsets, self._state.holds.offset_of(group, topic, queue_id)
         if offsets.query(group, topic, queue_id) is None and group != owner_of(topic):
             # Only an earlier scan shows that the messages were needed at the time of the trim.
-            has_begun = offsets.has_offsets(group, topic) or group == self._keeper_of(topic)
+            has_begun = offsets.is_subscribed(group, topic) or group == self._keeper_of(topic)
             offset = 0 if self._state.holds.is_work_queue(topic) else offset  # a closed queue keeps its tasks too
             offset = offset if has_begun and self._scanned_to is not None else None
         elif self._scanned_to is not None and group == self._state.holds.owner_of_letters(topic):
@@ -334,7 +334,7 @@ class ExpiredMessages:
         self._first_scan_ms = self.since_ms
 
     def _groups_of(self, topic: str) -> Iterator[str]:
-        yield from self._state.offsets.groups_of(topic)
+        yield from self._state.offsets.subscribed_to(topic)
         yield from (group for group in (owner_of(topic), self._keeper_of(topic)) if group is not None)
 
     def _log(self) -> None:

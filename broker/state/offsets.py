@@ -26,7 +26,10 @@ DELTA_LIMIT: Final = 65_536
 BEGUN: Final = -1
 """Marker stored as the offset of a consumer group that has asked where to start but consumed nothing yet."""
 LATEST_START: Final = -1
-"""The queue id of the marker row for `latest_start`. It stores `~position`, which is negative and so is no offset."""
+"""The queue id of the marker row for `latest_start`. It stores `~position`, which is negative and so is no offset.
+
+The row only ever changes to an earlier position.
+"""
 IN_PARTS: Final = -2
 """The queue id of the `BEGUN` marker row for `began_in_parts`."""
 ROWS_PER_ENTRY: Final = 4_096
@@ -228,13 +231,15 @@ class OffsetTable:
 
     def subscriptions_of(self, group: str) -> list[str]:
         """Like `topics_of`, with the topics in which the group has begun only in other Raft groups."""
-        rows = self._committed.get(group, _NO_TOPICS)
-        return sorted(topic for topic, queues in rows.items() if LATEST_START in queues or _has_any(queues))
+        return sorted(topic for topic in self._committed.get(group, _NO_TOPICS) if self.is_subscribed(group, topic))
 
-    def begun_elsewhere(self, topic: str) -> list[str]:
-        """Return the groups that have begun a topic only in other Raft groups, which may have been removed since."""
-        rows = ((group, self.row_of(group, topic)) for group in self._readers.get(topic, ()))
-        return [group for group, queues in rows if LATEST_START in queues and not self.has_offsets(group, topic)]
+    def is_subscribed(self, group: str, topic: str) -> bool:
+        """Return whether a group has offsets in a topic, or has begun it in another Raft group, even a removed one."""
+        return LATEST_START in self.row_of(group, topic) or self.has_offsets(group, topic)
+
+    def subscribed_to(self, topic: str) -> Iterator[str]:
+        """Like `groups_of`, with the groups that have begun the topic only in other Raft groups."""
+        return (group for group in list(self._readers.get(topic, ())) if self.is_subscribed(group, topic))
 
     def groups_of(self, topic: str) -> Iterator[str]:
         """Yield the consumer groups that have offsets in a topic, in no order. The table may change meanwhile."""
@@ -366,7 +371,7 @@ class OffsetTable:
                 self._moving(group, topic, queue_id, offset - before if before >= 0 else 0, by_pop=False)
             for listener in self.on_begun_elsewhere if queue_id == LATEST_START else ():
                 listener(group)
-            if offset >= 0 or queue_id not in queues:
+            if offset >= 0 or queue_id not in queues or (queue_id == LATEST_START and offset > queues[queue_id]):
                 queues[queue_id] = offset
             if self.former.queues:
                 self.former.settle(group, topic, queue_id)

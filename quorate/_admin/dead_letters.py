@@ -260,6 +260,8 @@ class DeadLetterAdmin(AdminRequests):
                 f" The dead letter {raw.message_id} has {len(body.data):,} bytes. "
                 "If that is above max_message_bytes in cluster.toml, raise the setting to resend it."
             )
+            if "properties" in error.remark:
+                advice = f" The dead letter {raw.message_id} stays; read it with `quorate dlq list`, and send it anew."
             unsendable.append(SendRefused(error.code, error.remark + advice, error.address))
             return False
         return True

@@ -1,7 +1,8 @@
 """Once its drain has ended, a Raft group has no effect on the cluster, whatever it misses and whenever it runs."""
 
+import json
 import random
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 
 import pytest
 import trio
@@ -13,9 +14,11 @@ from quorate.cli.exits import CHECK_FAILED, GAVE_UP_WAITING
 from quorate.remoting.bodies import decode_body
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import cluster_of, send_ext
+from tests.support.broker.secured import heartbeat
 from tests.support.broker.task_model import seeds
+from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.drains import drain_command, release
-from tests.support.client.jobs import HELD, WORK, declare, finish_all, receive, reject
+from tests.support.client.jobs import HELD, WORK, declare, expired, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
 
@@ -162,10 +165,10 @@ async def test_a_late_request_to_drain_does_not_open_a_released_raft_group(tmp_p
 
 
 @asynccontextmanager
-async def subscribed_only_in_c(folder):
+async def subscribed_only_in_c(folder, **settings):
     """Run three Raft groups with a topic that has a history, of which the group h has read only broker-c's part."""
     async with (
-        whole_cluster(folder) as (mq, namesrv, a),
+        whole_cluster(folder, **settings) as (mq, namesrv, a),
         second_raft_group(folder, namesrv),
         cluster_of(1, folder / "c", (namesrv,), broker_name="broker-c") as (c, _),
     ):
@@ -270,3 +273,51 @@ async def test_a_listing_is_whole_if_its_version_is_from_a_term_that_a_restore_h
         uuid, _term, *rest = since.split()
         assert term < node.state.term
         assert await listed_since(mq, a, " ".join([uuid, str(node.state.term), *rest])) == {"g": ["jobs"]}
+
+
+@pytest.mark.parametrize("then", ["clone", "expiry"])
+async def test_a_group_that_has_begun_elsewhere_is_cloned_and_has_its_losses_counted(tmp_path, then):
+    async with subscribed_only_in_c(tmp_path, group=SHORT) as (mq, _, a, _):
+        await mq.admin.create_topic("filler", queues=1)
+        await mq.send("jobs", "owed", queue=queue_of("a"))
+        await trio.sleep(3 * POLL_S)
+        if then == "clone":
+            await mq.admin.create_group("copy")
+            clone = {"srcGroup": "h", "destGroup": "copy", "topic": "jobs"}
+            await mq.admin.call(a.address("n0"), RequestCode.CLONE_GROUP_OFFSET, clone)
+            assert await finish_all(mq, "copy") == [b"owed"]
+        else:
+            await pass_traffic(a.nodes["n0"])
+            assert (await expired(mq))["h"] == 1
+
+
+async def test_a_reader_of_dead_letters_that_has_begun_elsewhere_keeps_their_topic_from_being_removed(tmp_path):
+    async with subscribed_only_in_c(tmp_path) as (mq, _, _, _):
+        await mq.admin.create_topic("%DLQ%g", queues=1, raft_groups=["broker-b", "broker-c"])
+        for name in "bc":
+            await mq.send("%DLQ%g", "history", queue=quorate.MessageQueue("%DLQ%g", f"broker-{name}", 0))
+        await mq.admin.purge_topic("%DLQ%g")
+        await trio.sleep(3 * POLL_S)
+        await mq.pull_consumer("triage").commit(quorate.MessageQueue("%DLQ%g", "broker-c", 0), 1)
+        await remove(mq, "broker-c")
+        assert (await DrainAdmin(mq._instance).report("broker-b")).only_here == ("%DLQ%g",)
+
+
+@pytest.mark.parametrize("how", ["commit", "first commit", "reset", "clone", "heartbeat"])
+async def test_no_request_subscribes_a_group_in_a_closed_raft_group(tmp_path, how):
+    key = {"consumerGroup": "new", "topic": "jobs", "queueId": 0, "commitOffset": 0}
+    request = {
+        "commit": (RequestCode.UPDATE_CONSUMER_OFFSET, key),
+        "first commit": (RequestCode.UPDATE_CONSUMER_OFFSET, key | {"isFirst": "true"}),
+        "reset": (RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": "jobs", "group": "new", "timestamp": 0}),
+        "clone": (RequestCode.CLONE_GROUP_OFFSET, {"topic": "jobs", "srcGroup": "g", "destGroup": "new"}),
+        "heartbeat": (RequestCode.HEART_BEAT, {}, json.dumps(heartbeat("c", {"new": ["jobs"]}).body).encode()),
+    }[how]
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_group("new")
+        await remove(mq, "broker-b")
+        with nullcontext() if how == "heartbeat" else pytest.raises(quorate.RequestRefused, match="is drained"):
+            await mq.admin.call(b.address("n0"), *request)
+        await trio.sleep(POLL_S)
+        assert list(b.nodes["n0"].state.holds.subscribers("jobs")) == ["g"]
