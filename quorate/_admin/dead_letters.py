@@ -258,10 +258,9 @@ class DeadLetterAdmin(AdminRequests):
                 raise
             advice = (
                 f" The dead letter {raw.message_id} has {len(body.data):,} bytes. "
-                "If that is above max_message_bytes in cluster.toml, raise the setting to resend it."
+                "If that is above max_message_bytes in cluster.toml, raise the setting to resend it. "
+                "Otherwise its properties are too long: send it anew without some of them."
             )
-            if "properties" in error.remark:
-                advice = f" The dead letter {raw.message_id} stays; read it with `quorate dlq list`, and send it anew."
             unsendable.append(SendRefused(error.code, error.remark + advice, error.address))
             return False
         return True
