@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from broker.context import BrokerContext
 from quorate.access.config import AccessMode
@@ -194,6 +195,7 @@ class Secured:
 
     async def settle(self) -> None:
         """Wait until every running node has applied all of the leader's entries, and buffered offsets."""
+        await wait_all_tasks_blocked()  # notifications follow the response
         await wait_until(lambda: self.broker().state.offsets.are_logged)
         leader = self.broker().raft
         groups = [node.group for node in self.cluster.nodes.values()]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
 from broker.retention.expired import SCAN_INTERVAL_S
-from broker.state.holds import READERS_SAMPLED
+from broker.state.holds import READERS_MAX
 from quorate._admin.drain import DrainAdmin
 from quorate.cluster.checkup import retention_findings
 from quorate.cluster.doctor import check_group
@@ -169,10 +169,10 @@ async def test_a_closed_queue_is_not_held_after_its_last_reader_is_deleted(tmp_p
 async def test_the_slowest_of_many_groups_misses_nothing_in_an_added_queue(tmp_path, pop):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         node = cluster.nodes["n0"]
-        await declare(mq, 0, WORK, *[f"g{n}" for n in range(READERS_SAMPLED)], "audit")
+        await declare(mq, 0, WORK, *[f"g{n}" for n in range(READERS_MAX)], "audit")
         await mq.admin.create_topic("jobs", queues=2, attributes={})
         await store(node, "jobs", 5, queue_id=1)
-        for n in range(READERS_SAMPLED):
+        for n in range(READERS_MAX):
             await mq.pull_consumer(f"g{n}").commit(quorate.MessageQueue("jobs", "broker-a", 1), 5)
         await trio.sleep(40)
         assert {e.group: e.lag for e in await mq.admin.groups()}["audit"] == 5

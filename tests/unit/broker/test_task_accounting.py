@@ -244,7 +244,7 @@ async def test_nothing_about_filters_or_raft_groups_is_logged_while_a_member_is_
             assert await finish_all(mq, "g", filter="mail") == []
             await trio.sleep(3 * INTERVAL_S)
         after = node.state.tables.snapshot()
-        assert [after[name] for name in ("task_readers", "raft_groups")] == [before["task_readers"], ([], 0, False, [])]
+        assert [after[name] for name in ("task_readers", "raft_groups")] == [before["task_readers"], ([], 0, [])]
 
 
 @pytest.mark.parametrize("later", ["video", quorate.Sql("kind = 'video'")], ids=["tags", "sql"])
