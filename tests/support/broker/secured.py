@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
-from trio.testing import wait_all_tasks_blocked
 
 from broker.context import BrokerContext
 from quorate.access.config import AccessMode
@@ -174,6 +173,7 @@ class Secured:
     async def rejected(self, who: str, request: Request, at: str = "", via: str = "") -> str:
         """Assert that a request gets NO_PERMISSION and has no effect. Return the remark."""
         await self.settle()
+        await self.ask("root", Request(RequestCode.GET_BROKER_CONFIG), at, via)  # earlier notifications precede this
         before = self.effects()
         response = await self.ask(who, request, at, via)
         assert (response.code, response.body) == (ResponseCode.NO_PERMISSION, b""), (who, request, response.remark)
@@ -195,7 +195,6 @@ class Secured:
 
     async def settle(self) -> None:
         """Wait until every running node has applied all of the leader's entries, and buffered offsets."""
-        await wait_all_tasks_blocked()  # notifications follow the response
         await wait_until(lambda: self.broker().state.offsets.are_logged)
         leader = self.broker().raft
         groups = [node.group for node in self.cluster.nodes.values()]
