@@ -186,7 +186,11 @@ class BrokerContext:
             self.subscribers,
         )
         self.subscriptions = SubscriptionExchange(
-            state, self.offsets.has_start, self.subscribers.subscribe, self.topic_operations
+            state,
+            self.offsets.has_start,
+            self.subscribers.subscribe,
+            self.subscribers.limit_start,
+            self.topic_operations,
         )
         self.windows = WindowService(state, self.offsets)
         host, stats = self.config.advertised[0], self.stats

@@ -86,7 +86,8 @@ class SubscriptionExchange:
     """Lists this Raft group's subscriptions, and learns those of the others.
 
     `has_start(topic)` returns whether this Raft group can tell where another one's subscriber starts, and
-    `adopt(group, topic)` buffers the offsets of that start. `topic_operations(config)` returns what stores a topic.
+    `adopt(group, topic)` buffers the offsets of that start. Otherwise, `limit_start(group, topic, position)` buffers a
+    limit to it. `topic_operations(config)` returns what stores a topic.
     """
 
     def __init__(
@@ -94,12 +95,14 @@ class SubscriptionExchange:
         state: BrokerState,
         has_start: Callable[[str], bool],
         adopt: Callable[[str, str], None],
+        limit_start: Callable[[str, str, int], None],
         topic_operations: Callable[[TopicConfig], list[tuple[Any, ...]]],
     ) -> None:
         self._topic_operations = topic_operations
         self._state = state
         self._has_start = has_start
         self._adopt = adopt
+        self._limit_start = limit_start
         self._is_subscribable = partial(is_subscribable, state.config)
         self._clock = state.env.clock
         self._started_ms = self._clock.wall_ms()
@@ -417,8 +420,8 @@ class SubscriptionExchange:
                     return False
                 if has_start:
                     self._adopt(group, topic)
-                elif state.topics.get(topic) is not None:
-                    state.offsets.limit_start(group, topic, since)
+                else:
+                    self._limit_start(group, topic, since)
                 if state.offsets.delta_size >= ROWS_PER_ENTRY and not await is_committed(state.proposer.log_offsets):
                     return False
         return True

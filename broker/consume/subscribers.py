@@ -14,7 +14,7 @@ import trio
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE, LATEST_STARTS_SINCE, TASK_READERS_SINCE
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure, ignore_result
-from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, ROWS_PER_ENTRY
+from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, LATEST_START, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.task_readers import Filters
 from broker.state.topics import is_subscribable
@@ -290,7 +290,10 @@ class Subscribers:
         others = range(max(first, opened.stop), max(before, after))
         queues = state.queues.pending.get(topic.encode(), {}) if others else {}
         filled = [at for at, queue in queues.items() if at in others and queue.min_offset < queue.next_offset]
-        for group in state.offsets.groups_of(topic) if opened or filled else ():
+        # The start of a group that has begun only in other Raft groups covers new queues, but no closed ones.
+        is_closing = after < before or new.read_queue_nums < old.read_queue_nums
+        groups = state.offsets.subscribed_to(topic) if is_closing else state.offsets.groups_of(topic)
+        for group in groups if opened or filled else ():
             offset_of = state.offsets.row_of(group, topic).get
             yield group, [each for each in chain(opened, filled) if offset_of(each, BEGUN) < 0]
 
@@ -313,6 +316,18 @@ class Subscribers:
                 state.steps.start(None, rest, ignore_result, 0)
         if count or state.offsets.has_offsets(group, topic):
             self._start_closed(group, topic)
+
+    def limit_start(self, group: str, topic: str, position: int) -> None:
+        """Buffer the `latest_start` of another Raft group's subscriber, and its offsets in queues closed since then."""
+        state, config = self._state, self._state.topics.get(topic)
+        if config is None or state.offsets.latest_start(group, topic) is not None:
+            return
+        state.offsets.update(group, topic, LATEST_START, ~position)
+        opened = max(config.read_queue_nums, config.write_queue_nums)
+        for queue_id in (each for each in state.queues.queues_of(topic) if each >= opened):
+            end = state.queues.max_offset(topic, queue_id)
+            if (start := limited_start(state, group, topic, queue_id, end)) < end:
+                state.offsets.update(group, topic, queue_id, start)
 
     def in_steps(self, group: str, topic: str, count: int) -> Steps[Failure | None]:
         """Log a new subscription to the topic's `count` queues, at the first messages."""

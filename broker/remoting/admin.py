@@ -440,7 +440,7 @@ class AdminProcessor:
     def who_consumes(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_TOPIC_CONSUME_BY_WHO: list the groups that subscribe to the topic or have offsets in it."""
         name = require(request.ext, "topic", str)
-        groups = {*self._broker.clients.groups_of_topic(name), *self._state.offsets.groups_of(name)}
+        groups = {*self._broker.clients.groups_of_topic(name), *self._state.offsets.subscribed_to(name)}
         return self._list_names(request, conn, GroupList(), "groupList", sorted(groups))
 
     # ---------------------------------------------------------------------------------------------------------- groups

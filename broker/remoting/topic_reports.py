@@ -121,7 +121,7 @@ class TopicReportProcessor:
             await work.step()
         for name, config in self._state.topics.configs(groups):
             its_groups = groups[name]  # those with members come first, in case not all can be described
-            for group in self._state.offsets.groups_of(name):
+            for group in self._state.offsets.subscribed_to(name):
                 its_groups[group] = None
                 await work.step()
             described = sorted(islice(its_groups, work.consumers_left))

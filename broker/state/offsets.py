@@ -288,11 +288,6 @@ class OffsetTable:
         self._delta.setdefault((group, topic, queue_id), BEGUN)
         self._buffered()
 
-    def limit_start(self, group: str, topic: str, position: int) -> None:
-        """Buffer a group's `latest_start`, unless it has one."""
-        if self.latest_start(group, topic) is None:
-            self.update(group, topic, LATEST_START, ~position)
-
     def drop_unlogged(self, group: str, topic: str, queue_id: int) -> None:
         """Drop any update of this consumer offset that the leader has not yet written to the log.
 

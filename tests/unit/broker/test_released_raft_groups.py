@@ -321,3 +321,21 @@ async def test_no_request_subscribes_a_group_in_a_closed_raft_group(tmp_path, ho
             await mq.admin.call(b.address("n0"), *request)
         await trio.sleep(POLL_S)
         assert list(b.nodes["n0"].state.holds.subscribers("jobs")) == ["g"]
+
+
+@pytest.mark.parametrize("is_learned", [False, True])
+async def test_closing_a_queue_keeps_the_lag_of_a_group_that_has_begun_elsewhere(tmp_path, is_learned):
+    narrow = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
+        await declare(mq, 0, {}, queues=2)
+        for name in "ab":
+            await mq.send("jobs", "history", queue=queue_of(name))
+        await mq.admin.purge_topic("jobs")
+        await trio.sleep(3 * POLL_S)
+        await mq.pull_consumer("h").commit(queue_of("a"), 1)
+        await trio.sleep(2 * POLL_S * is_learned)
+        await mq.send("jobs", "owed", queue=quorate.MessageQueue("jobs", "broker-b", 1))
+        await mq.admin.call(b.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, narrow)
+        await trio.sleep(3 * POLL_S)
+        report = await DrainAdmin(mq._instance).report("broker-b")
+        assert [(each.consumer_group, each.messages) for each in report.remaining] == [("h", 1)]
