@@ -38,7 +38,7 @@ class SendValidator:
         state = self._state
         if not state.is_ready_leader:
             return Failure(ErrorCode.UNAVAILABLE, "this node is not the leader of its group")
-        if (failure := state.check_open()) is not None:
+        if (failure := state.check_open() or state.awaiting_commits.get(name)) is not None:
             return failure
         known = state.topics.get(name)
         if not state.broker_permission & PERM_WRITE and known is not None and known.order:

@@ -108,6 +108,8 @@ class BrokerState:
         self.staging = Staging(self.queues, self.dedup, self.facts, self.store_host, raft.stamp_ms)
         self.checkpoints = Checkpoints(env, config, raft, self.tables, self.indexes, self.staging, log)
         self.broker_permission = config.broker_permission
+        self.awaiting_commits: dict[str, Failure] = {}
+        """For each topic with a postponed commit of a transaction, the response to a send, which would overtake it."""
         self.in_flight = PendingEntries()
         self.proposer = Proposer(
             env.clock, raft, self.tables, self.staging, self.in_flight, self.discard, when_registered

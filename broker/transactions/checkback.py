@@ -200,6 +200,7 @@ class CheckBackScheduler:
         for at in range(0, count, STEP):
             if at:
                 await self._state.env.clock.sleep(pause_s)
+                await self._resolver.settle_postponed()
                 await self._advance_frontier()
             if not self._state.is_ready_leader:
                 return

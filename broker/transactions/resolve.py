@@ -7,7 +7,7 @@ being replicated, further decisions are batched for the next entry.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from errno import EIO
 from itertools import islice
@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from broker.access.service import real_topic
 from broker.errors import TRANSIENT_ERRNOS
 from broker.produce.destinations import committed
 from broker.produce.reappend import Reappend, count_fitting, release
-from broker.service import BUSY, TOPIC_DELETED, Done, Failure, failure_of, is_backpressure
+from broker.service import BUSY, TOPIC_DELETED, Done, Failure, failure_of, ignore_result, is_backpressure
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
+from broker.transactions.postponed import PostponedDecisions
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC
 
@@ -59,6 +61,11 @@ Resolution = tuple[Decision, bytes]
 _half_of: Final = itemgetter(1)
 
 
+def _topic_of(end: Resolution) -> str | None:
+    """Return the topic to which a commit sends its message, or None for any other decision."""
+    return real_topic(decode_record(end[1])) if end[0] is Decision.COMMIT else None
+
+
 class TransactionResolver:
     """Writes transaction commits and rollbacks to the log in batches, on the leader.
 
@@ -75,11 +82,12 @@ class TransactionResolver:
         self._waiting: dict[int, list[Done]] = {}
         """The callbacks that wait until a transaction's decision is committed to the Raft log, by transaction id."""
         self._gathered_bytes = 0
-        self.postponed: dict[int, Decision] = {}
-        """The producers' decisions that the log had no capacity for, at most one for each open transaction."""
+        self._postponed = PostponedDecisions(state)
+        self.postponed: Mapping[int, str | None] = self._postponed.topics
+        self._rejections = 0
+        """How often the log has failed to store decisions."""
         self.resolved: Counter[Decision] = Counter()
         """The number of transactions that this node has ended with each decision."""
-        state.on_role.append(lambda *_role: self.postponed.clear())
 
     def position_of(self, transaction: int) -> int | None:
         """Return the log position of a transaction's half message, or None if it cannot be looked up right now.
@@ -153,9 +161,9 @@ class TransactionResolver:
             self._waiting.setdefault(transaction, []).append(done)
         elif table.is_settling(transaction) or not table.is_open(transaction):
             self._state.proposer.after_in_flight(done)
-        elif self._is_full(len(half)):
-            self._postpone({transaction: (decision, half)})
-            done(BUSY)
+        elif (reason := self._reason_to_wait(transaction, (decision, half))) is not None:
+            self._postpone({transaction: (decision, half)}, reason)
+            done(reason)
         else:
             self._waiting[transaction] = [done]
             self._gather({transaction: (decision, half)})
@@ -165,33 +173,45 @@ class TransactionResolver:
         undecided = self._state.transactions.undecided(ends)
         if len(undecided) < len(ends) or not self._ends.keys().isdisjoint(undecided):
             ends = {each: end for each, end in ends.items() if each in undecided and each not in self._ends}
-        if self._is_full(max(map(len, map(_half_of, ends.values())), default=0)):
-            self._postpone(ends)
+        if self.postponed or self._is_full(_SMALL_BYTES + 1):
+            for transaction, (decision, half) in ends.items():
+                self.settle(transaction, half, decision, ignore_result)
         else:
             self._gather(ends)
 
     def _is_full(self, nbytes: int) -> bool:
         """Return whether a half message of this size cannot wait in memory. Large ones leave room for small ones."""
-        return self._gathered_bytes > _GATHERED_BYTES_MAX // (1 if nbytes <= _SMALL_BYTES else 4)
+        return self._gathered_bytes > _GATHERED_BYTES_MAX * (1 if nbytes <= _SMALL_BYTES else 0.75)
 
-    def _postpone(self, ends: dict[int, Resolution]) -> None:
-        for transaction, (decision, _half) in ends.items():
-            if decision is not Decision.GIVE_UP:
-                self.postponed.setdefault(transaction, decision)
+    def _reason_to_wait(self, transaction: int, end: Resolution) -> Failure | None:
+        """Return why a decision must not be logged now: it would overtake a postponed one, or there is no memory."""
+        if self.postponed:
+            reason = self._state.awaiting_commits.get(self.postponed.get(transaction) or _topic_of(end) or "")
+            if reason is not None or transaction in self.postponed:
+                return reason or BUSY
+        return BUSY if self._is_full(len(end[1])) else None
+
+    def _postpone(self, ends: dict[int, Resolution], reason: Failure) -> None:
+        for transaction, end in ends.items():
+            if end[0] is not Decision.GIVE_UP:
+                self._postponed.add(transaction, _topic_of(end), reason)
 
     async def settle_postponed(self) -> None:
         """Propose the postponed decisions again, until one is rejected. Rollbacks need no space, so they go first."""
-        postponed = self.postponed
-        for transaction, decision in sorted(postponed.items(), key=lambda row: row[1] is Decision.COMMIT):
+        rejections, unreadable = self._rejections, set()
+        for transaction, topic in sorted(self.postponed.items(), key=lambda row: row[1] is not None):
             await trio.lowlevel.checkpoint()
-            half = await self.read_encoded(transaction) if decision is Decision.COMMIT else b""
-            if half is None:
-                if self.is_lost(transaction):
-                    postponed.pop(transaction, None)
-            elif postponed.pop(transaction, None) is decision:
-                self.settle_unanswered({transaction: (decision, half)})
-                if transaction in postponed:
-                    return
+            if topic in unreadable or transaction in self._ends or transaction in self._logged:
+                continue
+            half = b"" if topic is None else await self.read_encoded(transaction)
+            if self._rejections != rejections or self._is_full(len(half or b"")):
+                return
+            if not self._state.transactions.undecided([transaction]) or (half is None and self.is_lost(transaction)):
+                self._postponed.discard(transaction)
+            elif half is None:
+                unreadable.add(topic)
+            elif transaction in self.postponed:
+                self._gather({transaction: (Decision.ROLL_BACK if topic is None else Decision.COMMIT, half)})
 
     def _gather(self, ends: dict[int, Resolution]) -> None:
         self._ends.update(ends)
@@ -258,12 +278,15 @@ class TransactionResolver:
         # The log would reject the waiting decisions too.
         if failure is not None and (is_backpressure(failure) or not self._state.is_ready_leader):
             ends, self._ends, self._gathered_bytes = {**ends, **self._ends}, {}, 0
-        if is_backpressure(failure):
-            self._postpone(ends)
+        self._rejections += failure is not None
+        if failure is not None and is_backpressure(failure):
+            self._postpone(ends, failure)
         self._notify(ends, failure)
         self._log()
 
-    def _notify(self, transactions: Iterable[int], failure: Failure | None) -> None:
+    def _notify(self, transactions: Collection[int], failure: Failure | None) -> None:
+        for transaction in transactions if self.postponed and not is_backpressure(failure) else ():
+            self._postponed.discard(transaction)
         waiting = self._waiting
         for done in [done for each in filter(waiting.__contains__, transactions) for done in waiting.pop(each)]:
             done(failure)

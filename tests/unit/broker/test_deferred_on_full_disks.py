@@ -1,7 +1,7 @@
 """Copies of messages wait for disk space, and cancelled delayed messages give theirs up."""
 
 import random
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 
 import pytest
 import trio
@@ -216,3 +216,26 @@ async def test_delivered_timers_go_before_tasks(tmp_path, monkeypatch):
         fill_to(foreign, node, 0.88)
         await trio.sleep(45)
         assert node.broker.expired.of("g", "jobs") == 0
+
+
+@pytest.mark.parametrize("wait_s", [0, 1, 2])
+@pytest.mark.parametrize(("bodies", "expected"), [("321", b"1234"), ("11", b"14")], ids=["commits", "then a rollback"])
+async def test_a_postponed_commit_keeps_its_place_and_is_final(tmp_path, wait_s, bodies, expected):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        for _ in range(2):  # the topic now takes the fast path
+            await mq.send("jobs", "0", order_key="k")
+        producer = mq.transaction_producer("p", lambda _: True)
+        with ExitStack() as full:
+            async with AsyncExitStack() as blocks:
+                outer, *_ = [
+                    await blocks.enter_async_context(producer.transaction("jobs", each, order_key="k", message_id=each))
+                    for each in bodies
+                ]
+                if bodies == "11":
+                    outer.roll_back()
+                full.enter_context(no_space(*cluster.nodes.values()))
+            await trio.sleep(wait_s)
+        await mq.send("jobs", "4", order_key="k")
+        await trio.sleep(5)
+        assert b"".join(await finish_all(mq, "g", orderly=True)) == b"00" + expected

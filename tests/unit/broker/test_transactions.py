@@ -102,8 +102,12 @@ async def test_all_decisions_that_gathered_are_answered_if_the_log_has_no_space(
     codes = [answer.code for answer in rig.conn.received()]
     assert codes == [ResponseCode.SUCCESS] + [ResponseCode.SYSTEM_BUSY] * (count - 1)
     rig.group.full = False
+    assert end(rig, halves[-1], COMMIT).code == ResponseCode.SYSTEM_BUSY, "it would overtake the others"
+    await rig.broker.transactions.resolver.settle_postponed()
+    for _ in halves:
+        rig.group.commit()
     assert end(rig, halves[-1], COMMIT).code == ResponseCode.SUCCESS
-    assert len(stored(rig, "T")) == 2
+    assert len(stored(rig, "T")) == count
 
 
 @pytest.mark.parametrize(
