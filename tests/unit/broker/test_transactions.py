@@ -107,7 +107,7 @@ async def test_all_decisions_that_gathered_are_answered_if_the_log_has_no_space(
     for _ in halves:
         rig.group.commit()
     assert end(rig, halves[-1], COMMIT).code == ResponseCode.SUCCESS
-    assert rig.broker.state.queues.max_offset("T", 0) == count
+    assert rig.broker.state.queues.max_offset("T", 1) == count
 
 
 @pytest.mark.parametrize(
