@@ -57,6 +57,7 @@ LATEST_STARTS_SINCE: Final = 8  # the marker rows with negative queue ids in the
 OPEN_STARTS_SINCE: Final = 8  # the table of the queues in which a consumer is choosing its start
 PINNED_COPIES_SINCE: Final = 8  # keeping the pins of resent dead letters' copies
 FORMER_OFFSETS_SINCE: Final = 8  # the `offsets_former` operation
+POSTPONED_DECISIONS_SINCE: Final = 8  # the `half_postponed` operation
 REQUESTER_USERS_SINCE: Final = 8  # the report of the user to whom a relayed reply goes
 
 

@@ -66,6 +66,8 @@ class TransactionProcessor:
             raise HeaderError(f"commitOrRollback is 8, 12 or 0, not {flag}")
         done = respond_when_done(self._loop, request, conn)
         self._service.end_transaction(conn, group, transaction, position, decision, done)
+        if request.is_oneway:
+            self._service.resolver.log_waiting()
         return None
 
     def take_ends(self, frames: list[Frame], at: int, conn: Client) -> int:

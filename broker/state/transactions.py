@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from typing import Any, Final
 
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 
 RESUMED_MAX: Final = 10_000
 """Number of transactions remembered as reopened by an administrator, so that none is reopened twice."""
@@ -25,7 +25,18 @@ ENDS_MAX: Final = 4_096
 class TransactionTable:
     """Tracks which transactions are open, their check-back counts, and their uncommitted decisions."""
 
-    __slots__ = ("_is_shared", "_resuming", "_settling", "checks", "ends", "frontier", "moved", "resumed", "rounds")
+    __slots__ = (
+        "_is_shared",
+        "_resuming",
+        "_settling",
+        "checks",
+        "ends",
+        "frontier",
+        "moved",
+        "postponed",
+        "resumed",
+        "rounds",
+    )
 
     def __init__(self) -> None:
         self.frontier = 0
@@ -34,6 +45,8 @@ class TransactionTable:
         """The check-back count of each open transaction with an id below `frontier`, in ascending order of ids."""
         self._is_shared = False
         """Whether a snapshot refers to `checks`, which must then be copied before it changes."""
+        self.postponed: dict[int, str | None] = {}
+        """The decisions that wait for room in the log, oldest first: a commit's topic, or None for a rollback."""
         self.moved: dict[int, int] = {}
         """Maps a transaction id to the queue offset of its half message's newest copy.
 
@@ -135,6 +148,7 @@ class TransactionTable:
 
         - ["half_settled", transaction ids, ids of those that committed] closes transactions.
         - ["half_checked", [[transaction id, count], ...]] records check-back counts.
+        - ["half_postponed", [[transaction id, topic or None], ...]] records decisions for later leaders.
         - ["half_moved", [[transaction id, new queue offset], ...]] records that half messages were copied.
         - ["half_resumed", offset in TRANS_CHECK_MAX_TIME_TOPIC] records that an abandoned transaction was reopened.
         """
@@ -145,6 +159,7 @@ class TransactionTable:
                 discard=lambda transactions, _committed: self._settling.difference_update(transactions),
             ),
             "half_checked": Operation(apply=self._apply_checked),
+            "half_postponed": Operation(apply=self._apply_postponed),
             "half_moved": Operation(apply=self._apply_moved),
             "half_resumed": Operation(
                 stage=self._resuming.add, apply=self._apply_resumed, discard=self._resuming.discard
@@ -155,7 +170,7 @@ class TransactionTable:
         self._settling.difference_update(transactions)
         self._unshare()
         settled = set(transactions)
-        for tracked in (self.checks, self.moved):
+        for tracked in (self.checks, self.moved, self.postponed):
             for transaction in tracked.keys() & settled:
                 del tracked[transaction]
         passed = range(self.frontier, max(settled, default=-1) + 1)
@@ -189,6 +204,11 @@ class TransactionTable:
             if transaction in self.checks:
                 self.checks[transaction] = times
 
+    def _apply_postponed(self, _term: int, rows: Iterable[tuple[int, str | None]]) -> None:
+        for transaction, topic in rows:
+            if self.is_open(transaction):
+                self.postponed.setdefault(transaction, topic)
+
     def _apply_moved(self, _term: int, rows: Iterable[tuple[int, int]]) -> None:
         for transaction, copy in rows:
             self._settle(copy)  # a copy is not a transaction of its own
@@ -213,6 +233,7 @@ class TransactionTable:
             "ends": list(self.ends),
             "committed": [transaction for transaction, is_committed in self.ends.items() if is_committed],
             "resumed": list(self.resumed),
+            **({"postponed": LazyRows.of(self.postponed, lambda *row: list(row))} if self.postponed else {}),
         }
 
     def restore(self, snapshot: dict[str, Any] | None) -> None:
@@ -223,5 +244,6 @@ class TransactionTable:
         self.frontier = snapshot["frontier"]
         self.checks = dict(zip(snapshot["open"], snapshot["checks"], strict=True))
         self.moved = dict(snapshot["moved"])
+        self.postponed = dict(iter(snapshot.get("postponed", ())))
         self.ends = dict.fromkeys(snapshot["ends"], False) | dict.fromkeys(snapshot["committed"], True)
         self.resumed = dict.fromkeys(snapshot["resumed"])

@@ -1,7 +1,7 @@
 """Writes transaction decisions (commit or rollback) to the Raft log.
 
 One log entry both stores the message of a committed transaction and closes that transaction. While such an entry is
-being replicated, further decisions are batched for the next entry.
+being replicated, further decisions are batched for the next entry, unless their producer awaits no response.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from errno import EIO
+from functools import partial
 from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -20,7 +21,7 @@ from broker.access.service import real_topic
 from broker.errors import TRANSIENT_ERRNOS
 from broker.produce.destinations import committed
 from broker.produce.reappend import Reappend, count_fitting, release
-from broker.service import BUSY, TOPIC_DELETED, Done, Failure, failure_of, ignore_result, is_backpressure
+from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failure_of, ignore_result, is_backpressure
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
 from broker.transactions.postponed import PostponedDecisions
@@ -77,8 +78,8 @@ class TransactionResolver:
         self._due_times = due_times
         self._ends: dict[int, Resolution] = {}
         """The commits and rollbacks that are waiting to be written to the log, by transaction id."""
-        self._logged: dict[int, Resolution] = {}
-        """The commits and rollbacks in the log entry that is currently being replicated, by transaction id."""
+        self._logged: set[int] = set()
+        """The transactions whose decision is being replicated."""
         self._waiting: dict[int, list[Done]] = {}
         """The callbacks that wait until a transaction's decision is committed to the Raft log, by transaction id."""
         self._gathered_bytes = 0
@@ -195,9 +196,11 @@ class TransactionResolver:
         for transaction, end in ends.items():
             if end[0] is not Decision.GIVE_UP:
                 self._postponed.add(transaction, _topic_of(end), reason)
+        self._postponed.log()
 
     async def settle_postponed(self) -> None:
         """Propose the postponed decisions again, until one is rejected. Rollbacks need no space, so they go first."""
+        self._postponed.log()
         rejections, unreadable = self._rejections, set()
         for transaction, topic in sorted(self.postponed.items(), key=lambda row: row[1] is not None):
             await trio.lowlevel.checkpoint()
@@ -216,8 +219,7 @@ class TransactionResolver:
     def _gather(self, ends: dict[int, Resolution]) -> None:
         self._ends.update(ends)
         self._gathered_bytes += sum(map(len, map(_half_of, ends.values())))
-        if not self._logged:
-            self._log()
+        self._log()
 
     def is_ending(self, transaction: int) -> bool:
         """Return whether the transaction has a decision that is not yet committed to the Raft log."""
@@ -228,50 +230,56 @@ class TransactionResolver:
             or self._state.transactions.is_settling(transaction)
         )
 
-    def _log(self) -> None:
-        """Propose one log entry with as many of the waiting commits and rollbacks as fit."""
-        while self._ends and not self._logged:
-            sizes = list(map(len, map(_half_of, islice(self._ends.values(), _BATCH_ENDS))))
-            count = count_fitting(self._state, sizes)
-            self._gathered_bytes -= sum(sizes[:count])
-            if count == len(self._ends):
-                self._logged, self._ends = self._ends, {}
-            else:
-                self._logged = {each: self._ends.pop(each) for each in list(islice(self._ends, count))}
-            drafts, without_topic = self._draft_logged()
-            for transaction in without_topic:
-                del self._logged[transaction]
-            is_proposed = bool(self._logged)
-            if is_proposed:
-                self._propose(drafts)
-            self._notify(without_topic, TOPIC_DELETED)
-            if is_proposed:
-                return
+    def log_waiting(self) -> None:
+        """Propose all waiting decisions now. A producer that awaits no response may send its next message at once."""
+        while self._ends:
+            self._log_next()
 
-    def _draft_logged(self) -> tuple[list[Draft], list[int]]:
-        """Return the messages of the transactions in `_logged`, and the transactions whose topic does not exist."""
-        ends, commit = list(self._logged.values()), Decision.COMMIT
-        halves = [half if decision is commit else None for decision, half in ends]
-        drafts = release(self._state, halves, lambda number: self._message(*ends[number]), is_commit=True)
+    def _log(self) -> None:
+        while self._ends and not self._logged:
+            self._log_next()
+
+    def _log_next(self) -> None:
+        """Propose one log entry with as many of the waiting commits and rollbacks as fit."""
+        sizes = list(map(len, map(_half_of, islice(self._ends.values(), _BATCH_ENDS))))
+        count = count_fitting(self._state, sizes)
+        self._gathered_bytes -= sum(sizes[:count])
+        if count == len(self._ends):
+            ends, self._ends = self._ends, {}
+        else:
+            ends = {each: self._ends.pop(each) for each in list(islice(self._ends, count))}
+        drafts, without_topic = self._draft(ends)
+        for transaction in without_topic:
+            del ends[transaction]
+        if ends:
+            self._propose(drafts, ends)
+        self._notify(without_topic, TOPIC_DELETED)
+
+    def _draft(self, ends: dict[int, Resolution]) -> tuple[list[Draft], list[int]]:
+        """Return the messages of the transactions, and the transactions whose topic does not exist."""
+        rows, commit = list(ends.values()), Decision.COMMIT
+        halves = [half if decision is commit else None for decision, half in rows]
+        drafts = release(self._state, halves, lambda number: self._message(*rows[number]), is_commit=True)
         if all(drafts):
             return list(filter(None, drafts)), []
         without_topic = [
             transaction
-            for transaction, end, draft in zip(self._logged, ends, drafts, strict=True)
+            for transaction, end, draft in zip(ends, rows, drafts, strict=True)
             if draft is None and end[0] is not Decision.ROLL_BACK
         ]
         return list(filter(None, drafts)), without_topic
 
-    def _propose(self, drafts: list[Draft]) -> None:
-        commit = Decision.COMMIT
-        commits = [transaction for transaction, end in self._logged.items() if end[0] is commit]
+    def _propose(self, drafts: list[Draft], ends: dict[int, Resolution]) -> None:
+        commit, done = Decision.COMMIT, partial(self._done, ends)
+        commits = [transaction for transaction, end in ends.items() if end[0] is commit]
+        self._logged.update(ends)
         try:
-            self._state.proposer.propose_drafts(drafts, [("half_settled", list(self._logged), commits)], self._done)
+            self._state.proposer.propose_drafts(drafts, [("half_settled", list(ends), commits)], done)
         except (NotLeader, Overloaded, TooLarge) as error:
-            self._done(failure_of(error))
+            done(failure_of(error))
 
-    def _done(self, failure: Failure | None) -> None:
-        ends, self._logged = self._logged, {}
+    def _done(self, ends: dict[int, Resolution], failure: Failure | None) -> None:
+        self._logged.difference_update(ends)
         if failure is None:
             decisions = [end[0] for end in ends.values()]
             self.resolved += Counter({decision: decisions.count(decision) for decision in Decision})
@@ -285,7 +293,7 @@ class TransactionResolver:
         self._log()
 
     def _notify(self, transactions: Collection[int], failure: Failure | None) -> None:
-        for transaction in transactions if self.postponed and not is_backpressure(failure) else ():
+        for transaction in transactions if self.postponed and failure in (None, TOPIC_DELETED, TOO_LARGE) else ():
             self._postponed.discard(transaction)
         waiting = self._waiting
         for done in [done for each in filter(waiting.__contains__, transactions) for done in waiting.pop(each)]:

@@ -78,6 +78,7 @@ class TransactionService:
                 claims = hot.read_claims(halves)
             self._settle_confirmed(caller, zip(ends, halves, claims, strict=False))
             ends = ends[len(halves) :]
+        self.resolver.log_waiting()
 
     def _settle_confirmed(self, caller: Caller, rows: Iterable[tuple[End, bytes | None, _Claim | None]]) -> None:
         """Commit or roll back transactions. A row has a request, its half message, and the fields that C has parsed."""

@@ -218,9 +218,9 @@ async def test_delivered_timers_go_before_tasks(tmp_path, monkeypatch):
         assert node.broker.expired.of("g", "jobs") == 0
 
 
-@pytest.mark.parametrize("wait_s", [0, 1, 2])
+@pytest.mark.parametrize(("wait_s", "is_transferred"), [(0, False), (1, False), (2, False), (0, True)])
 @pytest.mark.parametrize(("bodies", "expected"), [("321", b"1234"), ("11", b"14")], ids=["commits", "then a rollback"])
-async def test_a_postponed_commit_keeps_its_place_and_is_final(tmp_path, wait_s, bodies, expected):
+async def test_a_postponed_commit_keeps_its_place_and_is_final(tmp_path, wait_s, is_transferred, bodies, expected):
     async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g")
         for _ in range(2):  # the topic now takes the fast path
@@ -236,6 +236,32 @@ async def test_a_postponed_commit_keeps_its_place_and_is_final(tmp_path, wait_s,
                     outer.roll_back()
                 full.enter_context(no_space(*cluster.nodes.values()))
             await trio.sleep(wait_s)
+            if is_transferred:
+                leader = await cluster.leader()
+                await mq.admin.raft.transfer_leadership(cluster.address(leader), min(cluster.nodes.keys() - {leader}))
         await mq.send("jobs", "4", order_key="k")
         await trio.sleep(5)
         assert b"".join(await finish_all(mq, "g", orderly=True)) == b"00" + expected
+
+
+async def test_a_postponed_commit_outlasts_a_failed_transfer(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        leader = await cluster.leader()
+        await cluster.kill(target := next(name for name in cluster.nodes if name != leader))
+        with ExitStack() as full:
+            async with mq.transaction_producer("p", lambda _: True).transaction("jobs", "1", order_key="k"):
+                full.enter_context(no_space(*cluster.nodes.values()))
+            resolver = cluster.nodes[leader].broker.transactions.resolver
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(fail_to_transfer, mq, cluster.address(leader), target)
+                for _ in range(20):
+                    await trio.sleep(0.05)
+                    await resolver.settle_postponed()
+        await mq.send("jobs", "2", order_key="k")
+        assert await finish_all(mq, "g", orderly=True) == [b"1", b"2"]
+
+
+async def fail_to_transfer(mq, address, target):
+    with pytest.raises(quorate.QuorateError):
+        await mq.admin.raft.transfer_leadership(address, target)

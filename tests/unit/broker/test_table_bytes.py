@@ -69,6 +69,7 @@ async def play(folder: Path) -> Node:
     log("group_del", "G3", True)
     log("group_left", "G3", ["Kept"], ["Kept", "%RETRY%G3"])
     log("half_checked", [[0, 1], [2, 1]])
+    log("half_postponed", [[0, "Kept"], [2, None]])
     log("half_moved", [[0, 3]])
     log("half_settled", [1, 5], [5])
     log("half_resumed", 2)

@@ -273,3 +273,14 @@ async def test_odd_requests_are_answered_and_change_nothing(rig: ProcessorRig, s
         assert rig.state.tables.snapshot() == before
     assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     assert len(stored(rig, "T")) == 1
+
+
+@pytest.mark.parametrize("is_alone", [False, True], ids=["in a run", "on its own"])
+async def test_a_send_does_not_overtake_a_one_way_commit(rig: ProcessorRig, monkeypatch, is_alone: bool) -> None:
+    if is_alone:
+        monkeypatch.setattr("broker.remoting.transactions._ENDS_AT_ONCE", 0)
+    halves = [send_half(rig, key) for key in "AB"]
+    for half in halves:
+        rig.tell(RequestCode.END_TRANSACTION, end_ext(half, COMMIT), oneway=True)
+    rig.send("T", b"plain", queue=1)
+    assert [each.body == b"plain" for each in stored(rig, "T")] == [False, False, True]
