@@ -42,7 +42,7 @@ _HALF: Final = HALF_TOPIC.encode()
 _RESENT: Final = PROPERTY_RESENT.encode()
 _BY_BROKER: Final = b"CLUSTER\x01"
 """The start of the CLUSTER property, which is the first property that the broker appends to a message."""
-_MARKS: Final = (_BY_BROKER, b"MIN_OFFSET\x01", b"MAX_OFFSET\x01")
+_MARKS: Final = (_BY_BROKER, b"MIN_OFFSET\x01", b"MAX_OFFSET\x01", _RESENT + b"\x01")
 """The properties that a message has only after it was delivered to a consumer."""
 FORWARDED_MS: Final = 2_000
 """If a client sends the same message twice through a follower within this time, the second send is not a retry.

@@ -179,3 +179,21 @@ async def test_a_claimed_retry_outlasts_a_change_of_filter(tmp_path):
         await mq.admin.create_topic("jobs", attributes={"hold.unread": False}, raft_groups=["broker-b"])
         await trio.sleep(RETURN_S)
         assert await finish_all(mq, "g", pop=True, filter="video") == [b"task"]
+
+
+async def test_a_dead_letter_is_resent_from_the_same_offset_of_a_recreated_topic(tmp_path):
+    async def reject_next():
+        message = await receive(inbox)
+        message.reject()
+        await message.ack()
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv, env=cluster.env) as other:
+        await declare(mq, 1, WORK, "g")
+        async with mq.subscribe("jobs", group="g") as inbox:
+            await reject_next()
+            assert await mq.admin.resend_dead_letters("g") == 1
+            await mq.admin.dismiss_dead_letters("g")
+            await mq.admin.delete_topic("%DLQ%g")
+            await reject_next()
+            assert await other.admin.resend_dead_letters("g") == 1
+            assert (await receive(inbox)).body == b"0"
