@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 from broker.cluster.forward_server import BatchConnection
 from broker.cluster.forward_wire import BATCH_ENCODING, Payload
 from broker.cluster.forwarding import Retry
+from broker.errors import LogUnreadable
 from broker.remoting.forward import ORDERED, RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
@@ -34,7 +35,6 @@ from broker.remoting.send import SendProcessor
 from broker.remoting.send_back import is_withheld
 from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import LOG_UNAVAILABLE, Failure, failure_of
-from broker.storage.key_index import KeysLost
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -415,8 +415,8 @@ class Router:
         reject = partial(self._reject, frame, conn, ResponseCode.SYSTEM_ERROR)
         if isinstance(error, BAD_INPUT):
             reject(str(error))
-        elif isinstance(error, NotLeader | Overloaded | TooLarge | KeysLost):
-            failure = LOG_UNAVAILABLE if isinstance(error, KeysLost) else failure_of(error)
+        elif isinstance(error, NotLeader | Overloaded | TooLarge | LogUnreadable):
+            failure = LOG_UNAVAILABLE if isinstance(error, LogUnreadable) else failure_of(error)
             self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
         else:
             respond = partial(self._respond_with_stale_offset, frame, conn) if code == _QUERY_OFFSET_CODE else reject
