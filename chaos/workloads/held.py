@@ -163,8 +163,9 @@ class Held(Workload):
         for _ in range(TURNOVER_JOBS):
             await self._send(JOBS)
             await self._clock.sleep(1 / TURNOVER_JOBS)
-        while True:
-            await self._send(JOBS)
+        for poll in count():
+            if poll % 2 == 0:  # a job is needed until its offsets are committed, and such jobs must stay few
+                await self._send(JOBS)
             excess = self._raft_groups.excess_bytes()
             self._history.add(LogSeen(self._history.now(), "operator", excess))
             if not excess:
