@@ -67,6 +67,8 @@ class Sent:
     begun_at: float = 0.0
     is_remade: bool = False
     """Whether the message is sent to the topic that the test repeatedly deletes and recreates."""
+    may_repeat: bool = False
+    """Whether this send keeps a received message's id, and may have been retried. Each such attempt is stored."""
     message: int = Factory(lambda self: self.number, takes_self=True)
     """The message's number, which its body holds. It is the number of the message's first send."""
     outcome: str = "waiting"
@@ -270,7 +272,7 @@ class Oracle:
         Retention deletes a delayed message's record once it is delivered, and a full disk even earlier.
         """
         sent = self.copies[number][0]
-        if self.has_short_window:
+        if self.has_short_window or any(each.may_repeat for each in self.copies[number]):
             return True
         if sent.kind != "delayed" or not kept_from:
             return False

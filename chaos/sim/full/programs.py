@@ -110,8 +110,9 @@ class Sending:
         current = first.connection, self._leader_connection(client)
         is_certain = is_certain and all(copy.connection is not None and copy.connection in current for copy in copies)
         count = len(copies)
-        sent = self._oracle.begin(Sent(len(self._oracle.sent), message=first.message))
+        sent = self._oracle.begin(Sent(len(self._oracle.sent), message=first.message, may_repeat=client is not sender))
         await self.send(client, message, sent)
+        sent.may_repeat &= sent.connection is None
         # If two sends are in flight at once, the broker may take one for a retry of the other.
         is_certain = is_certain and len(copies) == count + 1
         if is_certain and sent.connection is not None and first.connection == self._leader_connection(sender):
