@@ -127,6 +127,14 @@ GRPC_MESSAGE_GROUP_BYTES: Final = 63
 """The message group of such a message."""
 GRPC_SEND_MESSAGES: Final = 4_096
 """The messages of one gRPC send."""
+GRPC_SEND_VALUES: Final = 16_384
+"""The keys and user properties of all messages of one gRPC send, if access control is on."""
+BATCH_KEYS: Final = 262_144
+"""The keys of all messages of a batch, if access control is on."""
+SLOW_BATCH_MESSAGES: Final = 4_096
+"""The messages of a batch that misses the fast path, such as one of popped messages, if access control is on."""
+SLOW_BATCH_VALUES: Final = 65_536
+"""The properties and keys of all messages of such a batch."""
 GRPC_ACKS: Final = 1_024
 """The messages that one gRPC call acknowledges."""
 GRPC_HANDLE_CHARS: Final = 512

@@ -19,6 +19,7 @@ from quorate._limits import (
     GRPC_MESSAGE_ID_CHARS,
     GRPC_PROPERTIES_BYTES,
     GRPC_SEND_MESSAGES,
+    GRPC_SEND_VALUES,
     GRPC_USER_PROPERTIES,
 )
 from quorate.grpc import messages as pb
@@ -43,6 +44,16 @@ class InvalidMessage(Exception):
     def __init__(self, code: pb.Code, text: str) -> None:
         super().__init__(text)
         self.code = code
+
+
+def check_values(messages: Sequence[pb.Message]) -> None:
+    """Raise InvalidMessage if converting the messages of a call would delay other users."""
+    values = 0
+    for message in messages[:GRPC_SEND_MESSAGES]:
+        values += len(message.user_properties) + len(message.system_properties.keys)
+    if values > GRPC_SEND_VALUES:
+        text = f"a call can have {GRPC_SEND_VALUES} keys and user properties, not {values}: send fewer at once"
+        raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
 def read_send(

@@ -14,11 +14,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from broker.grpc.incoming import InvalidMessage, read_send
+from broker.grpc.incoming import InvalidMessage, check_values, read_send
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, FastSends, Responses
 from broker.service import NOT_LEADER, ErrorCode, Failure
+from broker.shares import user_of
 from quorate._native import hot
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
@@ -53,6 +54,8 @@ class SendHandler:
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
         try:
+            if user_of(rpc.principal):
+                check_values(call.messages)
             request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-import struct
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
 from broker.storage.records import Record, find_property
-from quorate._native import crc32
+from dledger.core.types import COUNT_MAX
+from quorate._native import crc32, hot
 from quorate.remoting.message_codec import iter_batch
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
+Identity = tuple[bytes, int]
+"""A message's UNIQ_KEY, which is empty if it has none, and the CRC of its body."""
 _UNIQUE: Final = b"UNIQ_KEY\x01"
-_HEAD: Final = struct.Struct(">I4xIi4xq")
-"""A record's size, body CRC, queue id and queue offset."""
+_UNREAD: Final = b"", -1
+"""Stands for the rest of a malformed or oversized batch, and equals no stored message."""
 _AHEAD_BYTES: Final = 64 * 1024
 
 
@@ -23,35 +26,37 @@ def has_identity(record: Record, topic: bytes, unique_key: bytes | None, body_cr
     return is_alike and unique_key is not None and find_property(record.properties, _UNIQUE) == unique_key
 
 
-def positions_of_batch(state: BrokerState, first: Record, body: bytes) -> list[int] | None:
-    """Return the log positions of a batch's messages, if they are stored in one queue from `first` on. Else None.
+def identities_of(body: bytes) -> list[Identity]:
+    """Return the identity of each message of a batch, up to as many as a log entry takes. May raise BodyError."""
+    if hot is not None:
+        found, left_bytes = hot.batch_identities(body, COUNT_MAX + 1)
+        return [*found, _UNREAD] if left_bytes else found
+    items = islice(iter_batch(body), COUNT_MAX + 1)
+    return [(find_property(each, _UNIQUE) or b"", crc32(content) & 0x7FFFFFFF) for _flag, content, each in items]
 
-    Raises BodyError. A record that was stored from the same bytes is not decoded, which takes several times as long.
-    """
-    topic, queue_id, position = first.topic, first.queue_id, first.physical_offset
-    before, suffix = bytes((len(topic),)) + topic, first.properties[first.properties.rfind(b"CLUSTER\x01") :]
+
+def positions_of_batch(state: BrokerState, first: Record, wanted: list[Identity]) -> list[int] | None:
+    """Return the log positions of a batch's messages, if they are stored in one queue from `first` on. Else None."""
+    queue, position = (first.topic, first.queue_id), first.physical_offset
     positions: list[int] = []
-    ahead, at, nbytes = b"", 0, _AHEAD_BYTES
-    for offset, (_flag, content, properties) in enumerate(iter_batch(body), first.queue_offset):
-        body_crc, size = crc32(content) & 0x7FFFFFFF, 0
-        if at + _HEAD.size > len(ahead):
-            while (data := state.raft.read(position, nbytes)) is None and nbytes > _HEAD.size:
+    nbytes = _AHEAD_BYTES
+    while (count := len(positions)) < len(wanted):
+        found: list[Identity] = []
+        if hot is not None:
+            while (data := state.raft.read(position, nbytes)) is None and nbytes > 1:
                 nbytes //= 2  # the log or its segment ends before that
-            ahead, at = bytes(data or b""), 0
-        if at + _HEAD.size <= len(ahead):
-            head = _HEAD.unpack_from(ahead, at)
-            properties += b"" if properties.endswith(b"\x02") else b"\x02"  # as stored; Java 4.9 omits it
-            end = b"%b%b%b%b" % (before, (len(properties) + len(suffix)).to_bytes(2), properties, suffix)
-            if head[1:] == (body_crc, queue_id, offset) and ahead.endswith(end, at, at + head[0]):
-                size = head[0]
-        if not size or at + size > len(ahead):
+            found, sizes = hot.record_identities(data or b"", *queue, first.queue_offset + count)
+        if not found:
             (record,) = state.reader.read_records(position, 1) or (None,)
-            if record is None or (record.queue_id, record.queue_offset) != (queue_id, offset):
+            if record is None or (record.topic, record.queue_id, record.queue_offset - count) != (
+                *queue,
+                first.queue_offset,
+            ):
                 return None
-            if not has_identity(record, topic, find_property(properties, _UNIQUE), body_crc):
-                return None
-            size = record.size
-        positions.append(position)
-        position += size
-        at += size
+            found, sizes = [(find_property(record.properties, _UNIQUE) or b"", record.body_crc)], [record.size]
+        del found[len(wanted) - count :]
+        if found != wanted[count : count + len(found)]:
+            return None
+        positions += accumulate(sizes[: len(found)], initial=position)
+        position = positions.pop()
     return positions

@@ -214,22 +214,25 @@ class KeyIndex:
         `hashes` and `positions` are parallel: each key's hash, and its message's log position. `store_ms` is the store
         time of the entry's last message.
         """
-        active = self._active
-        active.hashes.extend(hashes)
-        active.positions.extend(positions)
-        active.seconds.extend(array("I", (min(store_ms // 1000, LAST_SECOND),)) * len(hashes))
         self.last_store_timestamp = store_ms
         self.last_physical_offset = positions[-1]
-        if len(active.hashes) >= self._segment_keys:
-            self._seal()
+        self._add_rows(hashes, positions, array("I", (min(store_ms // 1000, LAST_SECOND),)) * len(hashes))
+
+    def _add_rows(self, hashes: Sequence[int], positions: Sequence[int], seconds: Sequence[int]) -> None:
+        start = 0
+        while start < len(hashes):  # one entry may fill several segments
+            active = self._active
+            end = min(len(hashes), start + SEGMENT_KEYS_MAX - len(active.hashes))
+            active.hashes.extend(hashes[start:end])
+            active.positions.extend(positions[start:end])
+            active.seconds.extend(seconds[start:end])
+            start = end
+            if len(active.hashes) >= self._segment_keys:
+                self._seal()
 
     def _seal(self) -> None:
-        rows, self._active = self._active, Rows()
-        end = max(1, len(rows.hashes) // SEGMENT_KEYS_MAX) * SEGMENT_KEYS_MAX  # one entry may fill several segments
-        self._active.extend(rows, end)
-        for start in range(0, end, SEGMENT_KEYS_MAX):
-            self._sealed.append(Rows())
-            self._sealed[-1].extend(rows, start, start + SEGMENT_KEYS_MAX)
+        self._sealed.append(self._active)
+        self._active = Rows()
         while len(self._sealed) > SEALED_IN_MEMORY_LIMIT:
             try:
                 self._add(self._write(self._sealed[0]))
@@ -468,12 +471,10 @@ class KeyIndex:
             for name in self._files.listdir(self.folder):
                 if name not in wanted:
                     self._files.unlink(f"{self.folder}/{name}")
-        self._active.hashes.frombytes(snapshot["hashes"])
-        self._active.positions.frombytes(snapshot["positions"])
-        self._active.seconds.frombytes(snapshot["seconds"])
+        self._add_rows(
+            array("I", snapshot["hashes"]), array("Q", snapshot["positions"]), array("I", snapshot["seconds"])
+        )
         self.last_store_timestamp, self.last_physical_offset = snapshot["last"]
-        while len(self._active.hashes) >= self._segment_keys:
-            self._seal()
         return True
 
     def _load(self, name: str) -> KeySegment | None:

@@ -49,6 +49,14 @@ def decode_messages(
     `bytes_to_host`.
     """
 
+def batch_identities(body: bytes, most: int) -> tuple[list[tuple[bytes, int]], int]:
+    """Return the (UNIQ_KEY, body CRC) of up to `most` leading, well-formed messages of a batch, and the bytes left."""
+
+def record_identities(
+    records: bytes | memoryview, topic: bytes, queue_id: int, offset: int
+) -> tuple[list[tuple[bytes, int]], list[int]]:
+    """Return the (UNIQ_KEY, body CRC) and the size of the leading records that continue a queue from `offset` on."""
+
 def intact_bytes(data: bytes, head_crc: int) -> int:
     """Equivalent to `dledger.store.verify.intact_bytes`."""
 

@@ -9,6 +9,8 @@
 #define STORE_HOST_V6 0x20
 #define HOST_BYTES_MAX 20
 #define RECORD_BYTES_MIN (HEAD_BYTES + 1 + AFTER_TOPIC)
+#define ITEM_BODY_AT 20 /* in a message of a client's batch */
+#define ITEM_BYTES_MIN (ITEM_BODY_AT + 2)
 #define PROPERTIES_KEPT 16
 #define FIELD_COUNT 17
 
@@ -226,6 +228,65 @@ PyObject *decode_messages(PyObject *Py_UNUSED(module), PyObject *args)
     release_kept(&decoder);
     PyBuffer_Release(&data);
     return messages ? Py_BuildValue("(Nn)", messages, at) : NULL;
+}
+
+/* Append (UNIQ_KEY, body CRC) to a list. Returns -1 on error. */
+static int append_identity(PyObject *list, Text properties, uint32_t body_crc)
+{
+    Properties found = {0};
+    read_properties(properties.start, properties.start + properties.length, &found);
+    const char *unique = found.unique.start ? (const char *)found.unique.start : "";
+    return append_new(list, Py_BuildValue("(y#k)", unique, (Py_ssize_t)found.unique.length, (unsigned long)body_crc));
+}
+
+PyObject *batch_identities(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    const uint8_t *at;
+    Py_ssize_t length, most;
+    if (!PyArg_ParseTuple(args, "y#n", &at, &length, &most))
+        return NULL;
+    PyObject *found = PyList_New(0);
+    size_t left = length;
+    while (found && left >= ITEM_BYTES_MIN && PyList_GET_SIZE(found) < most) {
+        size_t size = read_u32(at), body_bytes = read_u32(at + ITEM_BODY_AT - 4);
+        if (size > left || size < ITEM_BYTES_MIN || body_bytes > size - ITEM_BYTES_MIN)
+            break;
+        const uint8_t *properties = at + ITEM_BYTES_MIN + body_bytes;
+        size_t properties_bytes = properties[-2] << 8 | properties[-1];
+        if (properties_bytes > INT16_MAX || properties_bytes > size - ITEM_BYTES_MIN - body_bytes)
+            break;
+        if (append_identity(found, (Text){properties, properties_bytes}, crc32_of(at + ITEM_BODY_AT, body_bytes, 0) & 0x7FFFFFFF))
+            Py_CLEAR(found);
+        at += size;
+        left -= size;
+    }
+    return found ? Py_BuildValue("(Nn)", found, (Py_ssize_t)left) : NULL;
+}
+
+PyObject *record_identities(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Py_buffer data;
+    const char *topic;
+    Py_ssize_t topic_length, at = 0;
+    int queue_id;
+    unsigned long long offset;
+    if (!PyArg_ParseTuple(args, "y*y#iK", &data, &topic, &topic_length, &queue_id, &offset))
+        return NULL;
+    PyObject *found = PyList_New(0), *sizes = PyList_New(0);
+    Record record;
+    int failed = !found || !sizes;
+    while (!failed && at < data.len && locate((const uint8_t *)data.buf + at, data.len - at, &record)) {
+        const uint8_t *start = record.whole.start;
+        if (!is_text(record.topic, topic, topic_length) || (int32_t)read_u32(start + 12) != queue_id || read_u64(start + 20) != offset++)
+            break;
+        failed = append_identity(found, record.properties, read_u32(start + 8)) || append_new(sizes, PyLong_FromSize_t(record.whole.length));
+        at += record.whole.length;
+    }
+    PyBuffer_Release(&data);
+    PyObject *result = failed ? NULL : PyTuple_Pack(2, found, sizes);
+    Py_XDECREF(found);
+    Py_XDECREF(sizes);
+    return result;
 }
 
 int prepare_messages(void)

@@ -386,6 +386,8 @@ static Outcome validate_deferred(Run *run, Send *send)
     return outcome;
 }
 
+#define UNCOUNTED_KEYS_BYTES 262144 /* less than BATCH_KEYS in quorate/_limits.py can take; Python counts more */
+
 /* Validate and add all messages of a client's batch. See `iter_batch` in quorate/remoting/message_codec.py. */
 static Outcome validate_batch(Run *run, Send *send)
 {
@@ -395,6 +397,7 @@ static Outcome validate_batch(Run *run, Send *send)
     if (!request->is_decoded && memmem(request->properties.start, request->properties.length, "__CHOSEN_ID\1", 12))
         return DUPLICATE; /* any of its messages may be one, not only the first, so Python admits it */
     Outcome outcome = are_ordinary(request->properties) ? ENCODED : SPECIAL;
+    size_t keys_bytes = 0;
     Input items = {request->body.start, request->body.start + request->body.length};
     while (outcome == ENCODED && items.at < items.end) {
         const uint8_t *item = items.at;
@@ -406,6 +409,10 @@ static Outcome validate_batch(Run *run, Send *send)
             || read_u32(item) != (size_t)(items.at - item))
             return MESSAGE;
         outcome = validate(run, send, content, properties, read_u32(item + 12));
+        if (outcome == ENCODED && !request->is_decoded) {
+            keys_bytes += ((Message *)(PyBytes_AS_STRING(run->validated.bytes) + run->validated.used))[-1].found.keys.length;
+            outcome = keys_bytes > UNCOUNTED_KEYS_BYTES ? MESSAGE : ENCODED;
+        }
     }
     return outcome;
 }

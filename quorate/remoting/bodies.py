@@ -128,7 +128,8 @@ def encode_body(value: Any, *, raw_keys: bool = True, ascii_only: bool = False) 
         and not ascii_only
     ):
         # Fast path for large listings and their rows.
-        return _NULL_MEMBER.sub(b"", msgspec.json.encode(value, order="sorted"))
+        text = msgspec.json.encode(value, order="sorted")
+        return _NULL_MEMBER.sub(b"", text) if b":null" in text else text
     return dumps(to_plain(value), raw_keys=raw_keys, ascii_only=ascii_only)
 
 

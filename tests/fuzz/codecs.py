@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
+from zlib import crc32
 
 from broker.grpc.handles import parse_handle
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import FilterCache
-from broker.storage.records import RecordError, decode_record
+from broker.storage.records import RecordError, decode_record, find_property
 from quorate._native import hot
 from quorate.grpc.relay import decode_call
 from quorate.remoting import bodies, fastjson
@@ -88,7 +90,12 @@ def _body_seeds() -> Iterator[bytes]:
 
 def messages(data: bytes) -> None:
     """Read `data` as a batch and as stored messages, which Python and C decode alike."""
-    outcome(BodyError, list, iter_batch(data))
+    items = []
+    with suppress(BodyError):
+        items.extend(iter_batch(data))
+    identities = [(find_property(each, b"UNIQ_KEY\x01") or b"", crc32(body) & 0x7FFFFFFF) for _, body, each in items]
+    found, left = hot.batch_identities(data, len(data))
+    assert (found, not left) == (identities, outcome(BodyError, list, iter_batch(data)) is not None)
     expected, position = [], 0
     while position < len(data) and (message := outcome(BodyError, decode_stored, data, position)):
         expected.append(message)
@@ -96,6 +103,10 @@ def messages(data: bytes) -> None:
     assert hot.decode_messages(data, MessageExt, bytes_to_host) == (expected, position)
     if record := outcome(RecordError, decode_record, data, 0):
         assert record.body in data
+    if expected and record:
+        found, sizes = hot.record_identities(data, record.topic, record.queue_id, record.queue_offset)
+        identity = find_property(record.properties, b"UNIQ_KEY\x01") or b"", record.body_crc & 0xFFFFFFFF
+        assert (found[0], sizes[0]) == (identity, record.size)
     hot.read_claims([data])
     for is_commit in (False, True):
         hot.release_deferred([data], is_commit, 0, bytes(8))

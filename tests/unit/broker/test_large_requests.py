@@ -33,6 +33,7 @@ from broker.state.locks import LOCKS_PER_ENTRY
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.transactions import checkback
 from broker.turns import BUSY
+from quorate._limits import BATCH_KEYS
 from quorate.access.control import Principal
 from quorate.remoting.bodies import decode_reset_offset
 from quorate.remoting.codes import RequestCode as Code
@@ -555,3 +556,25 @@ async def test_messages_in_many_queues_search_the_waiting_pops_once(tmp_path: Pa
         with at_most_per_pass(3, rig.broker().pop_waits, "_keys_of"):
             await stream.send_parts([b"".join(sends)])
             await stream.receive_some()
+
+
+@needs_extension
+@pytest.mark.parametrize(("limit", "count", "keys"), [("SLOW_BATCH_MESSAGES", 16, 1), ("SLOW_BATCH_VALUES", 2, 7)])
+async def test_a_batch_that_misses_the_fast_path_has_a_limit(tmp_path: Path, monkeypatch, limit, count, keys) -> None:
+    def batch(count: int, name: str = "POP_CK"):
+        properties = f"{name}\x011\x02KEYS\x01{' '.join('k' * keys)}\x02".encode()
+        return send(body=encode_batch_item(0, bytes(20_000), properties) * count, m=True)
+
+    monkeypatch.setattr(f"broker.produce.plain.{limit}", 16)
+    async with secured(tmp_path) as rig:
+        await rig.ok("producer", batch(count))
+        await rig.ok("producer", batch(count + 1, "usual"))
+        assert "send it in parts" in (await rig.ask("producer", batch(count + 1))).remark
+        assert rig.broker().state.queues.max_offset(T, 0) == 1 + 2 * count + 1
+
+
+async def test_a_batch_has_a_limit_on_its_keys_on_either_path(tmp_path: Path) -> None:
+    item = encode_batch_item(0, b" " * 4_096, b"KEYS\x01" + b"k " * 4_096 + b"k\x02")
+    async with secured(tmp_path) as rig:
+        await rig.ok("producer", send(body=item * (BATCH_KEYS // 4_096), m=True))
+        assert "keys" in (await rig.ask("producer", send(body=item * (BATCH_KEYS // 4_096 + 1), m=True))).remark
