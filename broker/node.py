@@ -35,6 +35,7 @@ from dledger.group import RaftGroup
 from dledger.store.format import read_format
 from quorate._native import hot
 from quorate.access.admin_file import AdminFile
+from quorate.access.config import AccessMode
 from quorate.remoting.connection import Limits
 from quorate.remoting.server import GrpcService, ServerResources, serve
 from quorate.runtime.boundaries import Boundaries, leaves
@@ -85,7 +86,8 @@ class BrokerNode:
         vip_listen: tuple[str, int] | None = None,
         log: Logger | None = None,
     ) -> None:
-        group_config = config.group  # the log warns if its own segments have another size
+        # The log warns if its own segments have another size.
+        group_config = evolve(config.group, has_reserve=config.access.mode is not AccessMode.OFF)
         self.config = config = _with_stored_segments(env, config)
         self.log = log or get_logger("broker", node=config.node_id, group=config.broker_name)
         tls, peer_env, self._metrics_net = None, env, env.net

@@ -70,6 +70,9 @@ class GroupConfig(LogSettings):
     busy_after_ms: int = 1000
     """If the oldest uncommitted proposal has waited this long, the leader applies backpressure earlier: it divides the
     limits `uncommitted_bytes_max` and `waiting_records_max` by 8."""
+    has_reserve: bool = False
+    """Whether `propose`, and records within `using_reserve`, may exceed these limits. The reserve ends at 1.5 times
+    `uncommitted_bytes_max`, or at 1.5 times `waiting_records_max` in uncommitted entries."""
     orphan_after_ms: int = 2500
     """How long a client request may wait for its log entry to commit. After that, the request fails with "outcome
     unknown"."""

@@ -9,7 +9,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import trio
@@ -248,6 +249,20 @@ class RaftGroup:
         Raises NotLeader, Overloaded (nothing was logged) or TooLarge. A nearly full disk accepts only an `is_copy`.
         """
         return self._batch.reserve(record_bytes, is_copy)
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether records are rejected as backpressure, unless they use the reserve."""
+        return self._batch.overload(may_use_reserve=False) is not None
+
+    @contextmanager
+    def using_reserve(self) -> Iterator[None]:
+        """Let the records that are added in this block, which must not await, use `GroupConfig.has_reserve`."""
+        self._batch.uses_reserve = True
+        try:
+            yield
+        finally:
+            self._batch.uses_reserve = False
 
     def add_record(self, record: bytes) -> None:
         self._batch.add_record(record)
@@ -684,9 +699,9 @@ class RaftGroup:
             driver.damaged(error)  # as in `read`
             return None
 
-    def save_checkpoint(self, index: int, blob: bytes) -> bool:
-        """Atomically save `blob`, a snapshot of the state machine after entry `index`. At the next start,
-        `StateMachine.restore` receives the snapshot.
+    def save_checkpoint(self, index: int, blob: bytes | list[bytes]) -> bool:
+        """Atomically save `blob`, a snapshot of the state machine after entry `index`, or the list of its parts. At the
+        next start, `StateMachine.restore` receives the snapshot.
 
         Blocks on the disk, so call it in a thread (`env.run_in_thread`), one call at a time. Returns False if nothing
         was saved, for example because the log is being reopened.

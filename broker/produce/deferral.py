@@ -72,7 +72,7 @@ class Deferral:
         delay_ms = 0 if kind == KIND_TIMER else due_times.levels[kind - 1]
         if kind != KIND_TIMER and due_times.is_default_level(kind):
             return Terms(_SCHEDULE, topic_seed(_SCHEDULE), kind - 1, self._properties_max, delay_ms)
-        if due_times.is_full or due_times.check_upgraded() is not None:
+        if due_times.is_full or state.config.user_due_per_second or due_times.check_upgraded() is not None:
             return None
         offset_ms, now_ms = due_times.offset_ms(), due_times.now_ms()
         due_times.broadcast_time(BROADCAST_ON_SEND_S)

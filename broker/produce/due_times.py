@@ -8,6 +8,7 @@ the due time in their properties. So changing the setting does not affect messag
 from __future__ import annotations
 
 from itertools import count
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from broker.cluster.group_clock import BROADCAST_ON_SEND_S, BROADCAST_S, GroupClock, is_time
@@ -38,6 +39,7 @@ _DIGITS_MAX: Final = 18
 _STORED_EXTRA_BYTES: Final = 256
 _RESERVE_PARTS: Final = 400_000
 """A message takes at least this part of the limit from the reserve, which bounds the memory for tracking it."""
+_DUE_LOADS_MAX: Final = 20_000
 _OFFSET_RISE_MS: Final = 5
 _OFFSET_FALL_MS: Final = 20
 """Smallest decrease of the clock offset that `DueTimes.offset_ms` follows. Smaller ones are ignored as jitter.
@@ -70,6 +72,8 @@ class DueTimes:
         self.is_full = False
         """True if undelivered timer messages take up all of `retention_bytes`. Set only on the leader."""
         self._reserve = Reserve()
+        self._due_loads: dict[tuple[int, str], int] = {}
+        """What this node has admitted, by (second, user). Only the largest loads are kept."""
         loop.peer_messages.subscribe(self._receive_time, TIME)
 
     def now_ms(self) -> int:
@@ -167,6 +171,27 @@ class DueTimes:
         return self.check_upgraded() or (self._check_capacity(user, nbytes, delay_ms) if delay_ms > 0 else None)
 
     def _check_capacity(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
+        return self._check_retention(user, nbytes, delay_ms) or self._charge_second(user, nbytes, delay_ms)
+
+    def _charge_second(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
+        """Apply `user_due_per_second`. Messages are delivered in order of due time, so a burst delays other users."""
+        if not (limit := self._config.user_due_per_second):
+            return None
+        now_ms = self._clock.wall_ms()
+        key = (now_ms + delay_ms) // 1000, user
+        if (load := self._due_loads.get(key, 0)) >= limit:
+            return Failure(
+                ErrorCode.OVERLOADED,
+                f"[QUOTA]this user's messages that are due in that second have reached user_due_per_second ({limit}): "
+                "spread their due times, or raise it",
+            )
+        if len(self._due_loads) >= _DUE_LOADS_MAX:
+            coming = sorted((row for row in self._due_loads.items() if row[0][0] >= now_ms // 1000), key=itemgetter(1))
+            self._due_loads = dict(coming[-_DUE_LOADS_MAX // 2 :])
+        self._due_loads[key] = load + 1 + nbytes // 1024
+        return None
+
+    def _check_retention(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
         if not self.is_full:
             return None
         limit, due_s = self._config.group.retention_bytes or 0, self._clock.monotonic() + delay_ms / 1000

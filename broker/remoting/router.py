@@ -217,7 +217,7 @@ class Router:
         """Store sends on the fast path. Pass the first one to the send service if that path does not store it."""
         handler: HotHandler = self._overload.reject
         reason = "overload"
-        if not self._is_overloaded():
+        if not self._is_overloaded() or self._may_have_share(conn):
             stored = self._send.store_fast(frames, at, conn)
             if stored.sends:
                 self._send_paths["immediate"] += stored.sends
@@ -264,6 +264,10 @@ class Router:
 
     def _is_overloaded(self) -> bool:
         return self._monotonic() < self._counters.last_busy_at + PAUSE_S
+
+    def _may_have_share(self, conn: Client) -> bool:
+        """Return whether an overloaded log may accept a send, judging by the sender of the previous request."""
+        return self._gate is not None and (conn.principal is None or self._broker.sends.has_share(conn.principal.user))
 
     def execute(self, conn: Client, frame: Frame) -> None:
         """Serve a request that another node forwarded here, or that was waiting when this node became the leader.

@@ -52,6 +52,7 @@ ROWS_PER_PART: Final = 500
 _LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",), ("pop",), ("pop_leases",))
 """The lists that are restored row by row. Decoded at once, they would take several times the memory of their tables."""
 BYTES_AT_ONCE: Final = 16 * 1024
+CHUNK_BYTES: Final = 4 * 1024 * 1024
 """Number of checkpoint bytes that are encoded before other tasks get to run."""
 INDEX_BYTES: Final = 68
 """What a message with one key takes in the ConsumeQueue, the key index and the deduplication window."""
@@ -72,20 +73,22 @@ class CheckpointUnusable(Exception):
     """The checkpoint is corrupt or in an unsupported format, so the state must be rebuilt from the log."""
 
 
-async def encode_in_parts(tables: dict[str, Any]) -> bytes:
+async def encode_in_parts(tables: dict[str, Any]) -> list[bytes]:
     """Encode a checkpoint as CBOR in small parts, letting other tasks run between the parts.
 
     A background thread would not help, because cbor2 would block the event loop until it had finished.
     """
-    blob = BytesIO()  # unlike joining a list, this never holds the bytes twice
+    chunks = [BytesIO()]  # a single buffer would be copied whole when it grows
     nbytes = 0
     for part in parts_of({"version": TABLES_VERSION, **tables}):
-        nbytes += blob.write(part)
+        nbytes += chunks[-1].write(part)
         if nbytes >= BYTES_AT_ONCE:
             nbytes = 0
+            if chunks[-1].tell() >= CHUNK_BYTES:
+                chunks.append(BytesIO())
             await trio.lowlevel.checkpoint()
     await trio.lowlevel.checkpoint()
-    return blob.getvalue()
+    return [chunk.getvalue() for chunk in chunks]
 
 
 def parts_of(value: Any) -> Iterator[bytes]:

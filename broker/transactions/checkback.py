@@ -10,9 +10,12 @@ An answer that is not in the log yet is lost with its leader. So a leader gives 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Sequence
-from itertools import islice
+from itertools import chain, filterfalse, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
 
 from broker.access.service import real_topic
 from broker.service import ignore_result
@@ -32,6 +35,8 @@ SCAN_S: Final = 1.0
 STEP: Final = 64
 """Number of open transactions that the leader checks back on in one batch, before it pauses."""
 STEP_BYTES: Final = 256 * 1024
+_LOOK_BYTES: Final = 32
+"""What looking at a transaction counts towards `STEP_BYTES`, besides its half message."""
 SHARE_OF_ROUND: Final = 0.5
 """When many transactions are open, their check-backs are spread over this fraction of the check interval.
 
@@ -127,6 +132,8 @@ class CheckBackScheduler:
         self._runs = self._state.runs
         self._rounds = self._table.rounds
         self._next_s = 0.0
+        self._checked_to = 0
+        """The transactions from this id on have had no part in a round of this node."""
         self._asked_last: set[int] = set()
         """The open transactions whose last allowed check-back was sent under this leader."""
         state.on_role.append(lambda *_role: self._asked_last.clear())
@@ -195,7 +202,10 @@ class CheckBackScheduler:
     async def _check_all(self, now: float) -> None:
         """Send a check-back for each open transaction that is old enough, in batches with pauses between them."""
         self._asked_last = set(filter(self._table.is_open, self._asked_last))
-        count, transactions = self._table.open_now(self._ages.end_before(now, self._timeout_s))
+        end = self._ages.end_before(now, self._timeout_s)
+        count, transactions = self._table.open_now(end)
+        first = await self._first_of_each_topic(range(self._checked_to, end)) if count > STEP else {}
+        self._checked_to, transactions = end, chain(first, filterfalse(first.__contains__, transactions))
         pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, count))
         for at in range(0, count, STEP):
             if at:
@@ -207,6 +217,21 @@ class CheckBackScheduler:
             rest: Sequence[int] = list(islice(transactions, STEP))
             while rest:
                 rest = await self._check(rest)
+
+    async def _first_of_each_topic(self, new: range) -> dict[int, None]:
+        """Return up to `STEP` open transactions of each topic. They go first, ahead of another topic's backlog."""
+        first: dict[int, None] = {}
+        counts: Counter[str] = Counter()
+        nbytes = 0
+        for transaction in range(max(new.start, next(self._table.open_before(new.stop), new.stop)), new.stop):
+            half = await self._resolver.read(transaction) if self._table.is_open(transaction) else None
+            if half is not None and counts[topic := real_topic(half)] < STEP:
+                counts[topic] += 1
+                first[transaction] = None
+            if (nbytes := nbytes + _LOOK_BYTES + (half.size if half else 0)) >= STEP_BYTES:
+                nbytes = 0
+                await trio.lowlevel.checkpoint()
+        return first
 
     async def _check(self, transactions: Sequence[int]) -> Sequence[int]:
         """Send a check-back for each of `transactions` that is old enough.

@@ -49,6 +49,7 @@ class OpenBatch:
         "_end",
         "_entry_bytes_max",
         "_is_being_taken",
+        "_is_from_reserve",
         "_limit",
         "_older_members",
         "_parts",
@@ -57,6 +58,7 @@ class OpenBatch:
         "_schedule_iteration",
         "_segment_bytes",
         "before_append",
+        "check_reserve",
         "check_space",
         "commit_index",
         "is_empty",
@@ -68,6 +70,7 @@ class OpenBatch:
         "sealed",
         "staged",
         "term",
+        "uses_reserve",
     )
 
     def __init__(self) -> None:
@@ -78,6 +81,11 @@ class OpenBatch:
         self._check_disk_usage: Callable[[], Overloaded | None] = _no_reason
         self.check_space: Callable[[int], None] = lambda _position: None
         """Raises Overloaded if a nearly full disk has no room even for copies of records at a position."""
+        self.check_reserve: Callable[[], Overloaded | None] | None = None
+        """Replaces `check_capacity` for what may use the reserve. None if the log has no reserve."""
+        self.uses_reserve = False
+        """Whether added records may use the reserve, as `propose` always may."""
+        self._is_from_reserve = False
         self._schedule_iteration: Callable[[], object] = _no_reason
         self.before_append: Callable[[], object] = _no_reason
         """See `RaftGroup.call_before_append`."""
@@ -159,6 +167,8 @@ class OpenBatch:
         new records first: until `check_space` fails, it accepts one that `is_copy`, and those that `propose` appends.
         """
         if self._parts:
+            if self._is_from_reserve:
+                self._require_capacity(self.uses_reserve)
             end = self._end
             if end + record_bytes <= self._limit and self._count < BATCH_RECORDS_MAX:
                 self._reserved = record_bytes
@@ -171,7 +181,8 @@ class OpenBatch:
 
     def _begin(self, record_bytes: int, is_copy: bool = False) -> None:
         """Choose the log position of a new batch, so that a first record of `record_bytes` fits."""
-        position = self._next_position(record_bytes)
+        position = self._next_position(record_bytes, self.uses_reserve)
+        self._is_from_reserve = self.uses_reserve
         nearly_full = self._check_disk_usage()
         if nearly_full is not None and not is_copy:
             raise nearly_full
@@ -184,17 +195,24 @@ class OpenBatch:
         self._limit = min(self._end + batch_bytes, segment_end)
         self.staged = None
 
-    def _next_position(self, body_bytes: int) -> int:
+    def _next_position(self, body_bytes: int, may_use_reserve: bool = True) -> int:
         if not self.leading:
             raise NotLeader(self.leader_id)
         if body_bytes > self._entry_bytes_max:
             raise TooLarge(f"{body_bytes} bytes; an entry holds at most {self._entry_bytes_max}")
         if body_bytes > _OLDER_ENTRY_BYTES_MAX and self._older_members and self._older_members(LARGE_ENTRIES_VERSION):
             raise TooLarge(f"{body_bytes} bytes; a member that is not upgraded reads at most {_OLDER_ENTRY_BYTES_MAX}")
-        full = self._check_capacity()
-        if full is not None:
-            raise full
+        self._require_capacity(may_use_reserve)
         return next_position(self.log_end, HEADER_BYTES + body_bytes, self._segment_bytes)
+
+    def overload(self, may_use_reserve: bool) -> Overloaded | None:
+        """Return the error with which a new entry would be rejected as backpressure, if any."""
+        full = self._check_capacity()
+        return self.check_reserve() if full and may_use_reserve and self.check_reserve else full
+
+    def _require_capacity(self, may_use_reserve: bool) -> None:
+        if (full := self.overload(may_use_reserve)) is not None:
+            raise full
 
     def add_record(self, record: bytes) -> None:
         """Add a record. Its size must be exactly the size just passed to `reserve`."""
@@ -229,6 +247,8 @@ class OpenBatch:
             self.reserve(first_bytes)
         elif not self._parts:
             self._begin(0)
+        elif self._is_from_reserve:
+            self._require_capacity(self.uses_reserve)
         return Capacity(self._end, self._limit - self._end, BATCH_RECORDS_MAX - self._count)
 
     def add_packed(self, records: bytes, count: int) -> None:
@@ -303,7 +323,7 @@ class OpenBatch:
         Any records collected so far are first packed into a final entry.
         """
         self.seal()
-        if self._check_capacity() is None:  # otherwise the callback's proposals would only be rejected
+        if self.overload(may_use_reserve=True) is None:  # otherwise the callback's proposals would only be rejected
             self._is_being_taken = True
             self.before_append()
             self._is_being_taken = False

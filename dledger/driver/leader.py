@@ -53,6 +53,7 @@ QUICK_COMMIT_VALID_SECONDS = 0.1
 THROTTLE_CHECK_EVERY = 8
 """The leader checks for a lagging follower once per this many commits, or at every commit while it is throttling
 producers."""
+RESERVE_FACTOR = 1.5
 EARLY_SHARE = 8
 """The divisor by which the limits on uncommitted bytes and records shrink when commits are slow, so that backpressure
 starts earlier. Commits count as slow once a proposal has waited for `busy_after_ms`."""
@@ -140,6 +141,7 @@ class Leadership:
             peers.older_members,
         )
         batch.commit_index, batch.check_space = applier.commit_index, self._check_space
+        batch.check_reserve = self._check_reserve if config.has_reserve else None
 
     # Requests of `RaftGroup`. Each `done` is called once: with None on success, else with the reason.
 
@@ -366,6 +368,14 @@ class Leadership:
         if self._disk.is_full:
             return DiskFull("the disk is full")
         return None
+
+    def _check_reserve(self) -> Overloaded | None:
+        """Like `check_capacity`, with the limits of `GroupConfig.has_reserve`."""
+        applier, batch, config = self._applier, self._batch, self._config
+        nbytes, entries = batch.log_end - applier.committed_position, batch.next_index - 1 - applier.commit_index
+        if max(nbytes / config.uncommitted_bytes_max, entries / config.waiting_records_max) > RESERVE_FACTOR:
+            return Overloaded("too much waits for its quorum, even for the reserve")
+        return DiskFull("the disk is full") if self._disk.is_full else None
 
     def check_disk_usage(self) -> DiskFull | None:
         """Return an error if the disk is too full for new client messages. Consumers can still drain it."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from contextlib import closing
+from functools import reduce
 from zlib import crc32
 
 from attrs import frozen
@@ -60,17 +61,17 @@ class CheckpointInventory:
 
 
 def pack_checkpoint(checkpoint: Checkpoint) -> bytes:
-    return _pack_all_but_blob(checkpoint) + checkpoint.blob
+    return _pack_all_but_blob(checkpoint, [checkpoint.blob]) + checkpoint.blob
 
 
-def _pack_all_but_blob(checkpoint: Checkpoint) -> bytes:
+def _pack_all_but_blob(checkpoint: Checkpoint, blob: list[bytes]) -> bytes:
     covered = _HEADER.pack(
         CHECKPOINT_MAGIC,
         CHECKPOINT_VERSION,
         0,
         checkpoint.index,
-        len(checkpoint.blob),
-        crc32(checkpoint.blob),
+        sum(map(len, blob)),
+        reduce(lambda crc, part: crc32(part, crc), blob, 0),
         checkpoint.config_index,
         len(checkpoint.config),
         crc32(checkpoint.config),
@@ -116,7 +117,7 @@ def write_checkpoint(
     files: Files,
     folder: str,
     index: int,
-    blob: bytes,
+    blob: bytes | list[bytes],
     *,
     config: bytes = b"",
     config_index: int = 0,
@@ -131,8 +132,9 @@ def write_checkpoint(
     newest, older = (f"{folder}/{name}" for name in CHECKPOINT_FILES)
     if _is_intact(files, newest):  # a damaged one must not push out the good one
         files.rename(newest, older)
-    head = _pack_all_but_blob(Checkpoint(index, blob, config, config_index, trimmed_position))
-    replace_atomically(files, newest, head, blob)
+    parts = blob if isinstance(blob, list) else [blob]
+    head = _pack_all_but_blob(Checkpoint(index, b"", config, config_index, trimmed_position), parts)
+    replace_atomically(files, newest, head, *parts)
 
 
 def _is_intact(files: Files, path: str) -> bool:

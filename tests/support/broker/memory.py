@@ -77,7 +77,7 @@ class MemoryGroup:
         self.term = 1
         self.is_ready_leader = leading
         self.is_serving = True
-        self.has_trimmed_alone = False
+        self.has_trimmed_alone = self.is_overloaded = False
         self.first_position = self.log_position = 0
         self.agreed_trim_position = self.proposed_trim_position = 0
         self.committed_position = 0
@@ -354,9 +354,9 @@ class MemoryGroup:
     def awaits_sync(self, index: int) -> bool:
         return False
 
-    def save_checkpoint(self, index: int, blob: bytes) -> bool:
+    def save_checkpoint(self, index: int, blob: list[bytes]) -> bool:
         if self.is_serving:
-            self.checkpoints.append((index, blob))
+            self.checkpoints.append((index, b"".join(blob)))
         return self.is_serving
 
 

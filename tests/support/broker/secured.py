@@ -180,12 +180,12 @@ class Secured:
         assert self.effects() == before, (who, request)
         return response.remark or ""
 
-    def in_background(self, who: str, request: Request, at: str = "") -> list[Command]:
+    def in_background(self, who: str, request: Request, at: str = "", via: str = "") -> list[Command]:
         """Start a request, and return the list to which its response will be added."""
         responses: list[Command] = []
 
         async def ask() -> None:
-            responses.append(await self.ask(who, request, at))
+            responses.append(await self.ask(who, request, at, via))
 
         self.nursery.start_soon(ask)
         return responses

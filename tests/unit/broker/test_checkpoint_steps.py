@@ -12,11 +12,13 @@ import pytest
 import trio
 
 from broker.retention.hiding import PINS_PER_TOPIC_MAX, Hider
-from broker.state.checkpoints import decode_checkpoint, parts_of
+from broker.state.checkpoints import decode_checkpoint, encode_in_parts, parts_of
 from broker.state.staging import Staged
 from broker.state.topics import HALF_TOPIC
 from broker.state.transactions import TransactionTable
 from broker.storage.queue_state import QueueState
+from dledger.store.checkpoint import read_checkpoint, write_checkpoint
+from quorate.runtime.real import real_env
 from tests.support.broker.state_kit import make_node
 
 
@@ -145,3 +147,12 @@ async def test_changes_between_the_steps_are_not_part_of_a_checkpoint(tmp_path: 
         before, begun = cbor2.dumps(tables.snapshot()), tables.lazy_snapshot()
         apply(tables, [operation])
         assert b"".join(parts_of(begun)) == before != cbor2.dumps(tables.snapshot()), operation
+
+
+async def test_a_checkpoint_is_written_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.state.checkpoints.CHUNK_BYTES", 1)
+    tables, files = {"rows": [bytes(100)] * 10_000}, real_env().files
+    chunks = await encode_in_parts(tables)
+    write_checkpoint(files, str(tmp_path), 1, chunks)
+    assert max(map(len, chunks)) < 200_000
+    assert cbor2.loads(read_checkpoint(files, str(tmp_path)).blob)["rows"] == tables["rows"]

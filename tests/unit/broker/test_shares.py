@@ -11,11 +11,13 @@ import trio
 from broker.consume.sessions import Report
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.topics import HALF_TOPIC
+from dledger.driver.applier import Applier
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import encode_command
+from quorate.remoting.message_codec import encode_batch_item
 from tests.support.broker.secured import (
     REPLY_TOPIC,
     G,
@@ -36,7 +38,7 @@ from tests.support.broker.secured import (
     user,
 )
 from tests.support.env import wait_until
-from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, status_in
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
 
 LIMIT = 16
 
@@ -334,3 +336,67 @@ async def test_waiting_grpc_calls_leave_a_share(tmp_path: Path, monkeypatch: pyt
             broker.jobs._limit = LIMIT
         assert await is_rejected("" if "unsigned" in limit else "root", range(1, 2 * LIMIT))
         assert not await is_rejected("consumer", range(1))
+
+
+@pytest.mark.parametrize("via", ["leader", "follower"])
+@pytest.mark.parametrize(("messages", "stored"), [(1, 4 * LIMIT + 1 + LIMIT // 2), (4 * LIMIT, 4)])
+async def test_an_overloaded_log_leaves_a_share(tmp_path: Path, monkeypatch, via, messages, stored) -> None:
+    batch = send(body=encode_batch_item(0, b"x", b"") * messages, m=True)
+    async with secured(tmp_path, group={"waiting_records_max": 4 * LIMIT}) as rig:
+        at, apply = getattr(rig, via), Applier.apply
+        await rig.ok("other", commit(U, H), at, "own")
+        await rig.settle()
+        monkeypatch.setattr(Applier, "apply", lambda *_, **__: False)
+        flood = []
+        while not any(flood):
+            flood.append(rig.in_background("producer", batch, at))
+            await trio.sleep(0.001)
+        others = [rig.in_background("other", each, at, "own") for each in (send(U), pop(U, H))]
+        await wait_until(lambda: rig.broker().sends._beyond_limits.by_user.get("other") or all(others))
+        monkeypatch.setattr(Applier, "apply", apply)
+        await wait_until(lambda: all(others) and all(flood))
+        assert [each[0].code for each in others] == [ResponseCode.SUCCESS] * 2, others
+        assert [each[0].code for each in flood].count(ResponseCode.SUCCESS) == stored
+        assert not rig.broker().sends._beyond_limits.total
+
+
+async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_path: Path) -> None:
+    def due(topic: str, after_s: int, body: bytes = b"x") -> Request:
+        return send(topic, f"TIMER_DELIVER_MS\x01{(now_s + after_s) * 1_000 + 500}\x02", body)
+
+    async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
+        now_s = rig.cluster.env.clock.wall_ms() // 1_000
+        assert await accepted(rig, lambda _n: due(T, 60)) == LIMIT
+        assert "user_due_per_second" in (await rig.ask("root", due(T, 60))).remark
+        assert await accepted(rig, lambda _n: due(T, 61, bytes(3 * 1_024))) == LIMIT // 4
+        assert await accepted(rig, lambda _n: due(U, 60), "other") == LIMIT
+
+
+async def test_a_full_second_is_remembered_among_many_others(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.produce.due_times._DUE_LOADS_MAX", 4)
+    async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
+        at_once = send(T, f"TIMER_DELIVER_MS\x01{rig.cluster.env.clock.wall_ms() + 600_000}\x02")
+        assert await accepted(rig, lambda _n: at_once) == LIMIT
+        assert await accepted(rig, lambda n: send(T, f"TIMER_DELAY_SEC\x01{60 + n}\x02")) == 2 * LIMIT
+        assert not await accepted(rig, lambda _n: at_once)
+
+
+async def test_a_first_check_back_does_not_wait_for_another_topics_backlog(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.transactions.checkback.STEP", 2)
+    async with secured(tmp_path, transaction_check_interval_ms=30_000) as rig:
+        await rig.ok("root", heartbeat("client", {}, "PG"))
+        for topic in [T] * LIMIT + [U]:
+            await rig.half(topic)
+        await wait_until(lambda: len(rig.pushed) > LIMIT, limit=60)
+        asked = [int(request.ext["tranStateTableOffset"]) for _via, request in rig.pushed]
+        assert asked == [0, 1, LIMIT, *range(2, LIMIT)]
+
+
+async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.grpc.incoming.GRPC_SEND_VALUES", LIMIT)
+    request = send_request(keys=["key"] * (LIMIT - 1))
+    request.messages.extend(send_request().messages)
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        for name, code in (("last", pb.Code.OK), ("beyond", pb.Code.MESSAGE_PROPERTIES_TOO_LARGE)):
+            request.messages[1].user_properties[name] = "value"
+            assert status_in(await rig.call("SendMessage", request, who="root")).code == code
