@@ -132,7 +132,7 @@ GRPC_SEND_VALUES: Final = 16_384
 BATCH_KEYS: Final = 262_144
 """The keys of all messages of a batch, if access control is on."""
 SLOW_BATCH_MESSAGES: Final = 4_096
-"""The messages of a batch that misses the fast path, such as one of popped messages, if access control is on."""
+"""With access control, the messages of a batch that misses the fast path, as with a `POP_CK` or `…DELAY` property."""
 SLOW_BATCH_VALUES: Final = 65_536
 """The properties and keys of all messages of such a batch."""
 GRPC_ACKS: Final = 1_024
