@@ -131,9 +131,9 @@ GRPC_SEND_VALUES: Final = 16_384
 """The keys and user properties of all messages of one gRPC send, if access control is on."""
 BATCH_KEYS: Final = 262_144
 """The keys of all messages of a batch, if access control is on."""
-SLOW_BATCH_MESSAGES: Final = 4_096
+SLOW_BATCH_MESSAGES: Final = 2_048
 """With access control, the messages of a batch that misses the fast path, as with a `POP_CK` or `…DELAY` property."""
-SLOW_BATCH_VALUES: Final = 65_536
+SLOW_BATCH_VALUES: Final = 32_768
 """The properties and keys of all messages of such a batch."""
 GRPC_ACKS: Final = 1_024
 """The messages that one gRPC call acknowledges."""

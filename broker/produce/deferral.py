@@ -67,12 +67,12 @@ class Deferral:
         if kind == KIND_HALF:
             is_allowed = self._validator.validate_half() is None
             return Terms(HALF, topic_seed(HALF), 0, self._properties_max) if is_allowed else None
-        if kind > len(due_times.levels):
+        if kind > len(due_times.levels) or state.config.user_due_per_second:
             return None
         delay_ms = 0 if kind == KIND_TIMER else due_times.levels[kind - 1]
         if kind != KIND_TIMER and due_times.is_default_level(kind):
             return Terms(_SCHEDULE, topic_seed(_SCHEDULE), kind - 1, self._properties_max, delay_ms)
-        if due_times.is_full or state.config.user_due_per_second or due_times.check_upgraded() is not None:
+        if due_times.is_full or due_times.check_upgraded() is not None:
             return None
         offset_ms, now_ms = due_times.offset_ms(), due_times.now_ms()
         due_times.broadcast_time(BROADCAST_ON_SEND_S)

@@ -7,6 +7,7 @@ the due time in their properties. So changing the setting does not affect messag
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import count
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -155,7 +156,9 @@ class DueTimes:
         """Return an error message if the message properties `pairs` request an unacceptable delay, else None."""
         level = min(int_or_zero(pairs.get(b"DELAY")), len(self.levels))
         if level > 0:
-            return None if self.is_default_level(level) else self._check_capacity(user, nbytes, self.levels[level - 1])
+            level_ms = self.levels[level - 1]
+            failure = None if self.is_default_level(level) else self._check_capacity(user, nbytes, level_ms)
+            return failure or self._charge_second(pairs, user, nbytes, level_ms)
         if b"TIMER_DEL_UNIQKEY" in pairs:
             return Failure(ErrorCode.INVALID_MESSAGE, "a waiting message is recalled with its recall handle")
         if timer_property(pairs) is None:
@@ -168,12 +171,18 @@ class DueTimes:
                 f"timer message illegal, the delay time should not be bigger than the max delay {longest_s * 1000}ms; "
                 "or if set del msg, the delay time should be bigger than the current time",
             )
-        return self.check_upgraded() or (self._check_capacity(user, nbytes, delay_ms) if delay_ms > 0 else None)
+        failure = self.check_upgraded() or (self._check_capacity(user, nbytes, delay_ms) if delay_ms > 0 else None)
+        return failure or self._charge_second(pairs, user, nbytes, max(0, delay_ms))
 
-    def _check_capacity(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
-        return self._check_retention(user, nbytes, delay_ms) or self._charge_second(user, nbytes, delay_ms)
+    def level_with_room(
+        self, delays_ms: Sequence[int], level: int, pairs: dict[bytes, bytes], user: str, nbytes: int
+    ) -> int:
+        """Return the first level from `level` on at which a retry is within `user_due_per_second`, or the last one."""
+        while level < len(delays_ms) and self._charge_second(pairs, user, nbytes, delays_ms[level - 1]):
+            level += 1
+        return level
 
-    def _charge_second(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
+    def _charge_second(self, pairs: dict[bytes, bytes], user: str, nbytes: int, delay_ms: int) -> Failure | None:
         """Apply `user_due_per_second`. Messages are delivered in order of due time, so a burst delays other users."""
         if not (limit := self._config.user_due_per_second):
             return None
@@ -188,10 +197,10 @@ class DueTimes:
         if len(self._due_loads) >= _DUE_LOADS_MAX:
             coming = sorted((row for row in self._due_loads.items() if row[0][0] >= now_ms // 1000), key=itemgetter(1))
             self._due_loads = dict(coming[-_DUE_LOADS_MAX // 2 :])
-        self._due_loads[key] = load + 1 + nbytes // 1024
+        self._due_loads[key] = load + 1 + nbytes // 1024 + pairs.get(b"KEYS", b"").count(b" ") // 16
         return None
 
-    def _check_retention(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
+    def _check_capacity(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
         if not self.is_full:
             return None
         limit, due_s = self._config.group.retention_bytes or 0, self._clock.monotonic() + delay_ms / 1000

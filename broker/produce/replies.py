@@ -444,17 +444,18 @@ class ReplyService:
             return queue_id, 0, None
         properties, _unique, _rest = self._completer.complete(request.properties)
         try:
-            staged, physical, queue_offset = self._state.proposer.append(
-                request.topic.encode(),
-                queue_id,
-                request.flag,
-                request.sys_flag & ~SYS_TRANSACTION_MASK,
-                request.born_timestamp,
-                host_to_bytes(*caller.peer),
-                request.reconsume_times,
-                request.body,
-                properties + self._completer.suffix,
-            )
+            with state.log_reserve.share(caller.principal, len(request.body)):
+                staged, physical, queue_offset = self._state.proposer.append(
+                    request.topic.encode(),
+                    queue_id,
+                    request.flag,
+                    request.sys_flag & ~SYS_TRANSACTION_MASK,
+                    request.born_timestamp,
+                    host_to_bytes(*caller.peer),
+                    request.reconsume_times,
+                    request.body,
+                    properties + self._completer.suffix,
+                )
         except (NotLeader, Overloaded, TooLarge) as error:
             state.log.info("a reply was not stored", topic=request.topic, reason=str(error))
             stored.set()

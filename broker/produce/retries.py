@@ -312,7 +312,8 @@ class SendBackService:
             if isinstance(target, Failure):
                 finish(target)
             else:
-                self._store(partial(count, target) if dead else finish, record, target)
+                with state.log_reserve.share(principal, record.size):
+                    self._store(partial(count, target) if dead else finish, record, target)
 
         def count(target: Target, failure: Failure | None) -> None:
             if failure is None:
@@ -360,6 +361,7 @@ class SendBackService:
             return Target(topic, queue_id, properties, queue_id, pairs.get(b"UNIQ_KEY", b""))
         pairs |= added
         if delay_ms is None:
+            level = self._due_times.level_with_room(self._due_times.levels, level, pairs, user, record.size)
             return self._due_times.at_level(topic, queue_id, level, pairs)
         return self._after(topic, queue_id, delay_ms, pairs, user, record.size)
 
@@ -376,7 +378,8 @@ class SendBackService:
                 return target
             if failure is not None and delay_ms > DELAYS_MS[-1]:
                 return failure
-        return delayed(topic, queue_id, 1 + bisect_left(DELAYS_MS, delay_ms), pairs)
+        level = self._due_times.level_with_room(DELAYS_MS, 1 + bisect_left(DELAYS_MS, delay_ms), pairs, user, nbytes)
+        return delayed(topic, queue_id, level, pairs)
 
     def _store(self, done: Done, record: Record, target: Target) -> None:
         """Append a copy of `record` to `target`, whose topic must exist."""

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
-from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from broker.counters import SendCounters
@@ -34,14 +34,12 @@ from broker.produce.request import IncomingSend, SendRequest, SendResult
 from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
-from broker.shares import Shares, user_of
 from broker.state.deletions import group_of
 from broker.state.topics import one_queue_topic
 from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
 from broker.storage.records import SYS_TRANSACTION_MASK
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate._limits import RESERVE_PERCENT
 from quorate._native import hot
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
@@ -55,8 +53,6 @@ if TYPE_CHECKING:
 
 KEY_RESERVE_BYTES: Final = 64
 """Property bytes that are reserved for a UNIQ_KEY that the broker generates."""
-_RESERVE: Final = 1_000_000
-"""The number of parts into which the reserve of an overloaded log is divided."""
 _COPY_PREFIXES: Final = (RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX)
 """The topics to which consumers and tools send copies of stored messages."""
 
@@ -85,8 +81,6 @@ class SendService:
         self.counters = counters
         self.acknowledged_copies = 0
         """The number of successful sends of retries and dead letters, with which a backup validates its cut."""
-        self._beyond_limits = Shares()
-        """The uncommitted sends that an overloaded log has accepted."""
         self.quotas = Quotas(state.env.clock.monotonic)
         self.completer = PropertyCompleter(state)
         self._suffix = self.completer.suffix
@@ -105,31 +99,6 @@ class SendService:
 
     def send(self, caller: Caller, request: SendRequest, done: Callback[SendResult]) -> None:
         """Store a message or a client batch. `done` is called once its log entry commits or the send fails."""
-        raft, user = self._state.raft, user_of(caller.principal)
-        if not (self.has_share(user) and raft.is_overloaded):
-            self._send(caller, request, done)
-            return
-        share = self._share_of(request)
-        self._beyond_limits.add(user, share)
-        try:
-            with raft.using_reserve():
-                self._send(caller, request, done)
-        finally:
-            self._state.proposer.after_in_flight(lambda _failure: self._beyond_limits.add(user, -share))
-
-    def has_share(self, user: str) -> bool:
-        """Return whether an overloaded log still takes a send of `user`, who has less in its reserve than is left."""
-        held = self._beyond_limits
-        return bool(user) and held.by_user.get(user, 0) < _RESERVE - held.total
-
-    def _share_of(self, request: SendRequest) -> int:
-        """Return the part of `_RESERVE` that a send takes. Even the largest leaves some for other users."""
-        limits, messages = self._config.group, count_messages(request.body) if request.is_batch else 1
-        nbytes = len(request.body) + len(request.properties)
-        of_limit = max(messages / limits.waiting_records_max, nbytes / limits.uncommitted_bytes_max)
-        return min(ceil(of_limit * 100 / RESERVE_PERCENT * _RESERVE), _RESERVE // 3)
-
-    def _send(self, caller: Caller, request: SendRequest, done: Callback[SendResult]) -> None:
         failure = self.quotas.charge(caller, request.topic, request.body, is_batch=request.is_batch)
         if failure is not None:
             done(failure)
@@ -138,13 +107,21 @@ class SendService:
         topic = self.plain_topics.get(request.topic)
         if topic is None:
             self._remember(request.topic)
-        elif self._plain.send_if_plain(send, topic):
-            return
+        elif not request.is_batch:
+            with self._share_of(send):
+                if self._plain.send_if_plain(send, topic):
+                    return
         if self._on_send is not None:
             self._on_send(caller, request.topic, request.properties)
         if request.topic.startswith(_COPY_PREFIXES):
             send.done = partial(self._complete_copy, done)
         self.process(send)
+
+    def _share_of(self, send: IncomingSend) -> AbstractContextManager[None]:
+        request = send.request
+        nbytes = len(request.body) + len(request.properties)
+        count = partial(count_messages, request.body if request.is_batch else b"")
+        return self._state.log_reserve.share(send.caller.principal, nbytes, count)
 
     def _complete_copy(self, done: Callback[SendResult], result: SendResult | Failure) -> None:
         if not isinstance(result, Failure):
@@ -186,7 +163,8 @@ class SendService:
         if failure is not None:
             send.done(failure)
         elif request.is_batch:
-            self._plain.send_batch(send, policy)
+            with self._share_of(send):
+                self._plain.send_batch(send, policy)
         elif claims := self._claims_of(send):
             self._state.proposer.propose_ops(
                 claims,
@@ -251,18 +229,19 @@ class SendService:
             send.done(invalid_size(self._config, policy.body_max))
             return
         try:
-            staged, physical, queue_offset = state.proposer.append(
-                target.topic,
-                target.queue_id,
-                request.flag,
-                sys_flag,
-                request.born_timestamp,
-                host_to_bytes(*send.caller.peer),
-                request.reconsume_times,
-                request.body,
-                properties,
-                is_copy=request.topic.startswith(_COPY_PREFIXES),
-            )
+            with self._share_of(send):
+                staged, physical, queue_offset = state.proposer.append(
+                    target.topic,
+                    target.queue_id,
+                    request.flag,
+                    sys_flag,
+                    request.born_timestamp,
+                    host_to_bytes(*send.caller.peer),
+                    request.reconsume_times,
+                    request.body,
+                    properties,
+                    is_copy=request.topic.startswith(_COPY_PREFIXES),
+                )
         except (NotLeader, Overloaded, TooLarge) as error:
             send.done(failure_of(error))
             return

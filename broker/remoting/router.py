@@ -267,7 +267,9 @@ class Router:
 
     def _may_have_share(self, conn: Client) -> bool:
         """Return whether an overloaded log may accept a send, judging by the sender of the previous request."""
-        return self._gate is not None and (conn.principal is None or self._broker.sends.has_share(conn.principal.user))
+        return self._gate is not None and (
+            conn.principal is None or self._broker.state.log_reserve.has_room(conn.principal.user)
+        )
 
     def execute(self, conn: Client, frame: Frame) -> None:
         """Serve a request that another node forwarded here, or that was waiting when this node became the leader.

@@ -22,6 +22,7 @@ from broker.state.changes import Changes
 from broker.state.checkpoints import Checkpoints
 from broker.state.holds import Holds
 from broker.state.locks import LockRow
+from broker.state.log_reserve import LogReserve
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
 from broker.state.replicated import ReplicatedTables
@@ -114,6 +115,7 @@ class BrokerState:
         self.proposer = Proposer(
             env.clock, raft, self.tables, self.staging, self.in_flight, self.discard, when_registered
         )
+        self.log_reserve = LogReserve(raft, config.group, self.proposer.after_in_flight)
 
         self.term = 0
         self.ready = False

@@ -209,7 +209,7 @@ class CheckBackScheduler:
         pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, count))
         for at in range(0, count, STEP):
             if at:
-                await self._state.env.clock.sleep(pause_s)
+                await self._state.env.clock.sleep(0 if at < len(first) else pause_s)
                 await self._resolver.settle_postponed()
                 await self._advance_frontier()
             if not self._state.is_ready_leader:
@@ -219,19 +219,19 @@ class CheckBackScheduler:
                 rest = await self._check(rest)
 
     async def _first_of_each_topic(self, new: range) -> dict[int, None]:
-        """Return up to `STEP` open transactions of each topic. They go first, ahead of another topic's backlog."""
-        first: dict[int, None] = {}
+        """Return up to `STEP` open transactions of each topic, one of each in turn. They go ahead of any backlog."""
+        by_rank: list[list[int]] = [[] for _ in range(STEP)]
         counts: Counter[str] = Counter()
         nbytes = 0
         for transaction in range(max(new.start, next(self._table.open_before(new.stop), new.stop)), new.stop):
             half = await self._resolver.read(transaction) if self._table.is_open(transaction) else None
             if half is not None and counts[topic := real_topic(half)] < STEP:
+                by_rank[counts[topic]].append(transaction)
                 counts[topic] += 1
-                first[transaction] = None
             if (nbytes := nbytes + _LOOK_BYTES + (half.size if half else 0)) >= STEP_BYTES:
                 nbytes = 0
                 await trio.lowlevel.checkpoint()
-        return first
+        return dict.fromkeys(chain.from_iterable(by_rank))
 
     async def _check(self, transactions: Sequence[int]) -> Sequence[int]:
         """Send a check-back for each of `transactions` that is old enough.

@@ -7,7 +7,7 @@ being replicated, further decisions are batched for the next entry, unless their
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum
 from errno import EIO
 from functools import partial
@@ -38,7 +38,7 @@ _BATCH_ENDS: Final = 1_024
 _SPAN_UNITS_MAX: Final = 8_192
 _SMALL_BYTES: Final = 16 * 1024
 _GATHERED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Maximum total size of the half messages whose commit or rollback is waiting to be written to the log.
+"""Maximum total size of the half messages whose commit or rollback waits to be written to the log or replicated.
 
 Beyond it, further commits and rollbacks are postponed.
 """
@@ -221,6 +221,9 @@ class TransactionResolver:
         self._gathered_bytes += sum(map(len, map(_half_of, ends.values())))
         self._log()
 
+    def _release(self, ends: Iterable[Resolution]) -> None:
+        self._gathered_bytes -= sum(map(len, map(_half_of, ends)))
+
     def is_ending(self, transaction: int) -> bool:
         """Return whether the transaction has a decision that is not yet committed to the Raft log."""
         return (
@@ -243,14 +246,12 @@ class TransactionResolver:
         """Propose one log entry with as many of the waiting commits and rollbacks as fit."""
         sizes = list(map(len, map(_half_of, islice(self._ends.values(), _BATCH_ENDS))))
         count = count_fitting(self._state, sizes)
-        self._gathered_bytes -= sum(sizes[:count])
         if count == len(self._ends):
             ends, self._ends = self._ends, {}
         else:
             ends = {each: self._ends.pop(each) for each in list(islice(self._ends, count))}
         drafts, without_topic = self._draft(ends)
-        for transaction in without_topic:
-            del ends[transaction]
+        self._release([ends.pop(transaction) for transaction in without_topic])
         if ends:
             self._propose(drafts, ends)
         self._notify(without_topic, TOPIC_DELETED)
@@ -280,12 +281,14 @@ class TransactionResolver:
 
     def _done(self, ends: dict[int, Resolution], failure: Failure | None) -> None:
         self._logged.difference_update(ends)
+        self._release(ends.values())
         if failure is None:
             decisions = [end[0] for end in ends.values()]
             self.resolved += Counter({decision: decisions.count(decision) for decision in Decision})
         # The log would reject the waiting decisions too.
         if failure is not None and (is_backpressure(failure) or not self._state.is_ready_leader):
-            ends, self._ends, self._gathered_bytes = {**ends, **self._ends}, {}, 0
+            self._release(self._ends.values())
+            ends, self._ends = {**ends, **self._ends}, {}
         self._rejections += failure is not None
         if failure is not None and is_backpressure(failure):
             self._postpone(ends, failure)

@@ -148,7 +148,7 @@ class StartupSettings:
     max_transactions: int = setting(1_000_000, "maximum open transactions; further ones are rejected", rule=Range(1))
     user_due_per_second: int = setting(
         0,
-        "maximum messages of one user with a due time in the same second, counting 1 more per KiB; 0: no limit",
+        "maximum delayed messages of one user that are due in the same second; 0: no limit",
         rule=Range(0),
     )
     connections_per_address: int = setting(0, "maximum connections from one IP address; 0: no limit", rule=Range(0))

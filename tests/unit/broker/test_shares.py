@@ -12,12 +12,15 @@ from broker.consume.sessions import Report
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.topics import HALF_TOPIC
 from dledger.driver.applier import Applier
+from dledger.driver.leader import Leadership
+from dledger.errors import Overloaded
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
-from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.remoting.command import encode_command
+from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode, ResponseCode
+from quorate.remoting.command import Command, encode_command
 from quorate.remoting.message_codec import encode_batch_item
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import (
     REPLY_TOPIC,
     G,
@@ -338,26 +341,33 @@ async def test_waiting_grpc_calls_leave_a_share(tmp_path: Path, monkeypatch: pyt
         assert not await is_rejected("consumer", range(1))
 
 
+def send_back(group: str, sent: Command) -> Request:
+    return Request(RequestCode.CONSUMER_SEND_MSG_BACK, {"group": group, "offset": position_of(sent), "delayLevel": 3})
+
+
 @pytest.mark.parametrize("via", ["leader", "follower"])
 @pytest.mark.parametrize(("messages", "stored"), [(1, 4 * LIMIT + 1 + LIMIT // 2), (4 * LIMIT, 4)])
 async def test_an_overloaded_log_leaves_a_share(tmp_path: Path, monkeypatch, via, messages, stored) -> None:
     batch = send(body=encode_batch_item(0, b"x", b"") * messages, m=True)
     async with secured(tmp_path, group={"waiting_records_max": 4 * LIMIT}) as rig:
         at, apply = getattr(rig, via), Applier.apply
-        await rig.ok("other", commit(U, H), at, "own")
+        first, second = [await rig.ok("other", send(U), at, "own") for _ in range(2)]
+        requests = send(U), pop(U, H), send_back(H, first)
+        await rig.ok("other", send_back(H, second))
+        await rig.ok("other", commit(U, H))
         await rig.settle()
         monkeypatch.setattr(Applier, "apply", lambda *_, **__: False)
         flood = []
         while not any(flood):
             flood.append(rig.in_background("producer", batch, at))
             await trio.sleep(0.001)
-        others = [rig.in_background("other", each, at, "own") for each in (send(U), pop(U, H))]
-        await wait_until(lambda: rig.broker().sends._beyond_limits.by_user.get("other") or all(others))
+        others = [rig.in_background("other", each, at, "own") for each in requests]
+        await wait_until(lambda: rig.broker().state.log_reserve.shares.by_user.get("other") or all(others))
         monkeypatch.setattr(Applier, "apply", apply)
         await wait_until(lambda: all(others) and all(flood))
-        assert [each[0].code for each in others] == [ResponseCode.SUCCESS] * 2, others
+        assert [each[0].code for each in others] == [ResponseCode.SUCCESS] * len(requests)
         assert [each[0].code for each in flood].count(ResponseCode.SUCCESS) == stored
-        assert not rig.broker().sends._beyond_limits.total
+        assert not rig.broker().state.log_reserve.shares.total
 
 
 async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_path: Path) -> None:
@@ -370,6 +380,23 @@ async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_
         assert "user_due_per_second" in (await rig.ask("root", due(T, 60))).remark
         assert await accepted(rig, lambda _n: due(T, 61, bytes(3 * 1_024))) == LIMIT // 4
         assert await accepted(rig, lambda _n: due(U, 60), "other") == LIMIT
+        keys = f"KEYS\x01{'k ' * 16}\x02TIMER_DELIVER_MS\x01{(now_s + 62) * 1_000 + 500}\x02"
+        assert await accepted(rig, lambda _n: send(T, keys)) == LIMIT // 2
+
+
+async def test_delay_levels_count_and_further_retries_take_the_next_level(tmp_path: Path) -> None:
+    async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
+        clock, queues = rig.cluster.env.clock, rig.broker().state.queues
+        await trio.sleep(1 - clock.wall_ms() % 1_000 / 1_000)
+        assert await accepted(rig, lambda _n: send(T, "DELAY\x013\x02")) == LIMIT
+        await rig.ok("root", send_back(G, await rig.ok("root", send())))
+        assert [queues.max_offset(SCHEDULE_TOPIC, queue) for queue in (2, 3)] == [LIMIT, 1]
+
+
+async def test_a_send_that_waits_for_its_topic_has_a_share_of_an_overloaded_log(tmp_path: Path, monkeypatch) -> None:
+    async with secured(tmp_path) as rig:
+        monkeypatch.setattr(Leadership, "check_capacity", lambda _: Overloaded("full"))
+        await rig.ok("root", send("new", c="TBW102"))
 
 
 async def test_a_full_second_is_remembered_among_many_others(tmp_path: Path, monkeypatch) -> None:
@@ -389,7 +416,7 @@ async def test_a_first_check_back_does_not_wait_for_another_topics_backlog(tmp_p
             await rig.half(topic)
         await wait_until(lambda: len(rig.pushed) > LIMIT, limit=60)
         asked = [int(request.ext["tranStateTableOffset"]) for _via, request in rig.pushed]
-        assert asked == [0, 1, LIMIT, *range(2, LIMIT)]
+        assert asked == [0, LIMIT, *range(1, LIMIT)]
 
 
 async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, monkeypatch) -> None:
@@ -400,3 +427,19 @@ async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, mo
         for name, code in (("last", pb.Code.OK), ("beyond", pb.Code.MESSAGE_PROPERTIES_TOO_LARGE)):
             request.messages[1].user_properties[name] = "value"
             assert status_in(await rig.call("SendMessage", request, who="root")).code == code
+
+
+async def test_large_commits_that_are_being_replicated_leave_room_for_small_ones(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 200_000)
+    async with secured(tmp_path) as rig:
+        halves = [await rig.ok("root", send(T, "TRAN_MSG\x01true\x02", bytes(80_000), f=4)) for _ in range(3)]
+        halves.append(await rig.half(U))
+        with monkeypatch.context() as held:
+            held.setattr(Applier, "apply", lambda *_, **__: False)
+            ends = []
+            for half in halves:
+                ends.append(rig.in_background("root", end_transaction(half)))
+                await rig.ok("root", Request(RequestCode.GET_BROKER_CONFIG))
+        await wait_until(lambda: all(ends))
+        assert [each[0].code == ResponseCode.SUCCESS for each in ends] == [True, True, False, True]
+        await wait_until(lambda: rig.broker().state.queues.max_offset(T, 0) == 1 + 3)
