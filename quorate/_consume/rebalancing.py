@@ -544,6 +544,9 @@ class PullMember(Member):
         for queue, state in held.items():
             if queue in granted:
                 state.renewed(self._clock.monotonic(), granted[queue])
+        # A release may have overtaken the request, which has then taken the lock again.
+        if not is_renewal and (released := (held.keys() & granted) - self._assignments.keys() - self._taking):
+            await self._unlock(sorted(released))
         return granted
 
     async def _request_locks(

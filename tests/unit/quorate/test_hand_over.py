@@ -9,6 +9,7 @@ from quorate._consume.rebalancing import LOCK_RENEW_S
 from quorate.errors import Unavailable
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import ConnectFailed
+from quorate.remoting.message import MessageQueue
 from tests.support import virtual
 from tests.support.client.events import BY_KEY, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
@@ -127,3 +128,28 @@ async def test_a_draining_orderly_queue_keeps_its_lock_through_an_election_and_a
                 await trio.sleep(50)
     assert failed, "setup"
     assert (seen.overlaps, seen.calls) == (0, ["a0", "a1"])
+
+
+async def test_a_lock_request_that_a_release_has_overtaken_keeps_no_lock(tmp_path):
+    wanted, is_released = [0], trio.Event()
+    mode = ORDERLY | {"strategy": lambda _id, queues, _members: [each for each in queues if each.queue_id in wanted]}
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.admin.create_topic("events", queues=2)
+        async with mq.subscribe("events", **mode) as inbox:
+            await wait_until(lambda: queues_of(inbox))
+            (first,), instance = queues_of(inbox), inbox._subscription.client
+            call_group, member = instance.call_group, inbox._subscription.member
+
+            async def overtaken(name, topic, code, *arguments, **options):
+                if code == RequestCode.LOCK_BATCH_MQ:
+                    await is_released.wait()
+                response = await call_group(name, topic, code, *arguments, **options)
+                if code == RequestCode.UNLOCK_BATCH_MQ:
+                    is_released.set()
+                return response
+
+            instance.call_group = overtaken
+            wanted.clear()
+            member.rebalance_soon()
+            assert first in await member._lock([MessageQueue("events", first.broker_name, 1)])
+            assert cluster.nodes["n0"].state.locks.holder("g", first) is None
