@@ -134,10 +134,7 @@ class Held(Workload):
         while not self._raft_groups.are_listed():
             await self._clock.sleep(POLL_S)
         if "drain" in self._features:
-            report = await until_done(self.context, partial(DrainAdmin(self._client).report, SECOND))
-            if report.status.draining and not report.remaining:
-                await until_done(self.context, partial(DrainAdmin(self._client).forget, SECOND))
-                self._raft_groups.remove(SECOND)
+            await self._end_drain(DrainAdmin(self._client))
         if deleted == "audit":
             await self._make_again("audit")
         else:
@@ -153,6 +150,18 @@ class Held(Workload):
             await self._make_again("workers")
             if "grow" in self._features:  # a first request subscribes in only one Raft group, and sends follow at once
                 await self._declare("workers")
+
+    async def _end_drain(self, admin: DrainAdmin) -> None:
+        """Remove the second Raft group as `raft drain` would allow, if no message is said to remain there."""
+        report = await until_done(self.context, partial(admin.report, SECOND))
+        if not report.status.draining or report.remaining:
+            return
+        report = await until_done(self.context, partial(admin.close, SECOND))
+        if report.remaining:
+            await until_done(self.context, partial(admin.set_draining, SECOND, True))
+        else:
+            await until_done(self.context, partial(admin.release, SECOND, report))
+            self._raft_groups.remove(SECOND)
 
     async def _shorten_logs(self) -> None:
         letters = await self._list_letters()
