@@ -7,7 +7,7 @@ log entry both stores the copy and marks the original as finished, so a crash ne
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,6 +21,7 @@ from broker.produce.spent_properties import pairs_of_retry
 from broker.service import Failure, ignore_result
 from broker.state.changes import IdleWait
 from broker.state.pop_batches import RELEASED_MS, BatchKey, offsets_of
+from broker.state.proposer import is_committed
 from broker.state.topics import dlq_topic, one_queue_topic
 from broker.steps import PART_CALLS, PART_ROWS
 from broker.storage.records import decode_record, join_properties
@@ -40,6 +41,8 @@ POLL_INTERVAL_S: Final = 0.1
 """Seconds between checks for popped messages whose invisible time has expired."""
 RETRY_AFTER_S: Final = 1.0
 """Delay before a batch that could not be redelivered is tried again."""
+COPIED_AT_ONCE_BYTES: Final = 4 * 1024 * 1024
+"""After copying this much, redelivery waits for the commit, so that sends do not queue behind more."""
 
 
 @define
@@ -69,6 +72,7 @@ class PopReviver:
         self._waits = waits
         self._stats = stats
         self._paused_until = 0.0
+        self._copied_bytes = 0
 
     async def run(self) -> None:
         """Redeliver popped messages as their invisible time expires, until cancelled."""
@@ -100,24 +104,29 @@ class PopReviver:
                 await trio.lowlevel.checkpoint()
                 if len(keys) < PART_ROWS:
                     await self._revive(self._take_part(due, now))
+                    if self._copied_bytes >= COPIED_AT_ONCE_BYTES:
+                        self._copied_bytes = 0
+                        await is_committed(state.proposer.after_in_flight)
                     now = max(now, state.env.clock.monotonic())
                     self._waits.fire_timers(state.env.clock.monotonic())
         finally:
             for key in chain.from_iterable(due.values()):
                 table.reschedule(key, now)
 
-    def _take_part(self, due: OrderedDict[str, deque[BatchKey]], now: float) -> Iterable[BatchKey]:
+    def _take_part(self, due: OrderedDict[str, deque[BatchKey]], now: float) -> Iterator[BatchKey]:
         """Remove the batches of one step from `due`. They become due again unless their redelivery succeeds."""
-        part: dict[BatchKey, None] = {}
+        part: set[BatchKey] = set()
         count = 0
-        while due and count < PART_CALLS:
+        while due and count < PART_CALLS and self._copied_bytes < COPIED_AT_ONCE_BYTES:
             user, keys = due.popitem(last=False)
-            part[key := keys.popleft()] = None
+            key = keys.popleft()
             self._table.reschedule(key, now + RETRY_AFTER_S)
             count += self._batcher.in_flight(key).bit_count() or 1
             if keys:
                 due[user] = keys
-        return part
+            if key not in part:
+                part.add(key)
+                yield key
 
     async def _revive(self, keys: Iterable[BatchKey]) -> None:
         redeliveries: list[_Redelivery] = []
@@ -142,6 +151,7 @@ class PopReviver:
                         redeliveries, nbytes = [], 0
                     redeliveries.append(redelivery)
                     nbytes += size
+                    self._copied_bytes += size
         if redeliveries:
             self._log(redeliveries)
         # A change of leader during a read may have discarded an uncommitted deletion.

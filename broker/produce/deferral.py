@@ -65,7 +65,7 @@ class Deferral:
         """Return the terms for one kind of message, or None if the send service must decide about each such message."""
         state, due_times = self._state, self._due_times
         if kind == KIND_HALF:
-            is_allowed = self._validator.validate_half() is None
+            is_allowed = self._validator.validate_half() is None and not state.config.user_due_per_second
             return Terms(HALF, topic_seed(HALF), 0, self._properties_max) if is_allowed else None
         if kind > len(due_times.levels) or state.config.user_due_per_second:
             return None

@@ -197,7 +197,7 @@ class DueTimes:
         if len(self._due_loads) >= _DUE_LOADS_MAX:
             coming = sorted((row for row in self._due_loads.items() if row[0][0] >= now_ms // 1000), key=itemgetter(1))
             self._due_loads = dict(coming[-_DUE_LOADS_MAX // 2 :])
-        self._due_loads[key] = load + 1 + nbytes // 1024 + pairs.get(b"KEYS", b"").count(b" ") // 16
+        self._due_loads[key] = load + 1 + nbytes // 1024 + (2 * len(pairs) + pairs.get(b"KEYS", b"").count(b" ")) // 16
         return None
 
     def _check_capacity(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:

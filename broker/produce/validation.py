@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from broker.peer_versions import TRANSACTIONS_SINCE
 from broker.produce.destinations import HALF, is_half
+from broker.produce.due_times import timer_property
 from broker.produce.policy import SendPolicy
 from broker.produce.request import IncomingSend
 from broker.service import ErrorCode, Failure
@@ -74,6 +75,10 @@ class SendValidator:
             failure = self.validate_half(user)
             if failure is not None:
                 return failure
+            if self._config.user_due_per_second and (level > 0 or timer_property(pairs)):
+                # It would be due after its commit, which the quota cannot reject.
+                text = "a transactional message cannot be delayed while user_due_per_second is set: remove the delay"
+                return Failure(ErrorCode.INVALID_MESSAGE, text)
         elif request.sys_flag & SYS_TRANSACTION_MASK == SYS_TRANSACTION_PREPARED and b"TRAN_MSG" not in pairs:
             return Failure(ErrorCode.INVALID_MESSAGE, "a transactional message needs the property TRAN_MSG=true")
         if (failure := policy.validate_size(request.body, request.properties)) is not None:

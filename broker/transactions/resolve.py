@@ -22,6 +22,7 @@ from broker.errors import TRANSIENT_ERRNOS
 from broker.produce.destinations import committed
 from broker.produce.reappend import Reappend, count_fitting, release
 from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failure_of, ignore_result, is_backpressure
+from broker.shares import Reserve
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
 from broker.transactions.postponed import PostponedDecisions
@@ -83,6 +84,7 @@ class TransactionResolver:
         self._waiting: dict[int, list[Done]] = {}
         """The callbacks that wait until a transaction's decision is committed to the Raft log, by transaction id."""
         self._gathered_bytes = 0
+        self._reserve = Reserve()
         self._postponed = PostponedDecisions(state)
         self.postponed: Mapping[int, str | None] = self._postponed.topics
         self._rejections = 0
@@ -152,7 +154,7 @@ class TransactionResolver:
             data = await state.reader.read_message_cold(physical)
         return bytes(data) if data is not None else None
 
-    def settle(self, transaction: int, half: bytes, decision: Decision, done: Done) -> None:
+    def settle(self, transaction: int, half: bytes, decision: Decision, done: Done, user: str = "") -> None:
         """End a transaction with `decision`, unless it already has a decision.
 
         `done` is called once the transaction's first decision is committed to the Raft log.
@@ -162,21 +164,21 @@ class TransactionResolver:
             self._waiting.setdefault(transaction, []).append(done)
         elif table.is_settling(transaction) or not table.is_open(transaction):
             self._state.proposer.after_in_flight(done)
-        elif (reason := self._reason_to_wait(transaction, (decision, half))) is not None:
+        elif (reason := self._reason_to_wait(transaction, (decision, half), user)) is not None:
             self._postpone({transaction: (decision, half)}, reason)
             done(reason)
         else:
             self._waiting[transaction] = [done]
             self._gather({transaction: (decision, half)})
 
-    def settle_unanswered(self, ends: dict[int, Resolution]) -> None:
+    def settle_unanswered(self, ends: dict[int, Resolution], user: str = "") -> None:
         """Like `settle` for several transactions, whose producers expect no response."""
         undecided = self._state.transactions.undecided(ends)
         if len(undecided) < len(ends) or not self._ends.keys().isdisjoint(undecided):
             ends = {each: end for each, end in ends.items() if each in undecided and each not in self._ends}
         if self.postponed or self._is_full(_SMALL_BYTES + 1):
             for transaction, (decision, half) in ends.items():
-                self.settle(transaction, half, decision, ignore_result)
+                self.settle(transaction, half, decision, ignore_result, user)
         else:
             self._gather(ends)
 
@@ -184,13 +186,16 @@ class TransactionResolver:
         """Return whether a half message of this size cannot wait in memory. Large ones leave room for small ones."""
         return self._gathered_bytes > _GATHERED_BYTES_MAX * (1 if nbytes <= _SMALL_BYTES else 0.75)
 
-    def _reason_to_wait(self, transaction: int, end: Resolution) -> Failure | None:
+    def _reason_to_wait(self, transaction: int, end: Resolution, user: str) -> Failure | None:
         """Return why a decision must not be logged now: it would overtake a postponed one, or there is no memory."""
         if self.postponed:
             reason = self._state.awaiting_commits.get(self.postponed.get(transaction) or _topic_of(end) or "")
             if reason is not None or transaction in self.postponed:
                 return reason or BUSY
-        return BUSY if self._is_full(len(end[1])) else None
+        if not self._is_full(nbytes := len(end[1])):
+            return None
+        is_held = partial(self._waiting.__contains__, transaction)
+        return None if self._reserve.take(user, _GATHERED_BYTES_MAX, transaction, is_held, nbytes) else BUSY
 
     def _postpone(self, ends: dict[int, Resolution], reason: Failure) -> None:
         for transaction, end in ends.items():

@@ -88,7 +88,7 @@ class TransactionService:
         elif position != (half.prepared_offset or half.physical_offset):
             done(Failure(ErrorCode.INVALID_TRANSACTION, "The commit log offset wrong"))
         else:
-            self.resolver.settle(transaction, data, decision, resolved)
+            self.resolver.settle(transaction, data, decision, resolved, user_of(caller.principal))
 
     def end_unanswered(self, caller: Caller, ends: Sequence[End]) -> int:
         """Like `end_transaction`, for the first of several requests that await no response. Return how many it served.
@@ -121,10 +121,10 @@ class TransactionService:
                 valid.setdefault(transaction, (decision, half))
                 continue
             if valid:  # the decisions take effect in the order of their requests
-                self.resolver.settle_unanswered(valid)
+                self.resolver.settle_unanswered(valid, user_of(caller.principal))
                 valid = {}
             self.end_transaction(caller, group, transaction, position, decision, ignore_result)
-        self.resolver.settle_unanswered(valid)
+        self.resolver.settle_unanswered(valid, user_of(caller.principal))
         return count
 
     def _contradiction(self, transaction: int, decision: Decision) -> Failure | None:

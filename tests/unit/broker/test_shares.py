@@ -382,6 +382,10 @@ async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_
         assert await accepted(rig, lambda _n: due(U, 60), "other") == LIMIT
         keys = f"KEYS\x01{'k ' * 16}\x02TIMER_DELIVER_MS\x01{(now_s + 62) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda _n: send(T, keys)) == LIMIT // 2
+        many = "".join(f"p{n}\x01v\x02" for n in range(24)) + f"TIMER_DELIVER_MS\x01{(now_s + 63) * 1_000 + 500}\x02"
+        assert await accepted(rig, lambda _n: send(T, many)) == LIMIT // 4
+        for delay in ("DELAY\x011\x02", "TIMER_DELAY_MS\x01500\x02"):
+            assert "remove the delay" in (await rig.ask("root", send(T, f"TRAN_MSG\x01true\x02{delay}", f=4))).remark
 
 
 async def test_delay_levels_count_and_further_retries_take_the_next_level(tmp_path: Path) -> None:
@@ -429,17 +433,35 @@ async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, mo
             assert status_in(await rig.call("SendMessage", request, who="root")).code == code
 
 
-async def test_large_commits_that_are_being_replicated_leave_room_for_small_ones(tmp_path: Path, monkeypatch) -> None:
+async def test_large_commits_that_are_being_replicated_leave_a_share(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 200_000)
     async with secured(tmp_path) as rig:
         halves = [await rig.ok("root", send(T, "TRAN_MSG\x01true\x02", bytes(80_000), f=4)) for _ in range(3)]
-        halves.append(await rig.half(U))
+        halves.append(await rig.ok("other", send(U, "TRAN_MSG\x01true\x02", bytes(20_000), f=4)))
         with monkeypatch.context() as held:
             held.setattr(Applier, "apply", lambda *_, **__: False)
             ends = []
-            for half in halves:
-                ends.append(rig.in_background("root", end_transaction(half)))
+            for who, half in zip(["root"] * 3 + ["other"], halves, strict=True):
+                ends.append(rig.in_background(who, end_transaction(half)))
                 await rig.ok("root", Request(RequestCode.GET_BROKER_CONFIG))
         await wait_until(lambda: all(ends))
         assert [each[0].code == ResponseCode.SUCCESS for each in ends] == [True, True, False, True]
         await wait_until(lambda: rig.broker().state.queues.max_offset(T, 0) == 1 + 3)
+
+
+async def test_the_redelivery_of_large_messages_waits_for_its_commits(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.pop.revive.COPIED_AT_ONCE_BYTES", 100_000)
+    async with secured(tmp_path) as rig:
+        state, ahead, proposed = rig.broker().state, [], Applier.proposed
+        for _ in range(LIMIT):
+            await rig.ok("root", send(body=bytes(100_000)))
+        for _ in range(LIMIT + 1):
+            await rig.ok("root", pop(invisibleTime=5_000))
+
+        def note(*arguments) -> None:
+            ahead.append(state.raft.end_position - state.raft.committed_position)
+            proposed(*arguments)
+
+        monkeypatch.setattr(Applier, "proposed", note)
+        await wait_until(lambda: not state.tables.pop.in_flight, limit=10)
+        assert 100_000 < max(ahead) < 200_000
