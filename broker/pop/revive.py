@@ -15,7 +15,7 @@ import trio
 from attrs import define
 
 from broker.pop.migration import bytes_per_entry, pop_retry_queue
-from broker.produce.reappend import NO_SPACE_PAUSE_S, Reappend, as_sent, propose_reappends
+from broker.produce.reappend import NO_SPACE_PAUSE_S, STEP_PROPERTIES, Reappend, as_sent, propose_reappends
 from broker.produce.retries import count_dead_letter
 from broker.produce.spent_properties import pairs_of_retry
 from broker.service import Failure, ignore_result
@@ -43,6 +43,7 @@ RETRY_AFTER_S: Final = 1.0
 """Delay before a batch that could not be redelivered is tried again."""
 COPIED_AT_ONCE_BYTES: Final = 4 * 1024 * 1024
 """After copying this much, redelivery waits for the commit, so that sends do not queue behind more."""
+_PROPERTY_BYTES: Final = COPIED_AT_ONCE_BYTES // STEP_PROPERTIES
 
 
 @define
@@ -98,7 +99,8 @@ class PopReviver:
             while now >= self._paused_until and state.is_ready_leader:
                 keys = table.take_due(now, PART_ROWS)
                 for key in keys:
-                    due.setdefault(table.shares.user_of(key.group) or key.group, deque()).append(key)
+                    user = table.shares.user_of(key.group) or state.tables.pop_users.get(key.group)
+                    due.setdefault(user or key.group, deque()).append(key)
                 if not due:
                     return
                 await trio.lowlevel.checkpoint()
@@ -151,7 +153,7 @@ class PopReviver:
                         redeliveries, nbytes = [], 0
                     redeliveries.append(redelivery)
                     nbytes += size
-                    self._copied_bytes += size
+                    self._copied_bytes += size + _PROPERTY_BYTES * redelivery.message.properties.count(2)
         if redeliveries:
             self._log(redeliveries)
         # A change of leader during a read may have discarded an uncommitted deletion.

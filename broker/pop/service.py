@@ -25,7 +25,7 @@ from broker.consume.subscribers import log_starts
 from broker.consume.subscriptions import AnyFilter, as_filters, is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
-from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, RETRY_LIMITS_SINCE
+from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, POP_USERS_SINCE, RETRY_LIMITS_SINCE
 from broker.pop.ack import AckService, validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.memory import ResponseMemory
@@ -578,6 +578,16 @@ class PopService:
         ):
             state.proposer.propose_op(("pop_retry_limit", group, limit), ignore_result)
 
+    def _log_user(self, group: str, user: str) -> None:
+        """Like `_log_retry_limit`, for the group's first user."""
+        state = self._state
+        if (
+            state.tables.pop_users.get_pending(group) is None
+            and state.groups.get_pending(group) is not None
+            and not state.raft.older_members(POP_USERS_SINCE)
+        ):
+            state.proposer.propose_op(("pop_user", group, user), ignore_result)
+
     def _logged(self, pop: _Pop, selections: list[Selection], pop_ms: int, failure: Failure | None) -> None:
         for hold in self._state.holds.popping.pop(id(selections), ()):
             self._state.holds.note_needed(hold.position, is_popped=True)
@@ -588,6 +598,8 @@ class PopService:
             pop.done(failure)
         else:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
+            if pop.user:
+                self._log_user(pop.request.group, pop.user)
             # Messages that were committed together with the pop are readable only at the end of the driver iteration.
             if not self._unread:
                 self._loop.defer(self._read_logged)

@@ -21,6 +21,7 @@ from broker.storage.records import (
     find_property,
     join_properties,
     properties_dict,
+    properties_start,
 )
 from quorate._native import hot
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
@@ -32,6 +33,9 @@ if TYPE_CHECKING:
 
 _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 _BATCH_BYTES: Final = 1024 * 1024
+STEP_PROPERTIES: Final = 24_000
+"""The properties of all messages that one step copies. Python may take over a microsecond for each."""
+_FEW_PROPERTIES_BYTES: Final = 400
 NO_SPACE_PAUSE_S: Final = 1.0
 """How long a background task waits after a full disk has rejected its copies, because each try reads them again."""
 
@@ -86,6 +90,17 @@ def count_fitting(state: BrokerState, sizes: Iterable[int]) -> int:
     # Half of an entry stays free, because a copy can be longer than its original.
     limit = min(_BATCH_BYTES, state.config.group.entry_bytes_max // 2)
     return bisect_right(totals, limit, min(1, len(totals)))
+
+
+def count_in_step(records: Sequence[bytes | None]) -> int:
+    """Return how many of the stored messages to copy in one step, given their properties. The first always fits."""
+    total = 0
+    for number, data in enumerate(records):
+        if data and len(data) > _FEW_PROPERTIES_BYTES:
+            total += data.count(2, properties_start(data, 0))
+            if total > STEP_PROPERTIES:
+                return max(1, number)
+    return len(records)
 
 
 def as_sent(record: Record, topic: bytes, queue_id: int) -> Reappend:

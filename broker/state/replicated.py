@@ -34,7 +34,7 @@ from broker.state.pop_leases import PopLeases
 from broker.state.pop_order import PopOrder
 from broker.state.request_modes import RequestModes
 from broker.state.resets import ResetIds, UnseenResets
-from broker.state.retry_limits import PopRetryLimits
+from broker.state.retry_limits import PopRetryLimits, PopUsers
 from broker.state.table import Operation, ReplicatedTable, materialized, nothing
 from broker.state.task_readers import TaskReaders
 from broker.state.timers import DelayProgress, TimerTable
@@ -136,6 +136,7 @@ class ReplicatedTables:
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
         self.reset_ids = self.add("reset_ids", ResetIds())
         self.open_starts = self.add("open_starts", OpenStarts())
+        self.pop_users = self.add("pop_users", PopUsers())
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

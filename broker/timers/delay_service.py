@@ -21,7 +21,7 @@ from attrs import frozen
 
 from broker.delay_levels import DELAYS_MS, MAX_LEVEL
 from broker.errors import TRANSIENT_ERRNOS
-from broker.produce.reappend import NO_SPACE_PAUSE_S, count_fitting, release_due
+from broker.produce.reappend import NO_SPACE_PAUSE_S, count_fitting, count_in_step, release_due
 from broker.service import Failure
 from broker.state.changes import IdleWait
 from broker.storage.records import UNIT, UNIT_BYTES
@@ -326,6 +326,7 @@ class DelayService:
                     self._unread = position
                 del found[number:]
                 break
+        del found[count_in_step(found) :]
         return len(found), list(filter(None, found))
 
     def _done(self, failure: Failure | None) -> None:

@@ -34,6 +34,7 @@ from broker.produce.reappend import (
     Reappend,
     as_sent,
     count_fitting,
+    count_in_step,
     is_cancelled,
     propose_reappends,
     release_due,
@@ -405,7 +406,7 @@ class TimerService:
             return
         # If a record is corrupt or the log is unavailable, the message stays due, and so do all later ones.
         unreadable = (number for number, data in enumerate(found) if not data and not self._is_gone(units[number][0]))
-        count = next(unreadable, len(units))
+        count = min(next(unreadable, len(units)), count_in_step(found))
         if not count:
             return
         drafts = release_due(state, list(filter(None, found[:count])))

@@ -20,13 +20,14 @@ import trio
 from broker.access.service import real_topic
 from broker.errors import TRANSIENT_ERRNOS
 from broker.produce.destinations import committed
-from broker.produce.reappend import Reappend, count_fitting, release
+from broker.produce.reappend import Reappend, count_fitting, count_in_step, release
 from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failure_of, ignore_result, is_backpressure
 from broker.shares import Reserve
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
 from broker.transactions.postponed import PostponedDecisions
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.access.config import AccessMode
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ SYS_TRANSACTION_COMMITTED: Final = 8
 _BATCH_ENDS: Final = 1_024
 _SPAN_UNITS_MAX: Final = 8_192
 _SMALL_BYTES: Final = 16 * 1024
+_QUEUED_BYTES_MAX: Final = 512 * 1024
+"""More is logged at once, in the time slice of its sender, so that no other decision queues behind that work."""
 _GATHERED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Maximum total size of the half messages whose commit or rollback waits to be written to the log or replicated.
 
@@ -84,6 +87,9 @@ class TransactionResolver:
         self._waiting: dict[int, list[Done]] = {}
         """The callbacks that wait until a transaction's decision is committed to the Raft log, by transaction id."""
         self._gathered_bytes = 0
+        self._queued_bytes = 0
+        """The size of the half messages that were added to `_ends` since it was last empty."""
+        self._large_share = 0.375 if state.config.access.mode is not AccessMode.OFF else 0.75
         self._reserve = Reserve()
         self._postponed = PostponedDecisions(state)
         self.postponed: Mapping[int, str | None] = self._postponed.topics
@@ -117,7 +123,7 @@ class TransactionResolver:
         """Return the half message of each transaction, or None for one that cannot be read along with the others.
 
         That is the case unless the transactions began at about the same time, and the messages are in the page cache.
-        The result ends early if the messages exceed the size of a log entry.
+        The result ends early if the messages exceed one log entry or step.
         """
         state = self._state
         missing: list[bytes | None] = [None] * len(transactions)
@@ -133,7 +139,8 @@ class TransactionResolver:
         unpack = UNIT.unpack_from
         wanted = [unpack(units, (offset - first) * UNIT_BYTES) for offset in offsets]
         del wanted[count_fitting(state, [unit[1] for unit in wanted]) :]
-        return state.reader.read_cached(wanted)
+        halves = state.reader.read_cached(wanted)
+        return halves[: count_in_step(halves)]
 
     async def read(self, transaction: int) -> Record | None:
         """Return a transaction's decoded half message, or None if it cannot be read right now."""
@@ -184,7 +191,7 @@ class TransactionResolver:
 
     def _is_full(self, nbytes: int) -> bool:
         """Return whether a half message of this size cannot wait in memory. Large ones leave room for small ones."""
-        return self._gathered_bytes > _GATHERED_BYTES_MAX * (1 if nbytes <= _SMALL_BYTES else 0.75)
+        return self._gathered_bytes > _GATHERED_BYTES_MAX * (1 if nbytes <= _SMALL_BYTES else self._large_share)
 
     def _reason_to_wait(self, transaction: int, end: Resolution, user: str) -> Failure | None:
         """Return why a decision must not be logged now: it would overtake a postponed one, or there is no memory."""
@@ -223,7 +230,11 @@ class TransactionResolver:
 
     def _gather(self, ends: dict[int, Resolution]) -> None:
         self._ends.update(ends)
-        self._gathered_bytes += sum(map(len, map(_half_of, ends.values())))
+        nbytes = sum(map(len, map(_half_of, ends.values())))
+        self._gathered_bytes += nbytes
+        self._queued_bytes = nbytes + (self._queued_bytes if len(self._ends) > len(ends) else 0)
+        if self._queued_bytes > _QUEUED_BYTES_MAX:
+            self.log_waiting()
         self._log()
 
     def _release(self, ends: Iterable[Resolution]) -> None:
@@ -249,8 +260,8 @@ class TransactionResolver:
 
     def _log_next(self) -> None:
         """Propose one log entry with as many of the waiting commits and rollbacks as fit."""
-        sizes = list(map(len, map(_half_of, islice(self._ends.values(), _BATCH_ENDS))))
-        count = count_fitting(self._state, sizes)
+        halves = list(map(_half_of, islice(self._ends.values(), _BATCH_ENDS)))
+        count = count_in_step(halves[: count_fitting(self._state, map(len, halves))])
         if count == len(self._ends):
             ends, self._ends = self._ends, {}
         else:

@@ -146,7 +146,7 @@ def test_heavy_items_shorten_a_step() -> None:
 
 
 async def test_large_commits_that_wait_for_the_log_leave_room_for_a_small_one(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 120_000)
+    monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 240_000)
     async with secured(tmp_path) as rig:
         halves = [await rig.ok("root", send(T, "TRAN_MSG\x01true\x02", bytes(50_000), f=4)) for _ in range(8)]
         halves.append(await rig.half(U))

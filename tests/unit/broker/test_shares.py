@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
 from broker.consume.sessions import Report
+from broker.pop.revive import PopReviver
 from broker.shares import KeyedShares, Reserve, Shares
+from broker.state.proposer import Proposer
 from broker.state.topics import HALF_TOPIC
 from dledger.driver.applier import Applier
 from dledger.driver.leader import Leadership
@@ -434,7 +437,7 @@ async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, mo
 
 
 async def test_large_commits_that_are_being_replicated_leave_a_share(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 200_000)
+    monkeypatch.setattr("broker.transactions.resolve._GATHERED_BYTES_MAX", 400_000)
     async with secured(tmp_path) as rig:
         halves = [await rig.ok("root", send(T, "TRAN_MSG\x01true\x02", bytes(80_000), f=4)) for _ in range(3)]
         halves.append(await rig.ok("other", send(U, "TRAN_MSG\x01true\x02", bytes(20_000), f=4)))
@@ -465,3 +468,33 @@ async def test_the_redelivery_of_large_messages_waits_for_its_commits(tmp_path: 
         monkeypatch.setattr(Applier, "proposed", note)
         await wait_until(lambda: not state.tables.pop.in_flight, limit=10)
         assert 100_000 < max(ahead) < 200_000
+
+
+async def test_under_a_new_leader_the_groups_of_one_user_share_their_redelivery_turns(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.pop.revive.POLL_INTERVAL_S", 10)  # all messages are due at the same poll
+    copied, redelivery_of = [], PopReviver._redelivery_of
+    monkeypatch.setattr(PopReviver, "_redelivery_of", lambda *row: copied.append(row[1].group) or redelivery_of(*row))
+    async with secured(tmp_path) as rig:
+        for number in range(LIMIT):
+            await rig.ok("root", pop(group=f"{G}{number}", invisibleTime=5_000))
+        await rig.ok("other", pop(U, H, invisibleTime=5_000))
+        await rig.settle()
+        await rig.cluster.kill(rig.leader)
+        await rig.find_leader()
+        await wait_until(lambda: H in copied, limit=30)
+        assert copied.index(H) <= 1
+
+
+@pytest.mark.parametrize("kind", ["DELAY\x011", "TIMER_DELAY_SEC\x011", "TRAN_MSG\x01true", "popped\x01true"])
+async def test_messages_with_many_properties_are_copied_in_short_steps(tmp_path: Path, monkeypatch, kind) -> None:
+    counts, propose = [], Proposer.propose_drafts
+    monkeypatch.setattr(Proposer, "propose_drafts", lambda *row: counts.append(len(row[1])) or propose(*row))
+    properties = "".join(f"{number:x}\x01v\x02" for number in range(4_000)) + f"{kind}\x02"
+    async with secured(tmp_path) as rig, trio.open_nursery() as nursery:
+        is_half, ask = "TRAN" in kind, partial(nursery.start_soon, rig.ok, "root")
+        sent = [await rig.ok("root", send(T, properties, f=4 * is_half)) for _ in range(LIMIT)]
+        for each in sent:
+            if is_half or "popped" in kind:
+                ask(end_transaction(each) if is_half else pop(invisibleTime=5_000))
+        await wait_until(lambda: sum(counts) == LIMIT, limit=10)
+        assert max(counts) <= 7

@@ -83,6 +83,7 @@ async def play(folder: Path) -> Node:
     log("pop_lease_confirmed", "G2", "Kept", 1, 0, 7)
     log("request_mode", "Kept", "G1", -1)
     log("pop_retry_limit", "G1", 20)
+    log("pop_user", "G1", "shop")
     node.put("Kept", b"timed", "TIMER_DELAY_SEC\x015\x02UNIQ_KEY\x01D\x02")
     log("timer_recalled", START_MS + 9_000, "Kept D")
     log("timer_delivered", START_MS + 8_000, 7_000)
