@@ -39,7 +39,7 @@ SYS_TRANSACTION_COMMITTED: Final = 8
 _BATCH_ENDS: Final = 1_024
 _SPAN_UNITS_MAX: Final = 8_192
 _SMALL_BYTES: Final = 16 * 1024
-_QUEUED_BYTES_MAX: Final = 512 * 1024
+_QUEUED_BYTES_MAX: Final = 128 * 1024
 """More is logged at once, in the time slice of its sender, so that no other decision queues behind that work."""
 _GATHERED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Maximum total size of the half messages whose commit or rollback waits to be written to the log or replicated.
