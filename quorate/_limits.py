@@ -129,8 +129,8 @@ GRPC_SEND_MESSAGES: Final = 4_096
 """The messages of one gRPC send."""
 GRPC_SEND_VALUES: Final = 16_384
 """The keys and user properties of all messages of one gRPC send, if access control is on."""
-BATCH_KEYS: Final = 262_144
-"""The keys of all messages of a batch, if access control is on."""
+BATCH_VALUES: Final = 262_144
+"""The properties and keys of all messages of a batch, if access control is on."""
 SLOW_BATCH_MESSAGES: Final = 2_048
 """With access control, the messages of a batch that misses the fast path, as with a `POP_CK` or `…DELAY` property."""
 SLOW_BATCH_VALUES: Final = 32_768

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from itertools import accumulate, islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.storage.records import Record, find_property
 from dledger.core.types import COUNT_MAX
 from quorate._native import crc32, hot
+from quorate.remoting.errors import BodyError
 from quorate.remoting.message_codec import iter_batch
 
 if TYPE_CHECKING:
@@ -26,13 +27,27 @@ def has_identity(record: Record, topic: bytes, unique_key: bytes | None, body_cr
     return is_alike and unique_key is not None and find_property(record.properties, _UNIQUE) == unique_key
 
 
-def identities_of(body: bytes) -> list[Identity]:
-    """Return the identity of each message of a batch, up to as many as a log entry takes. May raise BodyError."""
+class BatchSummary(NamedTuple):
+    """What is known of a batch without parsing its properties."""
+
+    identities: list[Identity]
+    values: int
+    """About how many properties and keys its messages have."""
+
+
+def summarize(body: bytes) -> BatchSummary:
+    """Read up to as many messages of a batch as a log entry takes."""
     if hot is not None:
-        found, left_bytes = hot.batch_identities(body, COUNT_MAX + 1)
-        return [*found, _UNREAD] if left_bytes else found
-    items = islice(iter_batch(body), COUNT_MAX + 1)
-    return [(find_property(each, _UNIQUE) or b"", crc32(content) & 0x7FFFFFFF) for _flag, content, each in items]
+        found, left_bytes, values = hot.batch_identities(body, COUNT_MAX + 1)
+        return BatchSummary([*found, _UNREAD] if left_bytes else found, values)
+    found, values = [], 0
+    try:
+        for _flag, content, properties in islice(iter_batch(body), COUNT_MAX + 1):
+            found.append((find_property(properties, _UNIQUE) or b"", crc32(content) & 0x7FFFFFFF))
+            values += properties.count(2) + (find_property(properties, b"KEYS\x01") or b"").count(b" ")
+    except BodyError:
+        found.append(_UNREAD)
+    return BatchSummary(found, values)
 
 
 def positions_of_batch(state: BrokerState, first: Record, wanted: list[Identity]) -> list[int] | None:

@@ -7,7 +7,7 @@ the due time in their properties. So changing the setting does not affect messag
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import count
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -40,6 +40,8 @@ _DIGITS_MAX: Final = 18
 _STORED_EXTRA_BYTES: Final = 256
 _RESERVE_PARTS: Final = 400_000
 """A message takes at least this part of the limit from the reserve, which bounds the memory for tracking it."""
+_HALF_SECOND_MS: Final = 500
+_FURTHER_QUEUE_LOAD: Final = 4
 _DUE_LOADS_MAX: Final = 20_000
 _OFFSET_RISE_MS: Final = 5
 _OFFSET_FALL_MS: Final = 20
@@ -74,7 +76,9 @@ class DueTimes:
         """True if undelivered timer messages take up all of `retention_bytes`. Set only on the leader."""
         self._reserve = Reserve()
         self._due_loads: dict[tuple[int, str], int] = {}
-        """What this node has admitted, by (second, user). Only the largest loads are kept."""
+        """What this node has admitted, by (half second, user). Only the largest loads are kept."""
+        self._due_queues: set[Hashable] = set()
+        """The recent destinations that have counted towards a load."""
         loop.peer_messages.subscribe(self._receive_time, TIME)
 
     def now_ms(self) -> int:
@@ -152,13 +156,13 @@ class DueTimes:
 
     # --------------------------------------------------------------------------------------------------------- sending
 
-    def validate(self, pairs: dict[bytes, bytes], user: str, nbytes: int) -> Failure | None:
+    def validate(self, pairs: dict[bytes, bytes], user: str, nbytes: int, queue: Hashable = None) -> Failure | None:
         """Return an error message if the message properties `pairs` request an unacceptable delay, else None."""
         level = min(int_or_zero(pairs.get(b"DELAY")), len(self.levels))
         if level > 0:
             level_ms = self.levels[level - 1]
             failure = None if self.is_default_level(level) else self._check_capacity(user, nbytes, level_ms)
-            return failure or self._charge_second(pairs, user, nbytes, level_ms)
+            return failure or self._charge_second(pairs, user, nbytes, queue, level_ms)
         if b"TIMER_DEL_UNIQKEY" in pairs:
             return Failure(ErrorCode.INVALID_MESSAGE, "a waiting message is recalled with its recall handle")
         if timer_property(pairs) is None:
@@ -172,31 +176,41 @@ class DueTimes:
                 "or if set del msg, the delay time should be bigger than the current time",
             )
         failure = self.check_upgraded() or (self._check_capacity(user, nbytes, delay_ms) if delay_ms > 0 else None)
-        return failure or self._charge_second(pairs, user, nbytes, max(0, delay_ms))
+        return failure or self._charge_second(pairs, user, nbytes, queue, max(0, delay_ms))
 
     def level_with_room(
-        self, delays_ms: Sequence[int], level: int, pairs: dict[bytes, bytes], user: str, nbytes: int
+        self, delays_ms: Sequence[int], level: int, pairs: dict[bytes, bytes], user: str, nbytes: int, queue: Hashable
     ) -> int:
         """Return the first level from `level` on at which a retry is within `user_due_per_second`, or the last one."""
-        while level < len(delays_ms) and self._charge_second(pairs, user, nbytes, delays_ms[level - 1]):
+        while level < len(delays_ms) and self._charge_second(pairs, user, nbytes, queue, delays_ms[level - 1]):
             level += 1
         return level
 
-    def _charge_second(self, pairs: dict[bytes, bytes], user: str, nbytes: int, delay_ms: int) -> Failure | None:
+    def _charge_second(
+        self, pairs: dict[bytes, bytes], user: str, nbytes: int, queue: Hashable, delay_ms: int
+    ) -> Failure | None:
         """Apply `user_due_per_second`. Messages are delivered in order of due time, so a burst delays other users."""
         if not (limit := self._config.user_due_per_second):
             return None
         now_ms = self._clock.wall_ms()
-        key = (now_ms + delay_ms) // 1000, user
-        if (load := self._due_loads.get(key, 0)) >= limit:
+        half, loads = (now_ms + delay_ms) // _HALF_SECOND_MS, self._due_loads
+        load = loads.get(key := (half, user), 0)
+        if load + max(loads.get((half - 1, user), 0), loads.get((half + 1, user), 0)) >= limit:
             return Failure(
                 ErrorCode.OVERLOADED,
                 f"[QUOTA]this user's messages that are due in that second have reached user_due_per_second ({limit}): "
                 "spread their due times, or raise it",
             )
         if len(self._due_loads) >= _DUE_LOADS_MAX:
-            coming = sorted((row for row in self._due_loads.items() if row[0][0] >= now_ms // 1000), key=itemgetter(1))
+            coming = sorted(
+                (row for row in self._due_loads.items() if row[0][0] >= now_ms // _HALF_SECOND_MS), key=itemgetter(1)
+            )
             self._due_loads = dict(coming[-_DUE_LOADS_MAX // 2 :])
+        if len(self._due_queues) >= _DUE_LOADS_MAX:
+            self._due_queues.clear()
+        if load and (key, queue) not in self._due_queues:
+            load += _FURTHER_QUEUE_LOAD
+        self._due_queues.add((key, queue))
         self._due_loads[key] = load + 1 + nbytes // 1024 + (2 * len(pairs) + pairs.get(b"KEYS", b"").count(b" ")) // 16
         return None
 

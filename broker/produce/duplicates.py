@@ -158,7 +158,9 @@ class Duplicates:
             )
             if is_new and position == candidates[-1]:
                 return False  # whether the rest of a batch matches or not
-            positions = positions_of_batch(self._state, first, send.identities) if request.is_batch else [position]
+            positions = (
+                positions_of_batch(self._state, first, send.batch.identities) if request.is_batch else [position]
+            )
             if positions is not None:  # only the newest matching message matters
                 if not is_new:
                     self._repeat_result(send, first, positions, identity[0])

@@ -10,7 +10,6 @@ import struct
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
-from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
@@ -26,12 +25,11 @@ from broker.storage.records import (
     UNIT,
     Facts,
     are_ordinary,
-    find_property,
     int_or_zero,
 )
 from dledger.core.types import COUNT_MAX
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate._limits import BATCH_KEYS, SLOW_BATCH_MESSAGES, SLOW_BATCH_VALUES
+from quorate._limits import BATCH_VALUES, SLOW_BATCH_MESSAGES, SLOW_BATCH_VALUES
 from quorate._native import crc32
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import host_to_bytes
@@ -115,14 +113,16 @@ class PlainSender:
         born_host = host_to_bytes(*send.caller.peer)
         overhead_bytes = self._fixed_bytes + len(born_host) + len(topic.name)
         try:
-            if user_of(send.caller.principal) and _has_too_many_keys(request.body):
-                raise BodyError(f"it has over {BATCH_KEYS} keys: send it in parts")
+            if user_of(send.caller.principal) and send.batch.values > BATCH_VALUES:
+                raise BodyError(f"it has over {BATCH_VALUES} properties and keys: send it in parts")
             by_priority = priority_queue(topic.config, (item[2] for item in iter_batch(request.body)))
             queue_id = request.queue_id if by_priority is None else by_priority
             if queue_id < 0:
                 queue_id = self._state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
             if self._store_natively is not None and len(request.body) > LARGE_BATCH_BYTES:
-                if self._is_repeat(send, topic, iter(send.identities)) or self._store_natively(send, topic, queue_id):
+                if self._is_repeat(send, topic, iter(send.batch.identities)) or self._store_natively(
+                    send, topic, queue_id
+                ):
                     return
                 self._check_slow_batch(send)
             messages, total_bytes = self._read(request.body, overhead_bytes)
@@ -139,9 +139,7 @@ class PlainSender:
         if not user_of(send.caller.principal):
             return
         self._raft.packed_capacity(0)  # raises if the log has no room
-        given = (properties for _flag, _content, properties in iter_batch(send.request.body))
-        values = (each.count(b"\x02") + _further_keys(each) for each in given)
-        if len(send.identities) > SLOW_BATCH_MESSAGES or sum(values) > SLOW_BATCH_VALUES:
+        if len(send.batch.identities) > SLOW_BATCH_MESSAGES or send.batch.values > SLOW_BATCH_VALUES:
             raise BodyError(
                 f"it is too large, has an invalid message, or has unusual properties and over {SLOW_BATCH_MESSAGES} "
                 f"messages or {SLOW_BATCH_VALUES} properties and keys: send it in parts"
@@ -284,16 +282,6 @@ class PlainSender:
                 raise TooLarge("the stored form of the batch is larger than an entry may be")
             messages.append((flag, content, properties, unique, crc32(content) & 0x7FFFFFFF, facts))
         return messages, total_bytes
-
-
-def _further_keys(properties: bytes) -> int:
-    """Return about how many keys a message has after its first."""
-    return (find_property(properties, b"KEYS\x01") or b"").count(b" ")
-
-
-def _has_too_many_keys(body: bytes) -> bool:
-    items = islice(iter_batch(body), COUNT_MAX)
-    return body.count(b" ") > BATCH_KEYS and sum(_further_keys(item[2]) for item in items) > BATCH_KEYS
 
 
 def _is_delayed(pairs: dict[bytes, bytes]) -> bool:

@@ -7,7 +7,7 @@ from typing import Final
 
 from attrs import define
 
-from broker.produce.batch_retries import Identity, identities_of
+from broker.produce.batch_retries import BatchSummary, summarize
 from broker.produce.spent_properties import pairs_of_send
 from broker.service import Callback, Caller, Done
 from quorate.remoting.message import PROPERTY_CHOSEN_ID
@@ -71,7 +71,7 @@ class SendResult:
 class IncomingSend:
     """The state of a send while the broker processes it."""
 
-    __slots__ = ("_identities", "_pairs", "caller", "committed", "done", "newest", "request")
+    __slots__ = ("_batch", "_pairs", "caller", "committed", "done", "newest", "request")
 
     def __init__(self, caller: Caller, request: SendRequest, done: Callback[SendResult], committed: int) -> None:
         self.caller = caller
@@ -82,14 +82,14 @@ class IncomingSend:
         self.newest = NO_LIMIT
         """When checking whether this send is a retry, ignore stored messages beyond this log position."""
         self._pairs: dict[bytes, bytes] | None = None
-        self._identities: list[Identity] | None = None
+        self._batch: BatchSummary | None = None
 
     @property
-    def identities(self) -> list[Identity]:
-        """The identity of each message of a batch, as its producer sent it. Raises BodyError."""
-        if self._identities is None:
-            self._identities = identities_of(self.request.body)
-        return self._identities
+    def batch(self) -> BatchSummary:
+        """The summary of a batch, as its producer sent it."""
+        if self._batch is None:
+            self._batch = summarize(self.request.body)
+        return self._batch
 
     @property
     def pairs(self) -> dict[bytes, bytes]:

@@ -361,7 +361,7 @@ class SendBackService:
             return Target(topic, queue_id, properties, queue_id, pairs.get(b"UNIQ_KEY", b""))
         pairs |= added
         if delay_ms is None:
-            level = self._due_times.level_with_room(self._due_times.levels, level, pairs, user, record.size)
+            level = self._due_times.level_with_room(self._due_times.levels, level, pairs, user, record.size, topic)
             return self._due_times.at_level(topic, queue_id, level, pairs)
         return self._after(topic, queue_id, delay_ms, pairs, user, record.size)
 
@@ -373,12 +373,14 @@ class SendBackService:
         if delay_ms not in DELAYS_MS:
             timed = {key: value for key, value in pairs.items() if key != b"DELAY" and not key.startswith(b"TIMER_")}
             timed[b"TIMER_DELAY_MS"] = b"%d" % max(1, delay_ms)
-            failure = self._due_times.validate(timed, user, nbytes)
+            failure = self._due_times.validate(timed, user, nbytes, topic)
             if failure is None and (target := self._due_times.target_of(topic, queue_id, timed)) is not None:
                 return target
             if failure is not None and delay_ms > DELAYS_MS[-1]:
                 return failure
-        level = self._due_times.level_with_room(DELAYS_MS, 1 + bisect_left(DELAYS_MS, delay_ms), pairs, user, nbytes)
+        level = self._due_times.level_with_room(
+            DELAYS_MS, 1 + bisect_left(DELAYS_MS, delay_ms), pairs, user, nbytes, topic
+        )
         return delayed(topic, queue_id, level, pairs)
 
     def _store(self, done: Done, record: Record, target: Target) -> None:

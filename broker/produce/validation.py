@@ -88,7 +88,8 @@ class SendValidator:
                 ErrorCode.INVALID_MESSAGE,
                 "batch messages cannot be transactional, delayed or sent to a retry topic",
             )
-        return self._due_times.validate(pairs, user, len(request.body) + len(request.properties))
+        nbytes = len(request.body) + len(request.properties)
+        return self._due_times.validate(pairs, user, nbytes, (request.topic, request.queue_id))
 
     def validate_half(self, user: str = "") -> Failure | None:
         """Return a failure if the broker cannot accept a new transaction now, else None."""

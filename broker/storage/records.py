@@ -287,6 +287,7 @@ class TagCodes:
 
     __slots__ = ("known",)
     LIMIT: Final = 8_192
+    LONGEST_BYTES: Final = 256
 
     def __init__(self) -> None:
         self.known: dict[bytes, int] = {}
@@ -296,7 +297,9 @@ class TagCodes:
         if code is None:
             if len(self.known) >= self.LIMIT:
                 self.known.clear()
-            code = self.known[tag] = java_hash(tag.decode("utf-8", "replace"))
+            code = java_hash(tag.decode("utf-8", "replace"))
+            if len(tag) <= self.LONGEST_BYTES:
+                self.known[tag] = code
         return code
 
 

@@ -49,8 +49,14 @@ def decode_messages(
     `bytes_to_host`.
     """
 
-def batch_identities(body: bytes, most: int) -> tuple[list[tuple[bytes, int]], int]:
-    """Return the (UNIQ_KEY, body CRC) of up to `most` leading, well-formed messages of a batch, and the bytes left."""
+def hash_text(text: bytes) -> int | None:
+    """Like `java_hash`. Returns None for invalid UTF-8."""
+
+def batch_identities(body: bytes, most: int) -> tuple[list[tuple[bytes, int]], int, int]:
+    """Read up to `most` leading, well-formed messages of a batch.
+
+    Returns the (UNIQ_KEY, body CRC) of each, the bytes that are left, and the number of their properties and keys.
+    """
 
 def record_identities(
     records: bytes | memoryview, topic: bytes, queue_id: int, offset: int

@@ -234,6 +234,7 @@ static PyMethodDef methods[] = {
     {"crc32", crc32_of_buffer, METH_VARARGS, "See _hot.pyi."},
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
+    {"hash_text", hash_text, METH_VARARGS, "See _hot.pyi."},
     {"batch_identities", batch_identities, METH_VARARGS, "See _hot.pyi."},
     {"record_identities", record_identities, METH_VARARGS, "See _hot.pyi."},
     {"decode_messages", decode_messages, METH_VARARGS, "See _hot.pyi."},

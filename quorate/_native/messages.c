@@ -230,19 +230,40 @@ PyObject *decode_messages(PyObject *Py_UNUSED(module), PyObject *args)
     return messages ? Py_BuildValue("(Nn)", messages, at) : NULL;
 }
 
-/* Append (UNIQ_KEY, body CRC) to a list. Returns -1 on error. */
-static int append_identity(PyObject *list, Text properties, uint32_t body_crc)
+static Py_ssize_t count_byte(Text text, uint8_t wanted)
+{
+    Py_ssize_t count = 0;
+    for (size_t i = 0; i < text.length; i++)
+        count += text.start[i] == wanted;
+    return count;
+}
+
+/* Append (UNIQ_KEY, body CRC) to a list, and add the properties and keys to `values`, if given. Returns -1 on error. */
+static int append_identity(PyObject *list, Text properties, uint32_t body_crc, Py_ssize_t *values)
 {
     Properties found = {0};
     read_properties(properties.start, properties.start + properties.length, &found);
+    if (values)
+        *values += count_byte(properties, 2) + count_byte(found.keys, ' ');
     const char *unique = found.unique.start ? (const char *)found.unique.start : "";
     return append_new(list, Py_BuildValue("(y#k)", unique, (Py_ssize_t)found.unique.length, (unsigned long)body_crc));
+}
+
+PyObject *hash_text(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Text text;
+    Py_ssize_t length;
+    int64_t code;
+    if (!PyArg_ParseTuple(args, "y#", &text.start, &length))
+        return NULL;
+    text.length = length;
+    return hash_tag(text, &code) ? PyLong_FromLongLong(code) : Py_NewRef(Py_None);
 }
 
 PyObject *batch_identities(PyObject *Py_UNUSED(module), PyObject *args)
 {
     const uint8_t *at;
-    Py_ssize_t length, most;
+    Py_ssize_t length, most, values = 0;
     if (!PyArg_ParseTuple(args, "y#n", &at, &length, &most))
         return NULL;
     PyObject *found = PyList_New(0);
@@ -255,12 +276,12 @@ PyObject *batch_identities(PyObject *Py_UNUSED(module), PyObject *args)
         size_t properties_bytes = properties[-2] << 8 | properties[-1];
         if (properties_bytes > INT16_MAX || properties_bytes > size - ITEM_BYTES_MIN - body_bytes)
             break;
-        if (append_identity(found, (Text){properties, properties_bytes}, crc32_of(at + ITEM_BODY_AT, body_bytes, 0) & 0x7FFFFFFF))
+        if (append_identity(found, (Text){properties, properties_bytes}, crc32_of(at + ITEM_BODY_AT, body_bytes, 0) & 0x7FFFFFFF, &values))
             Py_CLEAR(found);
         at += size;
         left -= size;
     }
-    return found ? Py_BuildValue("(Nn)", found, (Py_ssize_t)left) : NULL;
+    return found ? Py_BuildValue("(Nnn)", found, (Py_ssize_t)left, values) : NULL;
 }
 
 PyObject *record_identities(PyObject *Py_UNUSED(module), PyObject *args)
@@ -279,7 +300,7 @@ PyObject *record_identities(PyObject *Py_UNUSED(module), PyObject *args)
         const uint8_t *start = record.whole.start;
         if (!is_text(record.topic, topic, topic_length) || (int32_t)read_u32(start + 12) != queue_id || read_u64(start + 20) != offset++)
             break;
-        failed = append_identity(found, record.properties, read_u32(start + 8)) || append_new(sizes, PyLong_FromSize_t(record.whole.length));
+        failed = append_identity(found, record.properties, read_u32(start + 8), NULL) || append_new(sizes, PyLong_FromSize_t(record.whole.length));
         at += record.whole.length;
     }
     PyBuffer_Release(&data);

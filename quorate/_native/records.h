@@ -238,6 +238,7 @@ PyObject *crc32_of_buffer(PyObject *module, PyObject *args);
 PyObject *build_pull_response(PyObject *module, PyObject *args);
 PyObject *cut_frames(PyObject *module, PyObject *args);
 PyObject *decode_messages(PyObject *module, PyObject *args);
+PyObject *hash_text(PyObject *module, PyObject *args);
 PyObject *batch_identities(PyObject *module, PyObject *args);
 PyObject *record_identities(PyObject *module, PyObject *args);
 int prepare_messages(void);

@@ -386,7 +386,7 @@ static Outcome validate_deferred(Run *run, Send *send)
     return outcome;
 }
 
-#define UNCOUNTED_KEYS_BYTES 262144 /* less than BATCH_KEYS in quorate/_limits.py can take; Python counts more */
+#define UNCOUNTED_PROPERTIES_BYTES 262144 /* BATCH_VALUES in quorate/_limits.py; Python counts the values in more */
 
 /* Validate and add all messages of a client's batch. See `iter_batch` in quorate/remoting/message_codec.py. */
 static Outcome validate_batch(Run *run, Send *send)
@@ -397,7 +397,7 @@ static Outcome validate_batch(Run *run, Send *send)
     if (!request->is_decoded && memmem(request->properties.start, request->properties.length, "__CHOSEN_ID\1", 12))
         return DUPLICATE; /* any of its messages may be one, not only the first, so Python admits it */
     Outcome outcome = are_ordinary(request->properties) ? ENCODED : SPECIAL;
-    size_t keys_bytes = 0;
+    size_t properties_bytes = 0;
     Input items = {request->body.start, request->body.start + request->body.length};
     while (outcome == ENCODED && items.at < items.end) {
         const uint8_t *item = items.at;
@@ -408,11 +408,9 @@ static Outcome validate_batch(Run *run, Send *send)
         if (!read_counted(&items, 4, &content) || !read_counted(&items, 2, &properties)
             || read_u32(item) != (size_t)(items.at - item))
             return MESSAGE;
+        if (!request->is_decoded && (properties_bytes += properties.length) > UNCOUNTED_PROPERTIES_BYTES)
+            return MESSAGE;
         outcome = validate(run, send, content, properties, read_u32(item + 12));
-        if (outcome == ENCODED && !request->is_decoded) {
-            keys_bytes += ((Message *)(PyBytes_AS_STRING(run->validated.bytes) + run->validated.used))[-1].found.keys.length;
-            outcome = keys_bytes > UNCOUNTED_KEYS_BYTES ? MESSAGE : ENCODED;
-        }
     }
     return outcome;
 }

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from quorate._limits import PROPERTIES_BYTES
+from quorate._native import hot
 from quorate.remoting.errors import BodyError
 
 # sysFlag bits of a message.
@@ -206,6 +207,8 @@ def string_to_properties(text: str) -> dict[str, str]:
 
 def java_hash(text: str) -> int:
     """Return Java's `String.hashCode()`: a signed 32-bit hash over UTF-16 code units."""
+    if hot is not None and (code := hot.hash_text(text.encode(errors="surrogatepass"))) is not None:
+        return code
     value = 0
     if text.isascii():
         for byte in text.encode():

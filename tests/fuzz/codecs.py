@@ -94,7 +94,8 @@ def messages(data: bytes) -> None:
     with suppress(BodyError):
         items.extend(iter_batch(data))
     identities = [(find_property(each, b"UNIQ_KEY\x01") or b"", crc32(body) & 0x7FFFFFFF) for _, body, each in items]
-    found, left = hot.batch_identities(data, len(data))
+    found, left, values = hot.batch_identities(data, len(data))
+    assert values == sum(each.count(2) + (find_property(each, b"KEYS\x01") or b"").count(b" ") for *_, each in items)
     assert (found, not left) == (identities, outcome(BodyError, list, iter_batch(data)) is not None)
     expected, position = [], 0
     while position < len(data) and (message := outcome(BodyError, decode_stored, data, position)):

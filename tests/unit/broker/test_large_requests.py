@@ -33,7 +33,7 @@ from broker.state.locks import LOCKS_PER_ENTRY
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.transactions import checkback
 from broker.turns import BUSY
-from quorate._limits import BATCH_KEYS
+from quorate._limits import BATCH_VALUES
 from quorate.access.control import Principal
 from quorate.remoting.bodies import decode_reset_offset
 from quorate.remoting.codes import RequestCode as Code
@@ -574,7 +574,7 @@ async def test_a_batch_that_misses_the_fast_path_has_a_limit(tmp_path: Path, mon
 
 
 async def test_a_batch_has_a_limit_on_its_keys_on_either_path(tmp_path: Path) -> None:
-    item = encode_batch_item(0, b" " * 4_096, b"KEYS\x01" + b"k " * 4_096 + b"k\x02")
+    item = encode_batch_item(0, b" " * 4_096, b"KEYS\x01" + b"k " * 4_095 + b"k\x02")
     async with secured(tmp_path) as rig:
-        await rig.ok("producer", send(body=item * (BATCH_KEYS // 4_096), m=True))
-        assert "keys" in (await rig.ask("producer", send(body=item * (BATCH_KEYS // 4_096 + 1), m=True))).remark
+        await rig.ok("producer", send(body=item * (BATCH_VALUES // 4_096), m=True))
+        assert "keys" in (await rig.ask("producer", send(body=item * (BATCH_VALUES // 4_096 + 1), m=True))).remark

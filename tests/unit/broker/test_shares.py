@@ -387,6 +387,9 @@ async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_
         assert await accepted(rig, lambda _n: send(T, keys)) == LIMIT // 2
         many = "".join(f"p{n}\x01v\x02" for n in range(24)) + f"TIMER_DELIVER_MS\x01{(now_s + 63) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda _n: send(T, many)) == LIMIT // 4
+        assert not await accepted(rig, lambda _n: send(T, f"TIMER_DELIVER_MS\x01{(now_s + 60) * 1_000 + 490}\x02"))
+        spread = f"TIMER_DELIVER_MS\x01{(now_s + 64) * 1_000 + 500}\x02"
+        assert await accepted(rig, lambda n: send(f"new{n}", spread, c="TBW102")) == 1 + LIMIT // 5
         for delay in ("DELAY\x011\x02", "TIMER_DELAY_MS\x01500\x02"):
             assert "remove the delay" in (await rig.ask("root", send(T, f"TRAN_MSG\x01true\x02{delay}", f=4))).remark
 
