@@ -134,7 +134,7 @@ BATCH_VALUES: Final = 262_144
 SLOW_BATCH_MESSAGES: Final = 2_048
 """With access control, the messages of a batch that misses the fast path, as with a `POP_CK` or `…DELAY` property."""
 SLOW_BATCH_VALUES: Final = 32_768
-"""The properties and keys of all messages of such a batch."""
+"""The properties and keys of all messages of such a batch. In both limits, 64 bytes of a tag count as one more."""
 GRPC_ACKS: Final = 1_024
 """The messages that one gRPC call acknowledges."""
 GRPC_HANDLE_CHARS: Final = 512

@@ -32,7 +32,13 @@ class BatchSummary(NamedTuple):
 
     identities: list[Identity]
     values: int
-    """About how many properties and keys its messages have."""
+    """The sum of `count_values` over its messages."""
+
+
+def count_values(properties: bytes) -> int:
+    """Return about how many properties and keys a message has. Every 64 bytes of its tag count as one more."""
+    keys, tag = (find_property(properties, name) or b"" for name in (b"KEYS\x01", b"TAGS\x01"))
+    return properties.count(2) + keys.count(b" ") + len(tag) // 64
 
 
 def summarize(body: bytes) -> BatchSummary:
@@ -44,7 +50,7 @@ def summarize(body: bytes) -> BatchSummary:
     try:
         for _flag, content, properties in islice(iter_batch(body), COUNT_MAX + 1):
             found.append((find_property(properties, _UNIQUE) or b"", crc32(content) & 0x7FFFFFFF))
-            values += properties.count(2) + (find_property(properties, b"KEYS\x01") or b"").count(b" ")
+            values += count_values(properties)
     except BodyError:
         found.append(_UNREAD)
     return BatchSummary(found, values)

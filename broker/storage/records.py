@@ -222,16 +222,13 @@ def find_property(data: bytes, name: bytes, start: int = 0, end: int | None = No
     """
     if end is None:
         end = len(data)
-    limit = end
-    while True:
-        at = data.rfind(name, start, limit)
-        if at < 0:
-            return None
-        if at == start or data[at - 1] == 2:
-            value_start = at + len(name)
-            value_end = data.find(b"\x02", value_start, end)
-            return data[value_start : end if value_end < 0 else value_end] or None
-        limit = at + len(name) - 1
+    # One search: a value may contain the name thousands of times.
+    at = data.rfind(b"\x02" + name, start, end) + 1
+    if not at and not data.startswith(name, start, end):
+        return None
+    value_start = (at or start) + len(name)
+    value_end = data.find(b"\x02", value_start, end)
+    return data[value_start : end if value_end < 0 else value_end] or None
 
 
 def properties_dict(properties: bytes) -> dict[bytes, bytes]:

@@ -55,7 +55,7 @@ def hash_text(text: bytes) -> int | None:
 def batch_identities(body: bytes, most: int) -> tuple[list[tuple[bytes, int]], int, int]:
     """Read up to `most` leading, well-formed messages of a batch.
 
-    Returns the (UNIQ_KEY, body CRC) of each, the bytes that are left, and the number of their properties and keys.
+    Returns the (UNIQ_KEY, body CRC) of each, the bytes that are left, and the sum of their `count_values`.
     """
 
 def record_identities(

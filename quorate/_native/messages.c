@@ -11,6 +11,7 @@
 #define RECORD_BYTES_MIN (HEAD_BYTES + 1 + AFTER_TOPIC)
 #define ITEM_BODY_AT 20 /* in a message of a client's batch */
 #define ITEM_BYTES_MIN (ITEM_BODY_AT + 2)
+#define TAG_BYTES_PER_VALUE 64
 #define PROPERTIES_KEPT 16
 #define FIELD_COUNT 17
 
@@ -244,7 +245,7 @@ static int append_identity(PyObject *list, Text properties, uint32_t body_crc, P
     Properties found = {0};
     read_properties(properties.start, properties.start + properties.length, &found);
     if (values)
-        *values += count_byte(properties, 2) + count_byte(found.keys, ' ');
+        *values += count_byte(properties, 2) + count_byte(found.keys, ' ') + found.tags.length / TAG_BYTES_PER_VALUE;
     const char *unique = found.unique.start ? (const char *)found.unique.start : "";
     return append_new(list, Py_BuildValue("(y#k)", unique, (Py_ssize_t)found.unique.length, (unsigned long)body_crc));
 }

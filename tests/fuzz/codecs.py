@@ -9,6 +9,7 @@ from typing import Any
 from zlib import crc32
 
 from broker.grpc.handles import parse_handle
+from broker.produce.batch_retries import count_values
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import FilterCache
 from broker.storage.records import RecordError, decode_record, find_property
@@ -95,7 +96,7 @@ def messages(data: bytes) -> None:
         items.extend(iter_batch(data))
     identities = [(find_property(each, b"UNIQ_KEY\x01") or b"", crc32(body) & 0x7FFFFFFF) for _, body, each in items]
     found, left, values = hot.batch_identities(data, len(data))
-    assert values == sum(each.count(2) + (find_property(each, b"KEYS\x01") or b"").count(b" ") for *_, each in items)
+    assert values == sum(count_values(each) for *_, each in items)
     assert (found, not left) == (identities, outcome(BodyError, list, iter_batch(data)) is not None)
     expected, position = [], 0
     while position < len(data) and (message := outcome(BodyError, decode_stored, data, position)):

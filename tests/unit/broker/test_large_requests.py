@@ -31,6 +31,7 @@ from broker.sql92 import numbers
 from broker.state import reader as message_reader
 from broker.state.locks import LOCKS_PER_ENTRY
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
+from broker.storage.records import find_property
 from broker.transactions import checkback
 from broker.turns import BUSY
 from quorate._limits import BATCH_VALUES
@@ -578,3 +579,14 @@ async def test_a_batch_has_a_limit_on_its_keys_on_either_path(tmp_path: Path) ->
     async with secured(tmp_path) as rig:
         await rig.ok("producer", send(body=item * (BATCH_VALUES // 4_096), m=True))
         assert "keys" in (await rig.ask("producer", send(body=item * (BATCH_VALUES // 4_096 + 1), m=True))).remark
+
+
+def test_a_property_takes_one_search_however_many_names_end_like_it() -> None:
+    class Counted(bytes):
+        def rfind(self, *arguments):
+            searches.append(arguments)
+            return super().rfind(*arguments)
+
+    searches, similar = [], b"ak\x01other\x02" * 1_000
+    assert [find_property(Counted(each + similar), b"k\x01") for each in (b"k\x01v\x02", b"")] == [b"v", None]
+    assert len(searches) == 2
