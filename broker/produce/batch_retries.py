@@ -58,21 +58,18 @@ def summarize(body: bytes) -> BatchSummary:
 
 def positions_of_batch(state: BrokerState, first: Record, wanted: list[Identity]) -> list[int] | None:
     """Return the log positions of a batch's messages, if they are stored in one queue from `first` on. Else None."""
-    queue, position = (first.topic, first.queue_id), first.physical_offset
+    position, nbytes = first.physical_offset, _AHEAD_BYTES
     positions: list[int] = []
-    nbytes = _AHEAD_BYTES
     while (count := len(positions)) < len(wanted):
         found: list[Identity] = []
+        place = first.topic, first.queue_id, first.queue_offset + count
         if hot is not None:
             while (data := state.raft.read(position, nbytes)) is None and nbytes > 1:
                 nbytes //= 2  # the log or its segment ends before that
-            found, sizes = hot.record_identities(data or b"", *queue, first.queue_offset + count)
+            found, sizes = hot.record_identities(data or b"", *place)
         if not found:
             (record,) = state.reader.read_records(position, 1) or (None,)
-            if record is None or (record.topic, record.queue_id, record.queue_offset - count) != (
-                *queue,
-                first.queue_offset,
-            ):
+            if record is None or (record.topic, record.queue_id, record.queue_offset) != place:
                 return None
             found, sizes = [(find_property(record.properties, _UNIQUE) or b"", record.body_crc)], [record.size]
         del found[len(wanted) - count :]

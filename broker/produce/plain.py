@@ -120,9 +120,8 @@ class PlainSender:
             if queue_id < 0:
                 queue_id = self._state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
             if self._store_natively is not None and len(request.body) > LARGE_BATCH_BYTES:
-                if self._is_repeat(send, topic, iter(send.batch.identities)) or self._store_natively(
-                    send, topic, queue_id
-                ):
+                identities = iter(send.batch.identities)
+                if self._is_repeat(send, topic, identities) or self._store_natively(send, topic, queue_id):
                     return
                 self._check_slow_batch(send)
             messages, total_bytes = self._read(request.body, overhead_bytes)

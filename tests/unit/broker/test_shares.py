@@ -14,6 +14,7 @@ from broker.pop.revive import PopReviver
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
 from broker.state.topics import HALF_TOPIC
+from broker.timers.delay_service import DelayService
 from dledger.driver.applier import Applier
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
@@ -490,12 +491,18 @@ async def test_under_a_new_leader_the_groups_of_one_user_share_their_redelivery_
 
 @pytest.mark.parametrize("kind", ["DELAY\x011", "TIMER_DELAY_SEC\x011", "TRAN_MSG\x01true", "popped\x01true"])
 async def test_messages_with_many_properties_are_copied_in_short_steps(tmp_path: Path, monkeypatch, kind) -> None:
+    monkeypatch.setattr("broker.transactions.resolve._QUEUED_BYTES_MAX", 1 << 20)
     counts, propose = [], Proposer.propose_drafts
     monkeypatch.setattr(Proposer, "propose_drafts", lambda *row: counts.append(len(row[1])) or propose(*row))
     properties = "".join(f"{number:x}\x01v\x02" for number in range(4_000)) + f"{kind}\x02"
     async with secured(tmp_path) as rig, trio.open_nursery() as nursery:
         is_half, ask = "TRAN" in kind, partial(nursery.start_soon, rig.ok, "root")
-        sent = [await rig.ok("root", send(T, properties, f=4 * is_half)) for _ in range(LIMIT)]
+        with monkeypatch.context() as paused:
+            paused.setattr(DelayService, "_deliver", lambda *_: None)
+            pending = [rig.in_background("root", send(T, properties, f=4 * is_half)) for _ in range(LIMIT)]
+            await wait_until(lambda: all(pending))
+            await trio.sleep(2)  # all messages of the delay level become due
+        sent = [each[0] for each in pending]
         for each in sent:
             if is_half or "popped" in kind:
                 ask(end_transaction(each) if is_half else pop(invisibleTime=5_000))

@@ -97,6 +97,7 @@ async def test_all_decisions_that_gathered_are_answered_if_the_log_has_no_space(
 ) -> None:
     """However many entries they would take."""
     monkeypatch.setattr("broker.transactions.resolve._BATCH_ENDS", 1)
+    monkeypatch.setattr("broker.transactions.resolve._QUEUED_BYTES_MAX", 1 << 20)
     count = 1_000
     halves = [send_half(rig, f"K{number}") for number in range(count)]
     answers = [rig.tell(RequestCode.END_TRANSACTION, end_ext(half, COMMIT)) for half in halves]
