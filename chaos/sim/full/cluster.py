@@ -516,7 +516,7 @@ class ClusterSystem(ServerSystem):
         for number, copies in oracle.copies.items():
             if copies[0].is_remade != is_remade:
                 continue
-            sends = sum(sent.outcome != "refused" for sent in copies)
+            sends = sum(sent.copies_max for sent in copies if sent.outcome != "refused")
             if len(by_message[number]) > sends and not oracle.may_be_repeated(number, kept_from):
                 outcomes = ", ".join(sent.outcome for sent in copies)
                 raise Broken(f"{name} has message {number} at {by_message[number]}, its sends: {outcomes}")

@@ -67,8 +67,9 @@ class Sent:
     begun_at: float = 0.0
     is_remade: bool = False
     """Whether the message is sent to the topic that the test repeatedly deletes and recreates."""
-    may_repeat: bool = False
-    """Whether this send keeps a received message's id, and may have been retried. Each such attempt is stored."""
+    attempts: int = 1
+    copies_max: float = 1
+    """How often this send may be stored. If it keeps a received message's id, each of its attempts is stored."""
     message: int = Factory(lambda self: self.number, takes_self=True)
     """The message's number, which its body holds. It is the number of the message's first send."""
     outcome: str = "waiting"
@@ -261,10 +262,19 @@ class Oracle:
         if copies[0].is_remade:
             kept_from = max(kept_from, self.cleared_to + 1)
         kept = [place for position, place in places.items() if position >= kept_from or position == unit.position]
-        if len(kept) > len(copies) and not self.may_be_repeated(number, kept_from):
+        if len(kept) > self.copies_max(number) and not self.may_be_repeated(number, kept_from):
             self._world.fail(f"message {number} is stored at {kept[0]} and at {kept[1:]}, and was sent {len(copies)}x")
         if copies[0].kind == "delayed":
             self._came(unit, number, copies[0].begun_at, copies[0].level)
+
+    @property
+    def leader_count(self) -> int:
+        """How often a node has begun to lead."""
+        return len(self._led_from)
+
+    def copies_max(self, number: int) -> float:
+        """Return how many stored copies of a message its sends and their attempts explain."""
+        return sum(each.copies_max for each in self.copies[number])
 
     def may_be_repeated(self, number: int, kept_from: int) -> bool:
         """Return whether a broker may have forgotten a message before its send was retried.
@@ -272,7 +282,7 @@ class Oracle:
         Retention deletes a delayed message's record once it is delivered, and a full disk even earlier.
         """
         sent = self.copies[number][0]
-        if self.has_short_window or any(each.may_repeat for each in self.copies[number]):
+        if self.has_short_window:
             return True
         if sent.kind != "delayed" or not kept_from:
             return False

@@ -6,6 +6,7 @@ that the clients received.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from random import Random
@@ -84,6 +85,7 @@ class Sending:
         receipt = await self._outcome([sent], client.producer.send(message, timeout=SEND_SECONDS))
         if receipt is None:
             return
+        sent.attempts = receipt.attempts
         position = int(receipt.offset_message_id[-POSITION_DIGITS:], 16)
         self._oracle.acknowledged(sent, (receipt.queue_id, receipt.queue_offset), position)
         if (
@@ -110,14 +112,24 @@ class Sending:
         current = first.connection, self._leader_connection(client)
         is_certain = is_certain and all(copy.connection is not None and copy.connection in current for copy in copies)
         count = len(copies)
-        sent = self._oracle.begin(Sent(len(self._oracle.sent), message=first.message, may_repeat=client is not sender))
-        await self.send(client, message, sent)
-        sent.may_repeat &= sent.connection is None
+        sent = self._oracle.begin(Sent(len(self._oracle.sent), message=first.message))
+        if client is sender:
+            await self.send(client, message, sent)
+        else:
+            await self._send_on(client, message, sent)
         # If two sends are in flight at once, the broker may take one for a retry of the other.
         is_certain = is_certain and len(copies) == count + 1
         if is_certain and sent.connection is not None and first.connection == self._leader_connection(sender):
             self._world.counts["again"] += 1
             self._oracle.must_be_another(sent)
+
+    async def _send_on(self, client: Client, message: quorate.Message, sent: Sent) -> None:
+        """Send a received message with its id. Its number of attempts, and so of copies, is known only at the end."""
+        sent.copies_max, leaders = math.inf, self._oracle.leader_count
+        await self.send(client, message, sent)
+        # A follower forwards an attempt again after it has lost the leader, and to each new leader.
+        forwards = 2 + self._oracle.leader_count - leaders if sent.connection is None else 1
+        sent.copies_max = max(1, sent.attempts) * forwards
 
     async def _outcome(self, sends: list[Sent], sending: Awaitable[SendReceipt]) -> SendReceipt | None:
         self.open += 1
@@ -128,6 +140,7 @@ class Sending:
             outcome = "refused"
         except SendFailed as error:
             outcome = "unknown" if error.maybe_stored else "refused"
+            sends[0].attempts = len(error.attempts)
         finally:
             self.open -= 1
         for sent in sends:
