@@ -11,7 +11,7 @@ from the retained log at startup.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, KeysView, ValuesView
+from collections.abc import Iterator
 from io import BytesIO
 from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final
@@ -98,10 +98,10 @@ def parts_of(value: Any) -> Iterator[bytes]:
         for key, content in value.items():
             yield cbor2.dumps(key)
             yield from parts_of(content)
-    elif isinstance(value, LazyRows):
+    elif isinstance(value, LazyRows) and not value.are_small:
         yield _head(ARRAY, value.length)
         yield from map(cbor2.dumps, value)
-    elif isinstance(value, list | KeysView | ValuesView):
+    elif isinstance(value, list | LazyRows):
         yield _head(ARRAY, len(value))
         remaining = iter(value)
         while rows := list(islice(remaining, ROWS_PER_PART)):
@@ -211,21 +211,20 @@ class Checkpoints:
             "index": self._tables.applied_index,
             "position": position,
             **self._tables.lazy_snapshot(),
-            "queues": self._indexes.queues.bounds(),
-            **self._queue_extras(),
+            **self._queue_fields(),
             "key_index": self._indexes.keys.snapshot(),
             "last_store_ms": self._staging.last_store_ms,
             "put_messages": self._tables.put_messages,
             "dedup": [one.plain() for one in generations],
         }
 
-    def _queue_extras(self) -> dict[str, Any]:
-        """Return the optional checkpoint fields about the queues, omitting any that is empty or zero."""
+    def _queue_fields(self) -> dict[str, Any]:
+        """Return the checkpoint fields about the queues, omitting any optional one that is empty or zero."""
         queues = self._indexes.queues
+        bounds, starts, checksums = queues.snapshot()
         found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to, "lone_trim": self.lone_trim}
-        found["queue_checksums"] = queues.checksums()
-        found["queue_starts"] = queues.start_positions() if self._tables.pins.is_enabled else []
-        return {name: value for name, value in found.items() if value}
+        found |= {"queue_checksums": checksums, "queue_starts": starts if self._tables.pins.is_enabled else []}
+        return {"queues": bounds, **{name: value for name, value in found.items() if value}}
 
     def _load(self, contents: dict[str, Any]) -> None:
         """Restore the tables from a decoded checkpoint, or clear them if `contents` is empty.

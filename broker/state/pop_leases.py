@@ -11,14 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from functools import lru_cache
+from itertools import chain, starmap
 from typing import Any, Final, NamedTuple, TypeVar
 
 from attrs import define
 
 from broker.state.pop_batches import BatchKey, stored_key
-from broker.state.table import LazyRows, Operation, shared
+from broker.state.table import LazyRows, Operation, Partitions, shared
 
 K = TypeVar("K")
+PARTITION_LEASES: Final = 4_096
+"""The most leases that one change copies after a snapshot."""
 
 
 class Receiver(NamedTuple):
@@ -67,6 +70,8 @@ class Lease:
     """Identifies the connections over which the messages were last sent."""
     attempt_id: str
     owner: Owner | None = None
+    partition: int = 0
+    """Where this node's table keeps the lease. This is not replicated."""
     is_undelivered: bool = False
     """Whether this node responded with an error instead of the messages. This is not replicated."""
     deadline: float | None = None
@@ -103,13 +108,15 @@ class PopLeases:
 
     def __init__(self) -> None:
         self._by_batch: dict[BatchKey, Lease] = {}
-        self._all: dict[Lease, _Version] = {}
+        self._all: Partitions[int, Lease, _Version] = Partitions()
+        self._newest = 0
+        """The partition that takes new leases."""
         self._unowned: dict[Lease, None] = {}
         self._by_owner: dict[str, dict[Lease, None]] = {}
         self._unconfirmed: dict[Receiver, dict[Lease, None]] = {}
 
     def __iter__(self) -> Iterator[Lease]:
-        return iter(self._all)
+        return chain.from_iterable(self._all.values())
 
     def unowned(self) -> Collection[Lease]:
         return self._unowned.keys()
@@ -140,21 +147,24 @@ class PopLeases:
             del lease.batches[key]
             if lease.batches:
                 self._changed(lease)
-            elif lease.owner is None:
-                del self._all[lease], self._unowned[lease]
+                return
+            self._all.remove(lease.partition, lease)
+            if lease.owner is None:
+                del self._unowned[lease]
                 _discard(self._unconfirmed, lease.receiver, lease)
             else:
-                del self._all[lease]
                 _discard(self._by_owner, lease.owner.token, lease)
 
     def _changed(self, lease: Lease) -> None:
-        self._all[lease] = lease.batches, lease.term, lease.path, lease.attempt_id, self.is_confirmed(lease)
+        version = lease.batches, lease.term, lease.path, lease.attempt_id, self.is_confirmed(lease)
+        self._all.writable(lease.partition)[lease] = version
 
     # ------------------------------------------------------------------------------------------------ state machine
 
     def check_invariants(self) -> None:
-        assert len(self._unconfirmed) <= len(self._all), "an unconfirmed lease is a lease"
-        assert len(self._unowned) + len(self._by_owner) <= len(self._all), "every owner has a lease"
+        count = sum(map(len, self._all.values()))
+        assert len(self._unconfirmed) <= count, "an unconfirmed lease is a lease"
+        assert len(self._unowned) + len(self._by_owner) <= count, "every owner has a lease"
         assert self._all or not self._by_batch, "a leased batch has a lease"
 
     def operations(self) -> dict[str, Operation]:
@@ -181,6 +191,9 @@ class PopLeases:
         for key in lease.batches:
             self.finish(key)  # an ordered and an unordered pop in the same millisecond can have the same key
             self._by_batch[key] = lease
+        if len(self._all.get(self._newest, ())) >= PARTITION_LEASES:
+            self._newest += 1
+        lease.partition = self._newest
         if lease.owner is None:
             self._unowned[lease] = None
             self._unconfirmed.setdefault(lease.receiver, {})[lease] = None
@@ -205,11 +218,12 @@ class PopLeases:
             self._changed(lease)
 
     def snapshot(self) -> LazyRows:
-        return LazyRows.of(self._all, _row_of)
+        parts = self._all.share().values()
+        return LazyRows(sum(map(len, parts)), starmap(_row_of, chain.from_iterable(part.items() for part in parts)))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._by_batch.clear()
-        self._all.clear()
+        self._all = Partitions()
         self._unowned.clear()
         self._by_owner.clear()
         self._unconfirmed.clear()

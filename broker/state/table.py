@@ -14,7 +14,7 @@ log after a truncation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -85,7 +85,7 @@ class ReplicatedTable(Protocol):
         """
 
     def snapshot(self) -> Any:
-        """Return a copy of the committed state as plain values, `LazyRows` or views of dicts, for a checkpoint."""
+        """Return a copy of the committed state as plain values or `LazyRows`, for a checkpoint."""
 
     def restore(self, snapshot: Any) -> None:
         """Replace the table's state with a snapshot, and drop its pending changes.
@@ -100,6 +100,11 @@ class LazyRows:
 
     length: int
     rows: Iterator[Any]
+    are_small: bool = False
+    """Whether many rows may be encoded in one step."""
+
+    def __len__(self) -> int:
+        return self.length
 
     def __iter__(self) -> Iterator[Any]:
         return self.rows
@@ -129,6 +134,13 @@ class Partitions(dict[P, dict[K, V]]):
         self._unshared.pop(name, None)
         return self.pop(name, {})
 
+    def remove(self, name: P, key: K) -> None:
+        """Delete a row, and its partition if that has no other."""
+        rows = self.writable(name)
+        del rows[key]
+        if not rows:
+            self.drop(name)
+
     def share(self) -> Mapping[P, Mapping[K, V]]:
         """Return the present rows for a snapshot, without copying any."""
         self._unshared = {}
@@ -142,10 +154,10 @@ def shared(text: str) -> str:
 
 
 def materialized(snapshot: Any) -> Any:
-    """Return a snapshot, or a dict of snapshots, with lists in the place of `LazyRows` and of views of dicts."""
+    """Return a snapshot, or a dict of snapshots, with lists in the place of `LazyRows`."""
     if isinstance(snapshot, dict):
         return {key: materialized(value) for key, value in snapshot.items()}
-    return list(snapshot) if isinstance(snapshot, LazyRows | KeysView | ValuesView) else snapshot
+    return list(snapshot) if isinstance(snapshot, LazyRows) else snapshot
 
 
 class PendingTable(Generic[K, V]):

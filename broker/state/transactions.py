@@ -9,24 +9,68 @@ or above it count as open. Open transactions below the boundary are listed indiv
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, filterfalse, islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, filterfalse, groupby, islice, repeat
 from typing import Any, Final
 
-from broker.state.table import LazyRows, Operation
+from broker.state.table import LazyRows, Operation, Partitions
 
 RESUMED_MAX: Final = 10_000
 """Number of transactions remembered as reopened by an administrator, so that none is reopened twice."""
 ENDS_MAX: Final = 4_096
 """Number of recent transaction outcomes that are remembered, to respond to a repeated commit or rollback."""
+PARTITION_IDS: Final = 8_192
+"""Number of consecutive transaction ids whose check-back counts are kept in one dict."""
+
+
+class CheckCounts(Mapping[int, int]):
+    """Check-back counts by ascending transaction id. Copying or resizing one dict of all would stall the node."""
+
+    __slots__ = ("_length", "_parts")
+
+    def __init__(self) -> None:
+        self._parts: Partitions[int, int, int] = Partitions()
+        self._length = 0
+
+    def __getitem__(self, transaction: int) -> int:
+        return self._parts[transaction // PARTITION_IDS][transaction]
+
+    def __contains__(self, transaction: Any) -> bool:
+        return transaction in self._parts.get(transaction // PARTITION_IDS, ())
+
+    def __iter__(self) -> Iterator[int]:
+        return chain.from_iterable(self._parts.values())
+
+    def __len__(self) -> int:
+        return self._length
+
+    @property
+    def newest(self) -> int:
+        """The highest id, or -1."""
+        return next(chain.from_iterable(map(reversed, reversed(self._parts.values()))), -1)
+
+    def put(self, rows: Iterable[tuple[int, int]]) -> None:
+        """Set counts. A new id must be above all present ones."""
+        for name, run in groupby(rows, lambda row: row[0] // PARTITION_IDS):
+            part = self._parts.writable(name)
+            self._length -= len(part)
+            part.update(run)
+            self._length += len(part)
+
+    def discard(self, transaction: int) -> None:
+        if transaction in self:
+            self._parts.remove(transaction // PARTITION_IDS, transaction)
+            self._length -= 1
+
+    def share(self) -> Collection[Mapping[int, int]]:
+        """Return the present counts in ascending parts, which later changes do not affect."""
+        return self._parts.share().values()
 
 
 class TransactionTable:
     """Tracks which transactions are open, their check-back counts, and their uncommitted decisions."""
 
     __slots__ = (
-        "_is_shared",
         "_resuming",
         "_settling",
         "checks",
@@ -41,10 +85,8 @@ class TransactionTable:
     def __init__(self) -> None:
         self.frontier = 0
         """Every transaction with this id or a higher one is open and has had no check-back."""
-        self.checks: dict[int, int] = {}
+        self.checks = CheckCounts()
         """The check-back count of each open transaction with an id below `frontier`, in ascending order of ids."""
-        self._is_shared = False
-        """Whether a snapshot refers to `checks`, which must then be copied before it changes."""
         self.postponed: dict[int, str | None] = {}
         """The decisions that wait for room in the log, oldest first: a commit's topic, or None for a rollback."""
         self.moved: dict[int, int] = {}
@@ -119,9 +161,9 @@ class TransactionTable:
 
     def open_now(self, end: int) -> tuple[int, Iterator[int]]:
         """Return the number of ids that `open_before` yields now, and those ids. The table may change meanwhile."""
-        tracked, others = list(self.checks), range(self.frontier, end)
-        count = bisect_left(tracked, end)
-        return count + len(others), chain(islice(tracked, count), others)
+        parts, others = [part for part in self.checks.share() if next(iter(part)) < end], range(self.frontier, end)
+        count = sum(map(len, parts[:-1])) + sum(each < end for part in parts[-1:] for each in part)
+        return count + len(others), chain(islice(chain.from_iterable(parts), count), others)
 
     def open_after(self, transaction: int, end: int, limit: int) -> list[int]:
         """Return the ids of the oldest `limit` open transactions that lie between the ids `transaction` and `end`."""
@@ -140,7 +182,7 @@ class TransactionTable:
     # --------------------------------------------------------------------------------------------------- operations
 
     def check_invariants(self) -> None:
-        assert next(reversed(self.checks), -1) < self.frontier, "only ids below the frontier are tracked"
+        assert self.checks.newest < self.frontier, "only ids below the frontier are tracked"
         assert len(self.moved) <= len(self.checks), "only an open transaction has a copy"
 
     def operations(self) -> dict[str, Operation]:
@@ -168,41 +210,35 @@ class TransactionTable:
 
     def _apply_settled(self, _term: int, transactions: Iterable[int], committed: Iterable[int]) -> None:
         self._settling.difference_update(transactions)
-        self._unshare()
         settled = set(transactions)
-        for tracked in (self.checks, self.moved, self.postponed):
+        for transaction in filter(self.frontier.__gt__, settled):
+            self.checks.discard(transaction)
+        for tracked in (self.moved, self.postponed):
             for transaction in tracked.keys() & settled:
                 del tracked[transaction]
         passed = range(self.frontier, max(settled, default=-1) + 1)
-        self.checks.update(dict.fromkeys(filterfalse(settled.__contains__, passed), 0))
+        self.checks.put(zip(filterfalse(settled.__contains__, passed), repeat(0)))
         self.frontier += len(passed)
         self.ends.update(dict.fromkeys(transactions, False))
         self.ends.update(dict.fromkeys(committed, True))
         for oldest in list(islice(self.ends, max(0, len(self.ends) - ENDS_MAX))):
             del self.ends[oldest]
 
-    def _unshare(self) -> None:
-        if self._is_shared:
-            self.checks, self._is_shared = self.checks.copy(), False
-
     def _settle(self, transaction: int) -> None:
         self._track(transaction)
-        self.checks.pop(transaction, None)
+        self.checks.discard(transaction)
         self.moved.pop(transaction, None)
 
     def _track(self, transaction: int) -> None:
         """Give a check-back count of 0 to each id up to and including `transaction` that is not tracked yet."""
-        self._unshare()
         if transaction >= self.frontier:
-            self.checks.update(dict.fromkeys(range(self.frontier, transaction + 1), 0))
+            self.checks.put(zip(range(self.frontier, transaction + 1), repeat(0)))
             self.frontier = transaction + 1
 
     def _apply_checked(self, _term: int, rows: Sequence[tuple[int, int]]) -> None:
         self.rounds += any(times for _transaction, times in rows)
-        for transaction, times in rows:
-            self._track(transaction)
-            if transaction in self.checks:
-                self.checks[transaction] = times
+        self._track(max((transaction for transaction, _times in rows), default=-1))
+        self.checks.put((transaction, times) for transaction, times in rows if transaction in self.checks)
 
     def _apply_postponed(self, _term: int, rows: Iterable[tuple[int, str | None]]) -> None:
         for transaction, topic in rows:
@@ -224,11 +260,11 @@ class TransactionTable:
     # -------------------------------------------------------------------------------------------------- checkpoints
 
     def snapshot(self) -> dict[str, Any]:
-        self._is_shared = True
+        parts, count = self.checks.share(), len(self.checks)
         return {
             "frontier": self.frontier,
-            "open": self.checks.keys(),
-            "checks": self.checks.values(),
+            "open": LazyRows(count, chain.from_iterable(parts), are_small=True),
+            "checks": LazyRows(count, chain.from_iterable(part.values() for part in parts), are_small=True),
             "moved": [[transaction, copy] for transaction, copy in self.moved.items()],
             "ends": list(self.ends),
             "committed": [transaction for transaction, is_committed in self.ends.items() if is_committed],
@@ -242,7 +278,8 @@ class TransactionTable:
         if snapshot is None:
             snapshot = TransactionTable().snapshot()
         self.frontier = snapshot["frontier"]
-        self.checks = dict(zip(snapshot["open"], snapshot["checks"], strict=True))
+        self.checks = CheckCounts()
+        self.checks.put(zip(snapshot["open"], snapshot["checks"], strict=True))
         self.moved = dict(snapshot["moved"])
         self.postponed = dict(iter(snapshot.get("postponed", ())))
         self.ends = dict.fromkeys(snapshot["ends"], False) | dict.fromkeys(snapshot["committed"], True)

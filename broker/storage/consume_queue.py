@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
@@ -71,6 +71,18 @@ class LogReader(Log, Protocol):
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None: ...
 
     def is_unreadable(self, position: int) -> bool: ...
+
+
+class QueuesSnapshot(NamedTuple):
+    bounds: list[tuple[str, int, int, int, int]]
+    """(topic, queue id, min offset, max offset, last log position) of each queue.
+
+    The log position lets a restarting node detect queue files that belong to a newer topic of the same name.
+    """
+    start_positions: list[int]
+    """Each queue's `start_position`, in the order of `bounds`."""
+    checksums: list[tuple[str, int, int, bytes]]
+    """(topic, queue id, first covered offset, checksums) for the entries in files."""
 
 
 class QueueTable:
@@ -407,19 +419,15 @@ class QueueTable:
             elif len(queue.tail) > LONG_TAIL_BYTES and not queue.gone:
                 self._long[queue] = None  # move it to the back
 
-    def bounds(self) -> list[tuple[str, int, int, int, int]]:
-        """Return (topic, queue id, min offset, max offset, last log position) of every queue, for a checkpoint.
-
-        Call this after `flush`. The log position lets a restarting node detect queue files that belong to a newer topic
-        of the same name.
-        """
-        return [
-            (queue.topic, queue.queue_id, queue.min_offset, queue.max_offset, queue.last_position) for queue in self
-        ]
-
-    def start_positions(self) -> list[int]:
-        """Return each queue's `start_position`, in the order of `bounds`."""
-        return [queue.start_position for queue in self]
+    def snapshot(self) -> QueuesSnapshot:
+        """Describe every queue for a checkpoint, in one pass. Call this after `flush`."""
+        bounds, starts, checksums = found = QueuesSnapshot([], [], [])
+        for queue in self:
+            bounds.append((queue.topic, queue.queue_id, queue.min_offset, queue.max_offset, queue.last_position))
+            starts.append(queue.start_position)
+            if queue.checksums and queue.min_offset < queue.tail_offset:
+                checksums.append((queue.topic, queue.queue_id, queue.checksums_from, bytes(queue.checksums)))
+        return found
 
     def restore_start_positions(self, bounds: list[list[Any]], positions: list[int]) -> None:
         for (topic, queue_id, *_rest), position in zip(bounds, positions, strict=False):
@@ -431,14 +439,6 @@ class QueueTable:
         Each item is (topic, queue id, encoded index entries).
         """
         return [(queue.topic, queue.queue_id, queue.tail) for queue in self._dirty if queue.tail]
-
-    def checksums(self) -> list[tuple[str, int, int, bytes]]:
-        """Return (topic, queue id, first covered offset, checksums) for the entries in files, for a checkpoint."""
-        return [
-            (queue.topic, queue.queue_id, queue.checksums_from, bytes(queue.checksums))
-            for queue in self.all()
-            if queue.checksums and queue.min_offset < queue.tail_offset
-        ]
 
     async def add_checksums(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Compute some of the checksums that the checkpoint of an earlier release lacked. Raises OSError."""

@@ -63,7 +63,7 @@ def test_units_wait_in_memory_and_are_readable(disk: _Disk, tmp_path: Path) -> N
     table.flush()
     assert not table.is_full
     assert (len(queue.tail), len(other.tail)) == (0, 0)
-    bounds = table.bounds()
+    bounds = table.snapshot().bounds
     table.close()
     again = QueueTable(disk, str(tmp_path / "data"), file_units=50, flush_bytes=100)
     again.restore(bounds)

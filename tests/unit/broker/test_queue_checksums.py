@@ -52,7 +52,7 @@ async def test_checksums_follow_writes_trims_restarts_and_upgrades(table, tmp_pa
         if rng.random() < 0.2:
             table.trim(100 * rng.randint(*table.offsets_of("T", 0)))
         if rng.random() < 0.3:
-            saved = table.bounds(), table.tails(), 0, rng.choice((table.checksums(), ()))
+            saved = table.snapshot().bounds, table.tails(), 0, rng.choice((table.snapshot().checksums, ()))
             await table.drop_files(table.collect_shrunk())
             append(table, 5)
             table.flush()
@@ -75,7 +75,7 @@ async def test_checksums_follow_writes_trims_restarts_and_upgrades(table, tmp_pa
 def test_entries_without_checksums_must_be_in_order(table, tmp_path):
     append(table, 20)
     table.flush()
-    bounds = table.bounds()
+    bounds = table.snapshot().bounds
     table.forget_all()
     table.restore(bounds)
     assert_flip_is_found(table, tmp_path, 5, 4)

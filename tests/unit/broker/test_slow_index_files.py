@@ -57,7 +57,7 @@ async def test_a_checkpoint_during_a_write_does_not_rely_on_it(table, tmp_path, 
     def take_checkpoint():
         append(table, 13, 15)
         assert table.units("T", 0, 0, 99) == units(0, 15)
-        saved.extend([table.bounds(), table.tails()])
+        saved.extend([table.snapshot().bounds, table.tails()])
 
     await table.flush_due(interrupted(take_checkpoint, is_before=is_before))
     assert (table.tails(), table.units("T", 0, 0, 99)) == ([("T", 0, units(13, 15))], units(0, 15))

@@ -354,7 +354,7 @@ async def test_synced_queues_and_keys_outlast_a_power_cut() -> None:
     await keys.sync(run_inline)
     files.lose_power(False)
     again = QueueTable(files, "/n0", file_units=10)
-    again.restore([list(row) for row in table.bounds()])
+    again.restore([list(row) for row in table.snapshot().bounds])
     assert again.units("T", 1, 0, 50) == units_from(0, 47)
     assert KeyIndex(files, "/n0", segment_keys=16).restore(keys.snapshot())
 
