@@ -537,7 +537,8 @@ class PopService:
             batcher.log(
                 [selection.opened(pop_ms, invisible_ms) for selection in selections], (), logged, operations=lease
             )
-            self._log_retry_limit(request.group, pop.retry_limit)
+            if self._state.tables.pop_retry_limits.get_pending(request.group) != pop.retry_limit:
+                self._log_for_group("pop_retry_limit", RETRY_LIMITS_SINCE, request.group, pop.retry_limit)
             return
         queues = [selection.queue for selection in selections]
         ops = [self._ordered.operation(each, pop_ms, invisible_ms, request.attempt_id) for each in selections]
@@ -565,28 +566,14 @@ class PopService:
             ("pop_lease", *request.receiver, request.is_ordered, request.auto_renew or bool(owner), *sent, rows, *owner)
         ]
 
-    def _log_retry_limit(self, group: str, limit: int | None) -> None:
-        """Write the group's redelivery limit to the log if it has changed.
+    def _log_for_group(self, operation: str, since: int, group: str, value: object) -> None:
+        """Log what a pop has told about its group, if all members speak peer protocol `since`.
 
         A failed write is ignored, because the group's next pop calls this again.
         """
         state = self._state
-        if (
-            state.tables.pop_retry_limits.get_pending(group) != limit
-            and state.groups.get_pending(group) is not None
-            and not state.raft.older_members(RETRY_LIMITS_SINCE)
-        ):
-            state.proposer.propose_op(("pop_retry_limit", group, limit), ignore_result)
-
-    def _log_user(self, group: str, user: str) -> None:
-        """Like `_log_retry_limit`, for the group's first user."""
-        state = self._state
-        if (
-            state.tables.pop_users.get_pending(group) is None
-            and state.groups.get_pending(group) is not None
-            and not state.raft.older_members(POP_USERS_SINCE)
-        ):
-            state.proposer.propose_op(("pop_user", group, user), ignore_result)
+        if state.groups.get_pending(group) is not None and not state.raft.older_members(since):
+            state.proposer.propose_op((operation, group, value), ignore_result)
 
     def _logged(self, pop: _Pop, selections: list[Selection], pop_ms: int, failure: Failure | None) -> None:
         for hold in self._state.holds.popping.pop(id(selections), ()):
@@ -598,8 +585,8 @@ class PopService:
             pop.done(failure)
         else:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
-            if pop.user:
-                self._log_user(pop.request.group, pop.user)
+            if pop.user and self._state.tables.pop_users.get_pending(pop.request.group) is None:
+                self._log_for_group("pop_user", POP_USERS_SINCE, pop.request.group, pop.user)
             # Messages that were committed together with the pop are readable only at the end of the driver iteration.
             if not self._unread:
                 self._loop.defer(self._read_logged)

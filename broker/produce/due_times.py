@@ -182,7 +182,9 @@ class DueTimes:
         self, delays_ms: Sequence[int], level: int, pairs: dict[bytes, bytes], user: str, nbytes: int, queue: Hashable
     ) -> int:
         """Return the first level from `level` on at which a retry is within `user_due_per_second`, or the last one."""
-        while level < len(delays_ms) and self._charge_second(pairs, user, nbytes, queue, delays_ms[level - 1]):
+        while self._charge_second(pairs, user, nbytes, queue, delays_ms[min(level, len(delays_ms)) - 1]):
+            if level >= len(delays_ms):
+                break
             level += 1
         return level
 

@@ -134,7 +134,7 @@ class PlainSender:
         self._store(send, topic, queue_id, born_host, messages, overhead_bytes, total_bytes)
 
     def _check_slow_batch(self, send: IncomingSend) -> None:
-        """Raise if reading a large batch that the C extension has declined would be in vain, or delay other users."""
+        """Before a large batch falls back to Python, raise if the log is full or reading it would delay other users."""
         if not user_of(send.caller.principal):
             return
         self._raft.packed_capacity(0)  # raises if the log has no room

@@ -52,8 +52,8 @@ ROWS_PER_PART: Final = 500
 _LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",), ("pop",), ("pop_leases",))
 """The lists that are restored row by row. Decoded at once, they would take several times the memory of their tables."""
 BYTES_AT_ONCE: Final = 16 * 1024
-CHUNK_BYTES: Final = 4 * 1024 * 1024
 """Number of checkpoint bytes that are encoded before other tasks get to run."""
+CHUNK_BYTES: Final = 4 * 1024 * 1024
 INDEX_BYTES: Final = 68
 """What a message with one key takes in the ConsumeQueue, the key index and the deduplication window."""
 SOON_INTERVAL_S: Final = 0.75
