@@ -28,6 +28,7 @@ from broker.config import BrokerConfig
 from broker.node import BrokerNode
 from dledger.config import GroupConfig
 from quorate import _limits
+from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig, to_plain
 from quorate.remoting.codes import HALF_TOPIC, TIMER_TOPIC
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.message_codec import encode_batch_item
@@ -323,8 +324,8 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     locks, wide = range(min(rows["locks"], _limits.REQUEST_LOCKS)), {"topic": "wide", "group": "late"}
     batch = encode_batch_item(0, b"x", b"") * BATCH_MESSAGES
     keyed = b"".join(encode_batch_item(0, b"x", b"UNIQ_KEY\x01%032X\x02" % each) for each in range(BATCH_MESSAGES))
-    topics = [{"topicName": f"listed-{each}"} for each in range(_limits.REQUEST_CHANGES)]
-    groups = [{"groupName": f"listed-{each}"} for each in range(_limits.REQUEST_CHANGES)]
+    topics = [to_plain(TopicConfig(topic_name=f"listed-{each}")) for each in range(_limits.REQUEST_CHANGES)]
+    groups = [to_plain(SubscriptionGroupConfig(group_name=f"listed-{each}")) for each in range(_limits.REQUEST_CHANGES)]
     commit = {"consumerGroup": "keyed", "topic": "grown", "queueId": 0, "commitOffset": 0}
     tasks = create("tasks", _limits.TOPIC_QUEUES, attributes="+work.queue=true")
     broker.ask([tasks, create("grown"), frame(Code.UPDATE_CONSUMER_OFFSET, commit)], 1)

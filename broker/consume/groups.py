@@ -22,7 +22,14 @@ from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
 from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
-from quorate._limits import HEARTBEAT_SUBSCRIPTIONS, OWNER_TOKEN_CHARS, REQUEST_LOCKS
+from quorate._limits import (
+    CLIENT_ID_CHARS,
+    CONNECTION_GROUPS,
+    HEARTBEAT_SUBSCRIPTIONS,
+    NAME_CHARS,
+    OWNER_TOKEN_CHARS,
+    REQUEST_LOCKS,
+)
 from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
@@ -48,11 +55,11 @@ class Locks(NamedTuple):
     """Whether the owner has other locks, which a request with a later fence would release."""
 
 
-class Joining(NamedTuple):
-    """The groups of a heartbeat in progress, without those that its client has left since."""
-
-    consumers: set[str]
-    producers: set[str]
+_DEPARTURES_MAX: Final = 4 * CONNECTION_GROUPS
+"""A paused heartbeat ends after this many departures. No client leaves more groups than it can be in."""
+_NAME_CHARS_MAX: Final = max(NAME_CHARS, CLIENT_ID_CHARS)
+Departures = set[tuple[str, str, str]]
+"""(client id, role, group) for each group that a client has left while a heartbeat on its connection was paused."""
 
 
 class GroupService:
@@ -67,7 +74,7 @@ class GroupService:
         self._access = access
         self._log = log
         self._creating: set[str] = set()
-        self._joining: dict[tuple[Caller, str], dict[int, Joining]] = {}
+        self._departures: dict[Caller, dict[int, Departures]] = {}
         self._unnotified: set[str] = set()
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
         self.subscribers = Subscribers(state, self.clients)
@@ -133,16 +140,17 @@ class GroupService:
         return self._register(caller, client, consumers, producer_groups)
 
     @contextmanager
-    def tracking(self, caller: Caller, client_id: str, joining: Joining) -> Iterator[None]:
-        """Keep `joining` up to date while a heartbeat may pause, because later requests overtake it."""
-        own = self._joining.setdefault((caller, client_id), {})
-        own[id(joining)] = joining
+    def tracking(self, caller: Caller) -> Iterator[Departures]:
+        """Collect the departures on a connection while a heartbeat may pause, because later requests overtake it."""
+        left: Departures = set()
+        own = self._departures.setdefault(caller, {})
+        own[id(left)] = left
         try:
-            yield
+            yield left
         finally:
-            del own[id(joining)]
+            del own[id(left)]
             if not own:
-                del self._joining[caller, client_id]
+                del self._departures[caller]
 
     def heartbeat_in_steps(
         self,
@@ -150,19 +158,19 @@ class GroupService:
         client: ClientInfo,
         consumers: Sequence[ConsumerInfo],
         producer_groups: Sequence[str],
-        joining: Joining,
+        left: Departures,
     ) -> Steps[bool | Failure]:
-        """Like `heartbeat`, for any number of groups. It skips those that have been removed from `joining`."""
+        """Like `heartbeat`, for any number of groups. It skips those that the client has `left` meanwhile."""
         yield from self._decide_rights(caller, consumers)
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         results = []
         for part, pause in in_parts(consumers, PART_CALLS // 4):  # each may create a group and a retry topic
             yield from pause
-            if caller.is_closed:
+            if caller.is_closed or len(left) > _DEPARTURES_MAX:
                 break
-            part = [each for each in part if each.group in joining.consumers]
-            producer_groups = [name for name in producer_groups if name in joining.producers]
+            part = [each for each in part if (client.client_id, "consumer", each.group) not in left]
+            producer_groups = [name for name in producer_groups if (client.client_id, "producer", name) not in left]
             # Other heartbeats may have reached a limit meanwhile.
             results.append((self.heartbeat if pause else self._register)(caller, client, part, producer_groups))
             producer_groups = ()
@@ -224,9 +232,10 @@ class GroupService:
         self, caller: Caller, client_id: str, producer_group: str, consumer_group: str, fence: Fence = NO_FENCE
     ) -> None:
         """Remove a client from the named groups, and release its locks. Either name may be empty."""
-        for joining in self._joining.get((caller, client_id), {}).values():
-            joining.consumers.discard(consumer_group)
-            joining.producers.discard(producer_group)
+        for left in self._departures.get(caller, {}).values():
+            for row in (client_id, "consumer", consumer_group), (client_id, "producer", producer_group):
+                if len(left) <= _DEPARTURES_MAX and max(map(len, row)) <= _NAME_CHARS_MAX:
+                    left.add(row)
         self.clients.unregister(caller, client_id, producer_group, consumer_group)
         if consumer_group:
             # Otherwise a waiting pop would take messages for a client that is about to exit.

@@ -7,17 +7,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import repeat, starmap
+from itertools import chain, repeat, starmap
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from broker.access.service import Right
 from broker.cluster.subscriptions import RETENTION_ATTRIBUTES
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
 from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
-from broker.remoting.responses import Client, failure_response, respond_in_steps, respond_when_logged, respond_with
+from broker.remoting.responses import (
+    Client,
+    body_in_steps,
+    failure_response,
+    respond_in_steps,
+    respond_when_logged,
+    respond_with,
+)
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
@@ -27,6 +35,7 @@ from broker.steps import PART_CALLS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
 from quorate.access.describe import describe_access
+from quorate.access.model import Action, Kind
 from quorate.remoting.attributes import (
     GROUP_ATTRIBUTES,
     RESERVE_TIME,
@@ -106,40 +115,49 @@ class AdminProcessor:
         self._state.proposer.after_in_flight(respond_when_logged(self._broker.loop, request, conn))
         return None
 
+    def _respond_after(self, request: Command, conn: Client, steps: Steps[Failure | None]) -> None:
+        response = encode_response(request, ResponseCode.SUCCESS)
+        respond_in_steps(self._broker.loop, request, conn, steps, lambda _: response)
+
+    def _admit_list(
+        self, request: Command, conn: Client, what: str, names: list[str], rights: Callable[[str], Iterable[Right]]
+    ) -> Steps[Failure | None]:
+        """Check a list's length, and the sender's rights on its names. In the gate, that would be one long step."""
+        if len(names) > REQUEST_CHANGES:
+            return _invalid(f"more than {REQUEST_CHANGES} {what} in one request")
+        for part, pause in in_parts(names):
+            yield from pause
+            if failure := self._broker.access.check(conn.principal, chain.from_iterable(map(rights, part))):
+                return failure
+        request.ext[what] = ",".join(names)  # for the audit log
+        return None
+
     def _put_in_parts(
         self,
-        request: Command,
-        conn: Client,
         configs: Sequence[_C],
         validate: Callable[[Sequence[_C]], object],
         put: Callable[[Sequence[_C]], Steps[bool | Failure]],
-    ) -> bytes | None:
-        """Validate all configurations, and then log them in parts. Respond once the last part is committed.
+    ) -> Steps[Failure | None]:
+        """Validate all configurations, and then log them in parts. End once the last part is committed.
 
         `put` validates its part again, and returns whether the response must wait until the name servers know of it.
         """
         state, term, parts = self._state, self._state.term, in_parts(configs, PART_CALLS)
-
-        def steps() -> Steps[Failure | None]:
-            for part, pause in parts if len(parts) > 1 else ():
-                yield from pause
-                if isinstance(failure := validate(part), Failure):
-                    return failure
-            is_routed = False
-            for part, pause in parts:
-                yield from pause
-                if pause and not (state.is_ready_leader and state.term == term):
-                    return OUTCOME_UNKNOWN
-                if isinstance(result := (yield from put(part)), Failure):
-                    remark = f"outcome unknown, because a part of the list is stored; repeat it: {result.message}"
-                    return result if part is parts[0][0] else Failure(ErrorCode.OUTCOME_UNKNOWN, remark)
-                is_routed |= result
-            if is_routed:
-                yield lambda done: self._broker.registration.when_registered(partial(done, None))
-            return None
-
-        response = encode_response(request, ResponseCode.SUCCESS)
-        respond_in_steps(self._broker.loop, request, conn, steps(), lambda _: response)
+        for part, pause in parts if len(parts) > 1 else ():
+            yield from pause
+            if isinstance(failure := validate(part), Failure):
+                return failure
+        is_routed = False
+        for part, pause in parts:
+            yield from pause
+            if pause and not (state.is_ready_leader and state.term == term):
+                return OUTCOME_UNKNOWN
+            if isinstance(result := (yield from put(part)), Failure):
+                remark = f"outcome unknown, because a part of the list is stored; repeat it: {result.message}"
+                return result if part is parts[0][0] else Failure(ErrorCode.OUTCOME_UNKNOWN, remark)
+            is_routed |= result
+        if is_routed:
+            yield lambda done: self._broker.registration.when_registered(partial(done, None))
         return None
 
     def _log(self, ops: list[tuple[Any, ...]]) -> Steps[Failure | None]:
@@ -229,15 +247,19 @@ class AdminProcessor:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
         return self.create_topic(request, conn)
 
-    def create_topics(self, request: Command, conn: Client) -> bytes | None:
+    def create_topics(self, request: Command, conn: Client) -> None:
         """Handle UPDATE_AND_CREATE_TOPIC_LIST, which creates or updates several topics."""
-        configs = decode_request(request.body, TopicConfigList).topic_config_list
-        if not configs:
-            return self._reject(request, ResponseCode.INVALID_PARAMETER, "The topic list is empty.")
-        if len(configs) > REQUEST_CHANGES:
-            remark = f"more than {REQUEST_CHANGES} topics in one request"
-            return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-        return self._put_topics(request, conn, configs, _patched)
+
+        def steps() -> Steps[Failure | None]:
+            if isinstance(body := (yield from body_in_steps(request, TopicConfigList)), Failure):
+                return body
+            if not (names := [each.topic_name for each in body.topic_config_list]):
+                return _invalid("The topic list is empty.")
+            rights = partial(self._broker.access.topic_rights, Action.CREATE)
+            failure = yield from self._admit_list(request, conn, "topics", names, rights)
+            return failure or (yield from self._store_topics(body.topic_config_list, _patched))
+
+        self._respond_after(request, conn, steps())
 
     def create_cluster_topics(self, request: Command, conn: Client) -> bytes | None:
         """Handle CREATE_CLUSTER_TOPICS, with which another Raft group announces the topics that it has auto-created.
@@ -275,8 +297,11 @@ class AdminProcessor:
     def _put_topics(
         self, request: Command, conn: Client, configs: list[TopicConfig], update: _Update[TopicConfig]
     ) -> bytes | None:
-        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update)
-        return self._put_in_parts(request, conn, configs, validate, put)
+        self._respond_after(request, conn, self._store_topics(configs, update))
+        return None
+
+    def _store_topics(self, configs: list[TopicConfig], update: _Update[TopicConfig]) -> Steps[Failure | None]:
+        return self._put_in_parts(configs, partial(self._topic_changes, update), partial(self._log_topics, update))
 
     def _topic_changes(
         self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]
@@ -445,26 +470,32 @@ class AdminProcessor:
 
     # ---------------------------------------------------------------------------------------------------------- groups
 
-    def create_group(self, request: Command, conn: Client) -> bytes | None:
+    def create_group(self, request: Command, conn: Client) -> None:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, which creates or updates one consumer group."""
         config = decode_request(request.body, SubscriptionGroupConfig)
         is_kept = optional(request.ext, IF_ABSENT, bool, False) and self._state.groups.get_pending(config.group_name)
-        return self._put_groups(request, conn, [] if is_kept else [config])
+        self._respond_after(request, conn, self._store_groups([] if is_kept else [config]))
 
-    def create_groups(self, request: Command, conn: Client) -> bytes | None:
+    def create_groups(self, request: Command, conn: Client) -> None:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, which creates or updates several groups."""
-        configs = decode_request(request.body, SubscriptionGroupList).group_config_list
-        if len(configs) > REQUEST_CHANGES:
-            remark = f"more than {REQUEST_CHANGES} groups in one request"
-            return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
-        return self._put_groups(request, conn, configs)
 
-    def _put_groups(self, request: Command, conn: Client, configs: list[SubscriptionGroupConfig]) -> bytes | None:
+        def steps() -> Steps[Failure | None]:
+            if isinstance(body := (yield from body_in_steps(request, SubscriptionGroupList)), Failure):
+                return body
+            names = [each.group_name for each in body.group_config_list]
+            failure = yield from self._admit_list(
+                request, conn, "groups", names, lambda name: [(Action.CREATE, Kind.GROUP, name)]
+            )
+            return failure or (yield from self._store_groups(body.group_config_list))
+
+        self._respond_after(request, conn, steps())
+
+    def _store_groups(self, configs: list[SubscriptionGroupConfig]) -> Steps[Failure | None]:
         def put(part: Sequence[SubscriptionGroupConfig]) -> Steps[bool | Failure]:
             ops = self._group_changes(part)
             return ops if isinstance(ops, Failure) else (yield from self._log(ops)) or False
 
-        return self._put_in_parts(request, conn, configs, self._group_changes, put)
+        return self._put_in_parts(configs, self._group_changes, put)
 
     def _group_changes(self, configs: Sequence[SubscriptionGroupConfig]) -> list[tuple[Any, ...]] | Failure:
         """Return the operations that store the groups, or why one is invalid."""

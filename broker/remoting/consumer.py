@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.consume.groups import Joining, Locks
+from broker.consume.groups import Locks
 from broker.consume.heartbeats import ClientInfo, ConsumerInfo
 from broker.consume.subscriptions import Subscription, is_tag_type
 from broker.remoting.client_calls import push
 from broker.remoting.responses import (
     Client,
+    body_in_steps,
     failure_response,
     respond_in_steps,
     respond_with,
@@ -35,7 +36,6 @@ from quorate.remoting.codes import LanguageCode, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.windows import Window
-from quorate.runtime.collector import postponed
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -57,22 +57,20 @@ class ConsumerProcessor:
 
     def heartbeat(self, request: Command, conn: Client) -> None:
         """Handle HEART_BEAT: register this connection in the groups that it names."""
-        with postponed():
-            data = decode_request(request.body, HeartbeatData)
-        client = ClientInfo(data.client_id, request.language, request.version)
-        producers = [each.group_name for each in data.producer_data_set]
 
         def register() -> Steps[bool | Failure]:
-            consumers = []
-            joining = Joining({each.group_name for each in data.consumer_data_set}, set(producers))
-            with self._groups.tracking(conn, client.client_id, joining):
+            with self._groups.tracking(conn) as left:
+                if isinstance(data := (yield from body_in_steps(request, HeartbeatData)), Failure):
+                    return data
+                client = ClientInfo(data.client_id, request.language, request.version)
+                producers = [each.group_name for each in data.producer_data_set]
+                consumers = []
                 many = [None] * (sum(len(each.subscription_data_set) for each in data.consumer_data_set) > PART_ROWS)
-                yield from many  # decoding the subscriptions was a step, and converting them is another
                 for part, pause in in_parts(data.consumer_data_set, PART_CALLS):
-                    yield from pause
+                    yield from pause or many
                     consumers += [_consumer_of(each, data) for each in part]
                 yield from many
-                return (yield from self._groups.heartbeat_in_steps(conn, client, consumers, producers, joining))
+                return (yield from self._groups.heartbeat_in_steps(conn, client, consumers, producers, left))
 
         def encode(changed: bool) -> bytes:
             ext = {"IS_SUPPORT_HEART_BEAT_V2": True, "IS_SUB_CHANGE": changed}

@@ -131,9 +131,10 @@ class Gate:
         change, principal = self._permissions[request.code].change, conn.principal
         if change is None or principal is None:
             return conn
-        detail = f"{RequestCode(request.code).name} {change(Attempt(self._broker, principal, request, frame))}".strip()
 
         def record(prefix: str) -> None:
+            attempt = Attempt(self._broker, principal, request, frame)
+            detail = f"{RequestCode(request.code).name} {change(attempt)}".strip()
             self._control.audit.record("changed", principal.user, principal.host, prefix + detail)
 
         observed = _Observed(conn, request.is_oneway, record)

@@ -20,8 +20,6 @@ from quorate.remoting.bodies import (
     QueryAssignmentRequestBody,
     SetMessageRequestModeRequestBody,
     SubscriptionGroupConfig,
-    SubscriptionGroupList,
-    TopicConfigList,
     decode_request,
     decode_settings_request,
 )
@@ -223,16 +221,8 @@ def _mode_text(a: Attempt) -> str:
     return f"group={body.consumer_group} topic={body.topic} mode={body.mode}"
 
 
-def _listed_topics(a: Attempt) -> list[str]:
-    return [config.topic_name for config in decode_request(a.request.body, TopicConfigList).topic_config_list]
-
-
-def _create_groups(text: str, names: Callable[[Attempt], list[str]]) -> Permission:
-    return Permission(
-        text,
-        lambda a: a.needs((Action.CREATE, Kind.GROUP, name) for name in names(a)),
-        lambda a: f"groups={','.join(names(a))}",
-    )
+def _configured_group(a: Attempt) -> str:
+    return decode_request(a.request.body, SubscriptionGroupConfig).group_name
 
 
 def _settings_text(a: Attempt) -> str:
@@ -319,18 +309,13 @@ CONSUME_DIRECTLY: Final = (
     .audited("consumerGroup", "msgId")
 )
 CREATE_TOPIC: Final = on_topic(Action.CREATE).audited("topic", "readQueueNums", "writeQueueNums", "perm")
-CREATE_TOPICS: Final = Permission(
-    "Create on each T",
-    lambda a: a.needs(*[a.access.topic_rights(Action.CREATE, topic) for topic in _listed_topics(a)]),
-    lambda a: f"topics={','.join(_listed_topics(a))}",
-)
+CREATE_TOPICS: Final = _any_user("Create on each T").audited("topics")
 DELETE_TOPIC: Final = on_topic(Action.DELETE).audited("topic")
 PURGE_TOPIC: Final = on_topic(Action.DELETE).audited("topic", "beforeMs")
-CREATE_GROUP: Final = _create_groups(
-    "Create on G", lambda a: [decode_request(a.request.body, SubscriptionGroupConfig).group_name]
+CREATE_GROUP: Final = Permission(
+    "Create on G",
+    lambda a: a.needs([(Action.CREATE, Kind.GROUP, _configured_group(a))]),
+    lambda a: f"groups={_configured_group(a)}",
 )
-CREATE_GROUPS: Final = _create_groups(
-    "Create on each G",
-    lambda a: [config.group_name for config in decode_request(a.request.body, SubscriptionGroupList).group_config_list],
-)
+CREATE_GROUPS: Final = _any_user("Create on each G").audited("groups")
 DELETE_GROUP: Final = on_group(Action.DELETE, "groupName").audited("groupName", "cleanOffset", "removeOffset")

@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from broker.service import LOG_FAILURES, Callback, Caller, Done, ErrorCode, Failure
 from broker.shares import user_of
+from broker.steps import PART_ROWS, Steps, by_weight
+from quorate.remoting.bodies import from_plain, parse_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
+from quorate.remoting.errors import BodyError
 from quorate.remoting.fast_responses import format_success_responses
+from quorate.remoting.lenient import read_rows
 from quorate.remoting.outbox import Stored
+from quorate.runtime.collector import uncollected
 from quorate.runtime.env import Buffer
 
 if TYPE_CHECKING:
     from broker.jobs import Jobs
     from broker.loop import NodeLoop
-    from broker.steps import Steps
 
 
 _Result = TypeVar("_Result")
 _ROW_BYTES: Final = 32
 """So much of a body counts as one row of a paused request."""
+_ONE_STEP_BYTES: Final = 32 * 1024
 
 RESPONSE_CODES: Final[dict[ErrorCode, ResponseCode]] = {
     ErrorCode.FAILED: ResponseCode.SYSTEM_ERROR,
@@ -180,6 +186,21 @@ def respond_in_steps(
 ) -> None:
     """Like `respond_with`, for the result of `steps`, which keep `rows` in memory besides the request."""
     loop.steps.start(conn, steps, respond_with(loop, request, conn, encode, {}), rows + len(request.body) // _ROW_BYTES)
+
+
+def body_in_steps(request: Command, kind: type[_Result]) -> Steps[_Result | Failure]:
+    """Like `decode_request`, with pauses if the body is long."""
+    try:
+        with uncollected():
+            plain = parse_request(request.body, kind)
+        if len(request.body) > _ONE_STEP_BYTES:
+            yield None
+            with suppress(BodyError):  # `from_plain` raises it again, with the names of the members
+                for _values, pause in by_weight(read_rows(plain, kind), int, 4 * PART_ROWS):
+                    yield from pause
+        return from_plain(plain, kind)
+    except BodyError as error:
+        return Failure(ErrorCode.FAILED, str(error))
 
 
 def respond_when_logged(loop: NodeLoop, request: Command, conn: Client) -> Done:

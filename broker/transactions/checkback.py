@@ -36,7 +36,8 @@ STEP: Final = 64
 """Number of open transactions that the leader checks back on in one batch, before it pauses."""
 STEP_BYTES: Final = 256 * 1024
 _LOOK_BYTES: Final = 32
-"""What looking at a transaction counts towards `STEP_BYTES`, besides its half message."""
+_READ_BYTES: Final = 1_024
+"""What looking at a transaction, and reading it, count towards `STEP_BYTES` besides its half message."""
 SHARE_OF_ROUND: Final = 0.5
 """When many transactions are open, their check-backs are spread over this fraction of the check interval.
 
@@ -228,7 +229,7 @@ class CheckBackScheduler:
             if half is not None and counts[topic := real_topic(half)] < STEP:
                 by_rank[counts[topic]].append(transaction)
                 counts[topic] += 1
-            if (nbytes := nbytes + _LOOK_BYTES + (half.size if half else 0)) >= STEP_BYTES:
+            if (nbytes := nbytes + _LOOK_BYTES + (_READ_BYTES + half.size if half else 0)) >= STEP_BYTES:
                 nbytes = 0
                 await trio.lowlevel.checkpoint()
         return dict.fromkeys(chain.from_iterable(by_rank))

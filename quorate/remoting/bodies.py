@@ -83,8 +83,12 @@ def decode_body(data: bytes | memoryview | str, kind: type[B]) -> B:
 
 def decode_request(data: bytes | memoryview, kind: type[B]) -> B:
     """Like `decode_body`, for servers: a body with too many values is rejected before it is parsed."""
-    is_list = kind in (TopicConfigList, SubscriptionGroupList)
-    return from_plain(loads(data, _LIST_BUDGET if is_list else REQUEST_BUDGET), kind)
+    return from_plain(parse_request(data, kind), kind)
+
+
+def parse_request(data: bytes | memoryview, kind: type) -> Any:
+    """Return the plain values of a request's body, within the limits for `kind`. Raises BodyError."""
+    return loads(data, _LIST_BUDGET if kind in (TopicConfigList, SubscriptionGroupList) else REQUEST_BUDGET)
 
 
 def decode_strict_request(data: bytes | memoryview, kind: type[B]) -> B:

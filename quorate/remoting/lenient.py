@@ -12,8 +12,9 @@ Unknown members are ignored, and a null member gets the field's default value.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -68,6 +69,33 @@ def reader_of(kind: Any) -> Reader:
     return reader
 
 
+def read_rows(value: Any, kind: type) -> Iterator[int]:
+    """Convert, in place, the objects in the lists of a struct, so that `reader_of(kind)` has little left to do.
+
+    Yields about how many values each had, so that the caller can pause. Raises BodyError.
+    """
+    if type(value) is not dict or not (kinds := _row_kinds(kind)):
+        return
+    for key, rows in value.items():
+        if type(rows) is list and (row_kind := kinds.get(_folded(key))):
+            read = reader_of(row_kind)
+            for at, row in enumerate(rows):
+                yield from read_rows(row, row_kind)
+                rows[at] = read(row)
+                yield 1 + len(row) if type(row) is dict else 1
+
+
+@cache
+def _row_kinds(kind: type) -> dict[str, type]:
+    """Return the item types of a struct's lists of structs, by folded member name."""
+    info = inspect.type_info(kind)
+    return {
+        _folded(field.encode_name): field.type.item_type.cls
+        for field in (info.fields if isinstance(info, inspect.StructType) else ())
+        if isinstance(field.type, inspect.ListType) and isinstance(field.type.item_type, inspect.StructType)
+    }
+
+
 def _reader(info: inspect.Type) -> Reader:
     extra: Mapping[str, Any] = {}
     if isinstance(info, inspect.Metadata):
@@ -95,6 +123,8 @@ def _struct(info: inspect.StructType) -> Reader:
     required = {field.name: field for field in info.fields if field.required}
 
     def read(value: Any) -> Any:
+        if type(value) is kind:
+            return value  # from `read_rows`
         if type(value) is not dict and not isinstance(value, Mapping):
             if value is None or value == "" or value == []:
                 return None

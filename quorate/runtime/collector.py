@@ -39,18 +39,6 @@ def uncollected() -> Iterator[None]:
         gc.enable()
 
 
-@contextmanager
-def postponed() -> Iterator[None]:
-    """Enclose the creation of many short-lived objects, so that a collection examines only those that are left."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
 class Collector:
     """Decides when this process collects and freezes."""
 

@@ -13,9 +13,10 @@ import trio
 
 from broker.retention.hiding import PINS_PER_TOPIC_MAX, Hider
 from broker.state.checkpoints import decode_checkpoint, encode_in_parts, parts_of
+from broker.state.pop_leases import PARTITION_LEASES
 from broker.state.staging import Staged
 from broker.state.topics import HALF_TOPIC
-from broker.state.transactions import TransactionTable
+from broker.state.transactions import PARTITION_IDS, TransactionTable
 from broker.storage.queue_state import QueueState
 from dledger.store.checkpoint import read_checkpoint, write_checkpoint
 from quorate.runtime.real import real_env
@@ -108,6 +109,35 @@ async def test_pops_and_modes_are_saved_and_deleted_without_a_copy(tmp_path: Pat
     delete = saved.operations()["topic_del"].apply
     assert allocated_by(lambda: [delete(1, topic, 0) for topic in ("other", "orders", "T")]) < 2 * ROWS
     assert not saved.shares.total and not list(saved.snapshot()) and list(begun[0]) == before
+
+
+@pytest.mark.parametrize(
+    ("fill", "change"),
+    [
+        ([["half_checked", [[30 * PARTITION_IDS, 0]]]], [["half_settled", [5], []], ["half_checked", [[9, 1]]]]),
+        ([op for n in range(5 * PARTITION_LEASES) for op in FILLS["pop_leases"](n)[:1]], FILLS["pop_leases"](0)[:1]),
+    ],
+    ids=["transactions", "leases"],
+)
+async def test_a_snapshot_and_the_next_change_copy_only_a_partition(tmp_path: Path, fill: list, change: list) -> None:
+    tables = make_node(tmp_path).state.tables
+    apply(tables, fill)
+    before, begun = cbor2.dumps(tables.snapshot()), []
+    assert allocated_by(lambda: begun.append(tables.lazy_snapshot())) < 50_000
+    assert allocated_by(lambda: apply(tables, change)) < 500_000
+    assert b"".join(parts_of(begun[0])) == before != cbor2.dumps(tables.snapshot())
+
+
+def test_open_transactions_are_listed_across_partitions() -> None:
+    table, size = TransactionTable(), PARTITION_IDS
+    settled = [*range(size, 2 * size), 7, 3 * size + 1]
+    table.operations()["half_settled"].apply(1, settled, [])
+    table.check_invariants()
+    for end in 0, 8, size, 2 * size + 1, 3 * size + 1, 4 * size:
+        expected = sorted(set(range(end)).difference(settled))
+        count, ids = table.open_now(end)
+        assert (count, list(ids), list(table.open_before(end))) == (len(expected), expected, expected)
+    assert table.count_open(4 * size) == len(expected)
 
 
 async def test_retention_examines_only_the_open_transactions_that_it_could_pin(tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ from broker.transactions import checkback
 from broker.turns import BUSY
 from quorate._limits import BATCH_VALUES
 from quorate.access.control import Principal
+from quorate.remoting import lenient
 from quorate.remoting.bodies import decode_reset_offset
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
@@ -100,6 +101,37 @@ async def test_a_heartbeat_registers_many_groups_in_steps(tmp_path: Path) -> Non
         with at_most_per_pass(PART_CALLS, clients := rig.broker().clients, "heartbeat_consumer"):
             await rig.ok("root", heartbeat("c", groups, "senders"))
         assert clients.groups_of_topic(WIDE) == list(groups) and clients.producers("senders")
+
+
+@pytest.mark.parametrize("user", ["root", "other"])
+@pytest.mark.parametrize("kind", ["topics", "groups", "heartbeat"])
+async def test_a_long_body_is_converted_once_and_in_steps(tmp_path: Path, kind: str, user: str) -> None:
+    names = [f"listed-{number}" for number in range(3 * PART_ROWS)]
+    request = {
+        "topics": Request(
+            Code.UPDATE_AND_CREATE_TOPIC_LIST, body={"topicConfigList": [{"TopicName": each} for each in names]}
+        ),
+        "groups": Request(
+            Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST,
+            body={"groupConfigList": [{"GroupName": each} for each in names]},
+        ),
+        "heartbeat": Request(
+            Code.HEART_BEAT,
+            body={
+                "clientID": "c",
+                "consumerDataSet": [{"groupName": G, "subscriptionDataSet": [{"Topic": each} for each in names]}],
+            },
+        ),
+    }[kind]
+    async with with_wide_topic(tmp_path) as rig:
+        # The reader folds each name that is not spelled as in the struct.
+        with (
+            patch.object(lenient, "_folded", wraps=lenient._folded) as folded,
+            at_most_per_pass(2 * PART_ROWS + 100, lenient, "_folded"),
+        ):
+            response = await rig.ask(user, request)
+        assert response.code == (ResponseCode.SUCCESS if user == "root" else ResponseCode.NO_PERMISSION)
+        assert len(names) <= folded.call_count < 2 * len(names)
 
 
 async def test_the_rights_for_a_long_heartbeat_are_decided_in_steps(tmp_path: Path) -> None:
@@ -519,7 +551,11 @@ async def test_a_long_report_does_not_wait_for_all_those_of_another_user(tmp_pat
         assert [each.opaque for each in frames].index(10) < 3
 
 
-async def test_a_paused_heartbeat_does_not_undo_a_later_unregistration(tmp_path: Path) -> None:
+@pytest.mark.parametrize("one_step_bytes", [0, 1 << 20])
+async def test_a_paused_heartbeat_does_not_undo_a_later_unregistration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, one_step_bytes: int
+) -> None:
+    monkeypatch.setattr("broker.remoting.responses._ONE_STEP_BYTES", one_step_bytes)
     groups = {f"g{number}": [T] for number in range(PART_CALLS + 1)}
     leave = Request(Code.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": f"g{PART_CALLS}", "producerGroup": "P"})
     async with with_wide_topic(tmp_path) as rig:

@@ -85,7 +85,8 @@ def test_entries_without_checksums_must_be_in_order(table, tmp_path):
 async def test_a_bit_that_flips_while_the_node_is_down_is_repaired(tmp_path, monkeypatch, is_upgraded):
     with monkeypatch.context() as patch:
         if is_upgraded:
-            patch.setattr(QueueTable, "checksums", lambda _table: [])
+            snapshot = QueueTable.snapshot
+            patch.setattr(QueueTable, "snapshot", lambda table: snapshot(table)._replace(checksums=[]))
         async with running(tmp_path, **OPTIONS, clean=True) as broker:
             await fill(broker, 0)
             before = all_units(broker)

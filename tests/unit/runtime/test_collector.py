@@ -20,14 +20,6 @@ class Cycle:
         self.itself = self
 
 
-def test_a_postponed_collection_runs_only_afterwards() -> None:
-    before = [each["collections"] for each in gc.get_stats()]
-    with collector.postponed():
-        assert [[] for _ in range(2 * gc.get_threshold()[0])]
-        assert [each["collections"] for each in gc.get_stats()] == before
-    assert gc.isenabled()
-
-
 async def test_a_frozen_cycle_is_freed_once_the_heap_has_grown(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collector, "SLOW_S", -1.0)
     monkeypatch.setattr(collector, "THOROUGH_EVERY_S", 2.0)
