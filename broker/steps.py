@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise
 from operator import length_hint
 from typing import Any, Final, TypeVar
 
@@ -34,10 +34,15 @@ PAUSED_ROWS_MAX: Final = 500_000
 """Bounds the memory of the requests that have paused."""
 
 
-def in_parts(items: Sequence[T], size: int = PART_ROWS) -> list[tuple[Sequence[T], list[None]]]:
-    """Return at least one part, each with the pause to `yield from` before it."""
-    pause = [None] * (len(items) > size)
-    return [(items[at : at + size], pause) for at in range(0, len(items) or 1, size)]
+def in_parts(
+    items: Sequence[T], size: int = PART_ROWS, weight: Callable[[T], int] | None = None
+) -> list[tuple[Sequence[T], list[None]]]:
+    """Return at least one part, each with the pause to `yield from` before it. Items weigh 1 by default."""
+    starts: Sequence[int] = range(0, len(items) or 1, size)
+    if weight is not None:
+        starts = [0, *(at for at, (_item, is_full) in enumerate(by_weight(items, weight, size)) if is_full)]
+    pause = [None] * (len(starts) > 1)
+    return [(items[start:end], pause) for start, end in pairwise([*starts, len(items)])]
 
 
 def by_weight(items: Iterable[T], weight: Callable[[T], int], size: int = PART_CALLS) -> Iterator[tuple[T, list[None]]]:

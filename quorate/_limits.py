@@ -25,6 +25,8 @@ BODY_VALUES: Final = 100_000
 """The values, at any depth, of a request's JSON body."""
 LIST_BODY_VALUES: Final = 250_000
 """The values of a request that creates a list of topics or consumer groups."""
+OBJECT_VALUES: Final = 33_000
+"""The values of one object in such a body, such as a subscription or a group, apart from its lists of objects."""
 SETTINGS_BYTES: Final = 64 * 1024
 """The body of a request that changes a node's settings."""
 LENIENT_BODY_VALUES: Final = 5_000
@@ -109,6 +111,8 @@ REQUEST_LOCKS: Final = 16_384
 """The queues that one request locks or unlocks."""
 REQUEST_ACKS: Final = 4_096
 """The batches that one BATCH_ACK_MESSAGE acknowledges."""
+REQUEST_RIGHTS: Final = 4_096
+"""The topics and groups in an ordinary user's request, except a remoting heartbeat or list. Retry topics count more."""
 REQUEST_MODES: Final = 100_000
 """The pairs of a topic and a consumer group that are set to POP mode."""
 PROPERTIES_BYTES: Final = 32_767

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.access.catalog import Catalog
@@ -17,6 +18,7 @@ from broker.service import ErrorCode, Failure
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import UNIT_RANGE, Record, find_property
+from quorate._limits import REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl, Principal
 from quorate.access.model import Action, Kind
@@ -58,6 +60,11 @@ _READING_ALL_TOPICS: Final = frozenset(
     (any_of, Kind.TOPIC, name) for any_of in (Action.SUB, READ) for name in WAITING_TOPICS
 )
 """The rights that a prefix rule does not grant, because they would bypass a rule that denies one topic."""
+
+
+def weight_of(topic: str) -> int:
+    """Return what a topic counts towards `REQUEST_RIGHTS`. A retry topic's name may be split in many ways."""
+    return 8 + len(topic) // 4 if topic.startswith(RETRY_TOPIC_PREFIX) else 1
 
 
 class AccessService:
@@ -103,7 +110,7 @@ class AccessService:
             return None
         principal = principal or _NOBODY
         if is_limited := self._catalog.is_full() and not self.control.is_super(principal):
-            rights = list(rights)
+            rights = list(islice(rights, REQUEST_RIGHTS + 1))
         if (denial := self._denial(principal, rights)) is not None:
             return self._reject(principal, *denial)
         excess = self._catalog.denial(principal.user, rights) if is_limited else None
@@ -122,11 +129,18 @@ class AccessService:
 
     def _denial(self, principal: Principal, rights: Iterable[Right]) -> tuple[str, Action] | None:
         """Return an error message and the actions for the first of the rights that the principal lacks."""
+        weight = 0
         for right in rights:
             if isinstance(right, _Implied):
+                weight += weight_of(right.name)
                 reason = self.control.explicit_denial(principal, right.any_of, right.name)
             else:
+                weight += 1
                 reason = self.control.denial(principal, *right)
+            if weight > REQUEST_RIGHTS:
+                if self.control.is_super(principal):
+                    return None
+                reason = f"User:{principal.user} has named over {REQUEST_RIGHTS} topics and groups: name fewer at once."
             if reason is None and right in _READING_ALL_TOPICS:
                 reason = self._prefix_denial(principal, right)
             if reason is not None:
@@ -187,6 +201,11 @@ class AccessService:
         if topic == TRACE_TOPIC:
             return self.check_user(principal) or self.check(principal, [_TRACING])
         return self.check(principal, self._send_rights(topic, template))
+
+    def check_sends(self, principal: Principal | None, topics: Iterable[str]) -> Failure | None:
+        """Like `check_send` for each of the topics, once the principal is known to be an active user."""
+        rights = ([_TRACING] if topic == TRACE_TOPIC else self._send_rights(topic, "") for topic in topics)
+        return self.check(principal, chain.from_iterable(rights))
 
     def _send_rights(self, topic: str, template: str) -> Iterator[Right]:
         state = self._state

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
-from broker.access.service import AccessService
-from broker.consume.clients import ClientTable, ConsumerGroup
+from broker.access.service import AccessService, weight_of
+from broker.consume.clients import ClientTable, ConsumerGroup, Member
 from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_client_id, validate_heartbeat
 from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
@@ -21,16 +23,14 @@ from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
-from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
+from broker.steps import Steps, in_parts
 from quorate._limits import (
     CLIENT_ID_CHARS,
     CONNECTION_GROUPS,
-    HEARTBEAT_SUBSCRIPTIONS,
     NAME_CHARS,
     OWNER_TOKEN_CHARS,
     REQUEST_LOCKS,
 )
-from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group, validate_size
@@ -137,7 +137,9 @@ class GroupService:
         """
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
-        return self._register(caller, client, consumers, producer_groups)
+        rejected: dict[str, Failure] = {}
+        deque(self._check_rights(caller, consumers, rejected), maxlen=0)
+        return self._register(caller, client, consumers, producer_groups, rejected)
 
     @contextmanager
     def tracking(self, caller: Caller) -> Iterator[Departures]:
@@ -161,43 +163,52 @@ class GroupService:
         left: Departures,
     ) -> Steps[bool | Failure]:
         """Like `heartbeat`, for any number of groups. It skips those that the client has `left` meanwhile."""
-        yield from self._decide_rights(caller, consumers)
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         results = []
-        for part, pause in in_parts(consumers, PART_CALLS // 4):  # each may create a group and a retry topic
-            yield from pause
+        # A consumer may create a group and a retry topic.
+        consumer_parts = in_parts(consumers, weight=lambda each: 16 + len(each.subscriptions or ()))
+        producer_parts = in_parts(list(dict.fromkeys(producer_groups)))
+        for (part, _), (producers, _) in zip_longest(consumer_parts, producer_parts, fillvalue=((), None)):
+            yield from (pause := consumer_parts[0][1] or producer_parts[0][1])
+            rejected: dict[str, Failure] = {}
+            version = None
+            while version != self._access.control.version:  # rules may change during a pause
+                version = self._access.control.version
+                rejected.clear()
+                for _ in self._check_rights(caller, part, rejected):
+                    pause = [None]
+                    yield None
             if caller.is_closed or len(left) > _DEPARTURES_MAX:
                 break
             part = [each for each in part if (client.client_id, "consumer", each.group) not in left]
-            producer_groups = [name for name in producer_groups if (client.client_id, "producer", name) not in left]
+            producers = [name for name in producers if (client.client_id, "producer", name) not in left]
             # Other heartbeats may have reached a limit meanwhile.
-            results.append((self.heartbeat if pause else self._register)(caller, client, part, producer_groups))
-            producer_groups = ()
+            excess = validate_heartbeat(self.clients, caller, client, part, producers) if pause else None
+            results.append(excess or self._register(caller, client, part, producers, rejected))
         return next((each for each in results if isinstance(each, Failure)), any(results))
 
-    def _decide_rights(self, caller: Caller, consumers: Sequence[ConsumerInfo]) -> Steps[None]:
-        """Fill the cache of access decisions in steps, so that checking a long heartbeat at once is quick."""
-        access = self._access
-        topics = [(consumer.group, each.topic) for consumer in consumers for each in consumer.subscriptions or ()]
-        for part, pause in (
-            in_parts(topics) if access.is_on and PART_ROWS < len(topics) <= HEARTBEAT_SUBSCRIPTIONS else ()
-        ):
-            for group, topic in part:
-                access.allows(caller.principal, access.topic_rights(Action.SUB, topic, group))
-            yield from pause
+    def _check_rights(
+        self, caller: Caller, consumers: Sequence[ConsumerInfo], rejected: dict[str, Failure]
+    ) -> Iterator[None]:
+        """Add the groups that the caller may not join to `rejected`. Yield where a pause is due."""
+        for group, _settings, subscriptions in consumers if self._access.is_on else ():
+            for topics, pause in in_parts([each.topic for each in subscriptions or ()], weight=weight_of):
+                if (failure := self._access.check_consume(caller.principal, group, topics)) is not None:
+                    rejected[group] = failure
+                    break
+                yield from pause
 
     def _register(
-        self, caller: Caller, client: ClientInfo, consumers: Sequence[ConsumerInfo], producer_groups: Sequence[str]
+        self,
+        caller: Caller,
+        client: ClientInfo,
+        consumers: Sequence[ConsumerInfo],
+        producer_groups: Sequence[str],
+        rejected: dict[str, Failure],
     ) -> bool | Failure:
         access = self._access
-        rejected: dict[str, Failure] = {}
         if access.is_on:
-            for consumer in consumers:
-                topics = [subscription.topic for subscription in consumer.subscriptions or ()]
-                failure = access.check_consume(caller.principal, consumer.group, topics)
-                if failure is not None:
-                    rejected[consumer.group] = failure
             consumers = [consumer for consumer in consumers if consumer.group not in rejected]
             if (consumers or producer_groups) and (taken := access.claim_client_id(caller.principal, client.client_id)):
                 return taken
@@ -218,13 +229,17 @@ class GroupService:
     def drop_unauthorized(self) -> None:
         """Unregister the consumers and producers whose user has lost a right that the registration needs."""
         clients, access = self.clients, self._access
-        for group in list(clients.consumer_groups()):
-            for member in list(group.members.values()):
-                topics = group.reported.get(member.client_id, ())
-                if access.recheck_consume(member.principal, group.name, topics) is not None:
-                    clients.unregister(member.conn, member.client_id, "", group.name)
-        for name, members in clients.producer_groups().items():
-            for member in members:
+
+        def check(row: tuple[ConsumerGroup, Member]) -> None:
+            group, member = row
+            parts = in_parts(list(group.reported.get(member.client_id, ())), weight=weight_of)
+            if any(access.recheck_consume(member.principal, group.name, topics) for topics, _pause in parts):
+                clients.unregister(member.conn, member.client_id, "", group.name)
+
+        members = [(group, member) for group in clients.consumer_groups() for member in group.members.values()]
+        self._state.steps.for_each(members, check)
+        for name, producers in clients.producer_groups().items():
+            for member in producers:
                 if not access.is_user(member.principal):
                     clients.unregister(member.conn, member.client_id, name, "")
 

@@ -43,7 +43,7 @@ def validate_heartbeat(
     joined = table.groups_of(caller)
     wanted = ([consumer.group for consumer in consumers], producers)
     counts = [len({*own, *names}) for own, names in zip(joined, wanted, strict=True)]
-    problem = validate_size("the connection", max(counts), _limits.CONNECTION_GROUPS, "groups")
+    problem = validate_size("the connection", max(*counts, len(consumers)), _limits.CONNECTION_GROUPS, "groups")
     if problem := problem or next(filter(None, _problems(client, consumers, producers)), None):
         return Failure(ErrorCode.INVALID_ARGUMENT, problem)
     if table.shares.room(user_of(caller.principal), _limits.CLIENT_TABLE_BYTES):
@@ -71,7 +71,9 @@ def _problems(client: ClientInfo, consumers: Sequence[ConsumerInfo], producers: 
         yield validate_size(what, max(map(len, names), default=0), _limits.NAME_CHARS)
     yield validate_filter(max((each.expression for each in subscriptions), key=len, default=None))
     for consumer in consumers:
-        chars = sum(len(each.expression) for each in consumer.subscriptions or ())
+        chars = sum([len(each.expression) for each in consumer.subscriptions or ()])
+        if chars < _limits.GROUP_TAGS:
+            continue  # the usual case, in which neither limit can be reached
         yield validate_size("the set of filters of one consumer group", chars, _limits.GROUP_FILTER_CHARS)
         tags = sum(each.expression.count("||") + 1 for each in consumer.subscriptions or ())
         yield validate_size("the set of filters of one consumer group", tags, _limits.GROUP_TAGS, "tags")

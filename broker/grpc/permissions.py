@@ -11,6 +11,7 @@ from typing import Any
 
 from broker.access.service import AccessService
 from broker.service import Failure
+from quorate._limits import GRPC_SEND_MESSAGES
 from quorate.access.control import Principal
 from quorate.access.model import Action
 from quorate.grpc import messages as pb
@@ -27,11 +28,9 @@ def route(_access: AccessService, _principal: Principal, _request: pb.QueryRoute
 def send(
     access: AccessService, principal: Principal, request: pb.SendMessageRequest, name_of: NameOf
 ) -> Failure | None:
-    """Require Pub on the topic of every message."""
-    for topic in dict.fromkeys(name_of(message.topic) for message in request.messages):
-        if (failure := access.check_send(principal, topic)) is not None:
-            return failure
-    return None
+    """Require Pub on the topic of every message. The handler rejects a call with more messages than this reads."""
+    topics = dict.fromkeys(name_of(message.topic) for message in request.messages[:GRPC_SEND_MESSAGES])
+    return access.check_sends(principal, topics)
 
 
 def publish(
@@ -72,9 +71,6 @@ def telemetry(
     """Require the rights to send or consume what a client's settings announce."""
     settings = command.settings
     if settings.HasField("subscription"):
-        topics = [name_of(entry.topic) for entry in settings.subscription.subscriptions]
+        topics = (name_of(entry.topic) for entry in settings.subscription.subscriptions)
         return access.check_consume(principal, name_of(settings.subscription.group), topics)
-    for topic in settings.publishing.topics:
-        if (failure := access.check_send(principal, name_of(topic))) is not None:
-            return failure
-    return None
+    return access.check_sends(principal, map(name_of, settings.publishing.topics))

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from itertools import islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from attrs import frozen
 
 from broker.consume.groups import group_not_found
 from broker.grpc.rpc import Rpc
 from broker.service import Callback, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from broker.state.topics import is_system_topic
+from broker.steps import PART_CALLS, Steps
+from quorate._limits import FRAME_BYTES, NAME_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.routes import Address, GroupRoute, Viewer, assigned_queues, ip_version, route_queues
+from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.bodies import BrokerData, QueueData, TopicRouteData
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_INHERIT, RETRY_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
 from quorate.remoting.errors import RemotingError
@@ -44,7 +51,29 @@ NEW_TOPIC_QUEUES: Final = 4
 
 _ORDER_PART: Final = re.compile(r"(?:^|;)([^:;]+):([0-9]{1,4})(?=;|$)")
 _TOO_MANY: Final = Failure(ErrorCode.OVERLOADED, "too many calls wait for a name server: try again later")
-_OK: Final = pb.Status(code=pb.Code.OK, message="OK")
+_TOO_WIDE: Final = Failure(ErrorCode.INVALID_ARGUMENT, f"the route exceeds {FRAME_BYTES} bytes: use fewer queues")
+
+
+@frozen
+class Queues:
+    """Numbers the queues of several Raft groups, without an object for each of up to 65,535 in a group."""
+
+    counts: tuple[tuple[str, int], ...] = ()
+    """The broker name of each Raft group, and its number of queues."""
+
+    def __len__(self) -> int:
+        return sum(map(itemgetter(1), self.counts))
+
+    def pick(self, number: int) -> tuple[str, int]:
+        """Return the broker name and id of the queue `number`, modulo the number of queues."""
+        number %= len(self)
+        rest = iter(self.counts)
+        while number >= (row := next(rest))[1]:
+            number -= row[1]
+        return row[0], number
+
+    def without(self, broker_name: str) -> Queues:
+        return Queues(tuple(row for row in self.counts if row[0] != broker_name))
 
 
 class Route(NamedTuple):
@@ -52,16 +81,25 @@ class Route(NamedTuple):
 
     groups: tuple[GroupRoute, ...]
     """The Raft groups that have the topic, sorted by broker name."""
-    writable: tuple[tuple[str, int], ...]
-    """The broker name and queue id of every writable queue, in the same order on all nodes."""
-    pinned: tuple[tuple[str, int], ...] = ()
+    writable: Queues
+    """The writable queues, in the same order on all nodes."""
+    pinned: Queues = Queues()
     """The queues for message groups, if the topic has an order configuration. They stay listed while they are down."""
 
 
-def pinned_queues(order_conf: str) -> tuple[tuple[str, int], ...]:
+def pinned_queues(order_conf: str) -> Queues:
     """Return the queues in an order configuration such as "broker-a:8;broker-b:8". Invalid parts are ignored."""
     counts = {name: int(count) for name, count in _ORDER_PART.findall(order_conf)}
-    return tuple((name, queue_id) for name in sorted(counts) for queue_id in range(counts[name]))
+    return Queues(tuple(sorted(counts.items())))
+
+
+def _repeatable(topic: pb.Resource) -> pb.Resource:
+    """Return a request's topic without the unknown or overlong fields that each queue of a response would repeat."""
+    return pb.Resource(name=topic.name, resource_namespace=topic.resource_namespace[:NAME_CHARS])
+
+
+def _assignments(queues: list[pb.MessageQueue]) -> pb.QueryAssignmentResponse:
+    return pb.QueryAssignmentResponse(assignments=[pb.Assignment(message_queue=queue) for queue in queues])
 
 
 def topic_not_found(topic: str) -> Failure:
@@ -177,7 +215,7 @@ class RouteCache:
                 addresses = await self._addresses(broker)
                 balancer = None if broker.group_address is None else parse_address(broker.group_address)
                 groups.append(GroupRoute(queues.broker_name, read, write, queues.perm, *addresses, balancer))
-        writable = tuple((group.broker_name, queue_id) for group in groups for queue_id in range(group.writable))
+        writable = Queues(tuple((group.broker_name, group.writable) for group in groups))
         pinned = pinned_queues(data.order_topic_conf or "")
         return Route(tuple(groups), writable, pinned) if groups else topic_not_found(topic)
 
@@ -234,8 +272,8 @@ class RouteHandlers:
         """Respond with all queues of the topic. Clients keep a route for 30 s, so it is not taken from the cache."""
 
         def respond(route: Route, types: tuple[str, ...]) -> None:
-            queues = route_queues(request.topic, route.groups, types, self._viewer(rpc, request))
-            rpc.reply(pb.QueryRouteResponse(status=_OK, message_queues=queues))
+            queues = route_queues(_repeatable(request.topic), route.groups, types, self._viewer(rpc, request))
+            self._reply(rpc, route, queues, lambda part: pb.QueryRouteResponse(message_queues=part))
 
         topic = rpc.name_of(request.topic)
         if is_usable_topic(rpc, topic, self._broker.config):
@@ -250,13 +288,10 @@ class RouteHandlers:
             if group is None:
                 rpc.fail(group_not_found(name))
                 return
-            viewer = self._viewer(rpc, request)
-            queues = assigned_queues(
-                request.topic, route.groups, types, viewer, is_ordered=group.consume_message_orderly
-            )
-            if queues:
-                assignments = [pb.Assignment(message_queue=queue) for queue in queues]
-                rpc.reply(pb.QueryAssignmentResponse(status=_OK, assignments=assignments))
+            viewer, is_ordered = self._viewer(rpc, request), group.consume_message_orderly
+            queues = assigned_queues(_repeatable(request.topic), route.groups, types, viewer, is_ordered=is_ordered)
+            if any(each.readable for each in route.groups):
+                self._reply(rpc, route, queues, _assignments)
             else:
                 rpc.reject(pb.Code.FORBIDDEN, f"topic {topic} has no readable queue: check the topic's permission")
 
@@ -268,6 +303,31 @@ class RouteHandlers:
                 found(route)
             else:
                 self._routes.fetch(rpc, topic, found)
+
+    def _reply(
+        self, rpc: Rpc, route: Route, queues: Iterator[pb.MessageQueue], build: Callable[[list[pb.MessageQueue]], Any]
+    ) -> None:
+        """Respond with the `queues`. They are encoded in steps, because protobuf merges concatenated messages."""
+
+        def steps() -> Steps[bytes | Failure]:
+            encoded = bytearray(OK_RESPONSE)
+            while not rpc.is_closed and (part := list(islice(queues, PART_CALLS))):
+                encoded += build(part).SerializeToString()
+                if len(encoded) > FRAME_BYTES:
+                    return _TOO_WIDE
+                if len(part) == PART_CALLS:
+                    yield None
+            return bytes(encoded)
+
+        def done(result: bytes | Failure) -> None:
+            if isinstance(result, Failure):
+                rpc.fail(result)
+            else:
+                rpc.reply(result)
+            self._broker.loop.flush_responses()
+
+        rows = sum(max(group.read_queues, group.write_queues) for group in route.groups)
+        self._broker.loop.steps.start(rpc, steps(), done, rows)
 
     def _viewer(self, rpc: Rpc, request: pb.QueryRouteRequest | pb.QueryAssignmentRequest) -> Viewer:
         """Describe the client. Only its request tells under which address it reaches the name server."""

@@ -88,15 +88,15 @@ class SendHandler:
             rpc.reject(pb.Code.FORBIDDEN, f"topic {request.topic} has no writable queue: check the topic's permission")
             return
         # A message group gets the queue that the Python client chooses for the same `order_key`.
-        broker_name, queue_id = queues[(java_hash(group) if group else crc32(ids[0].encode())) % len(queues)]
+        broker_name, queue_id = queues.pick(java_hash(group) if group else crc32(ids[0].encode()))
         if broker_name == self._config.broker_name:
             self._submit(rpc, request, ids, queue_id)
             return
         if not group and not rpc.group_takes_sends(broker_name):
             # Availability matters more than deduplication here.
-            others = [queue for queue in queues if queue[0] != broker_name]
+            others = queues.without(broker_name)
             if others:
-                self._place(rpc, call, request, ids, group, route._replace(writable=tuple(others)))
+                self._place(rpc, call, request, ids, group, route._replace(writable=others))
                 return
         call.messages[0].system_properties.queue_id = queue_id
         rpc.forward_to_group(broker_name, call)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from broker.service import Caller, ErrorCode, Failure
 from broker.token_buckets import Rate
+from dledger.core.types import COUNT_MAX
 
 
 class Quotas:
@@ -83,13 +84,9 @@ class Quotas:
 
 
 def count_messages(body: bytes | memoryview) -> int:
-    """Return the number of messages in a client batch, at least 1. Each message begins with its size."""
+    """Return the number of messages in a client batch, from 1 to what a log entry takes. Each begins with its size."""
     count = at = 0
-    end = len(body)
-    while at + 4 <= end:
-        size = int.from_bytes(body[at : at + 4])
-        if size <= 4:
-            break
+    while count < COUNT_MAX and (size := int.from_bytes(body[at : at + 4])) > 4:
         at += size
         count += 1
     return max(1, count)

@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from broker.access.service import Right
+from broker.access.service import Right, weight_of
 from broker.cluster.subscriptions import RETENTION_ATTRIBUTES
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
 from broker.peer_versions import COMPACTION_SINCE, upgrade_problem
+from broker.remoting.gate import describe_change
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import (
     Client,
@@ -120,16 +121,16 @@ class AdminProcessor:
         respond_in_steps(self._broker.loop, request, conn, steps, lambda _: response)
 
     def _admit_list(
-        self, request: Command, conn: Client, what: str, names: list[str], rights: Callable[[str], Iterable[Right]]
+        self, conn: Client, what: str, names: list[str], rights: Callable[[str], Iterable[Right]]
     ) -> Steps[Failure | None]:
         """Check a list's length, and the sender's rights on its names. In the gate, that would be one long step."""
         if len(names) > REQUEST_CHANGES:
             return _invalid(f"more than {REQUEST_CHANGES} {what} in one request")
-        for part, pause in in_parts(names):
+        for part, pause in in_parts(names, weight=weight_of):
             yield from pause
             if failure := self._broker.access.check(conn.principal, chain.from_iterable(map(rights, part))):
                 return failure
-        request.ext[what] = ",".join(names)  # for the audit log
+        describe_change(conn, f"{what}={','.join(names)}")
         return None
 
     def _put_in_parts(
@@ -142,7 +143,11 @@ class AdminProcessor:
 
         `put` validates its part again, and returns whether the response must wait until the name servers know of it.
         """
-        state, term, parts = self._state, self._state.term, in_parts(configs, PART_CALLS)
+        state, term, parts = (
+            self._state,
+            self._state.term,
+            in_parts(configs, PART_CALLS, lambda each: 1 + len(each.attributes) // 16),
+        )
         for part, pause in parts if len(parts) > 1 else ():
             yield from pause
             if isinstance(failure := validate(part), Failure):
@@ -256,7 +261,7 @@ class AdminProcessor:
             if not (names := [each.topic_name for each in body.topic_config_list]):
                 return _invalid("The topic list is empty.")
             rights = partial(self._broker.access.topic_rights, Action.CREATE)
-            failure = yield from self._admit_list(request, conn, "topics", names, rights)
+            failure = yield from self._admit_list(conn, "topics", names, rights)
             return failure or (yield from self._store_topics(body.topic_config_list, _patched))
 
         self._respond_after(request, conn, steps())
@@ -484,7 +489,7 @@ class AdminProcessor:
                 return body
             names = [each.group_name for each in body.group_config_list]
             failure = yield from self._admit_list(
-                request, conn, "groups", names, lambda name: [(Action.CREATE, Kind.GROUP, name)]
+                conn, "groups", names, lambda name: [(Action.CREATE, Kind.GROUP, name)]
             )
             return failure or (yield from self._store_groups(body.group_config_list))
 

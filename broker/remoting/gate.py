@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from broker.cluster.forward_server import ForwardedConnection
 from broker.remoting.native_access import NativeAccess
 from broker.remoting.permissions import Attempt, Permission
 from broker.remoting.responses import Client
-from broker.service import ErrorCode, Failure
+from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from quorate._native import hot
 from quorate.access.authentication import authenticate, identify
 from quorate.access.nodes import node_principal
@@ -24,6 +24,10 @@ from quorate.remoting.signature import ACCESS_KEY
 if TYPE_CHECKING:
     from broker.context import BrokerContext
     from quorate.runtime.env import Buffer
+
+
+_UNKNOWN: Final = "outcome unknown", OUTCOME_UNKNOWN.message
+"""How the remarks of requests with an unknown outcome begin. The rest of a remark may quote the client."""
 
 
 class Gate:
@@ -132,12 +136,11 @@ class Gate:
         if change is None or principal is None:
             return conn
 
-        def record(prefix: str) -> None:
-            attempt = Attempt(self._broker, principal, request, frame)
-            detail = f"{RequestCode(request.code).name} {change(attempt)}".strip()
-            self._control.audit.record("changed", principal.user, principal.host, prefix + detail)
+        def record(prefix: str, details: str) -> None:
+            text = f"{prefix}{RequestCode(request.code).name} {details}".strip()
+            self._control.audit.record("changed", principal.user, principal.host, text)
 
-        observed = _Observed(conn, request.is_oneway, record)
+        observed = _Observed(conn, request.is_oneway, record, change(Attempt(self._broker, principal, request, frame)))
         request.flag &= ~FLAG_ONEWAY  # the outcome is known only from the response
         return cast(Client, observed)
 
@@ -145,26 +148,35 @@ class Gate:
 class _Observed:
     """Wraps a connection to audit the response to an administrative request.
 
-    Calls `record("")` if the request succeeded, and `record("outcome unknown: ")` if it may have. The response to a
-    one-way request is then dropped.
+    Calls `record` with a prefix and the details if the request has succeeded, or may have. The response to a one-way
+    request is then dropped.
     """
 
-    def __init__(self, conn: Client, is_oneway: bool, record: Callable[[str], None]) -> None:
+    def __init__(self, conn: Client, is_oneway: bool, record: Callable[[str, str], None], details: str | None) -> None:
         self._conn = conn
         self._is_oneway = is_oneway
         self._record = record
+        self.details = details
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._conn, name)
 
     def write(self, data: Buffer) -> None:
         for response in map(decode_frame, FrameReader().parse(data)):
+            if self.details is None:
+                break
             if response.code == ResponseCode.SUCCESS:
-                self._record("")
-            elif "outcome unknown" in (response.remark or ""):
-                self._record("outcome unknown: ")
+                self._record("", self.details)
+            elif response.code == ResponseCode.SYSTEM_ERROR and (response.remark or "").startswith(_UNKNOWN):
+                self._record("outcome unknown: ", self.details)
         if not self._is_oneway:
             self._conn.write(data)
+
+
+def describe_change(conn: Client, details: str) -> None:
+    """Give the audit log the details of a request whose handler has checked the rights."""
+    if isinstance(conn, _Observed):
+        conn.details = details
 
 
 def _turn_away(conn: Client) -> None:

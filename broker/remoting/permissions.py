@@ -66,8 +66,11 @@ class Permission(NamedTuple):
     """The rule as docs/reference/protocol-support.md states it. T is a topic, and G is a consumer group."""
     check: Callable[[Attempt], Failure | None]
     """Returns why the request must be rejected, or None. Raises HeaderError or BodyError for a malformed request."""
-    change: Callable[[Attempt], str] | None = None
-    """For an administrative change, returns the details for the audit log. They must not contain a secret."""
+    change: Callable[[Attempt], str | None] | None = None
+    """For an administrative change, returns the details for the audit log. They must not contain a secret.
+
+    It returns None if the handler checks the rights, and then passes the details to `describe_change`.
+    """
     is_open: bool = False
     """Whether the request is served without a signature."""
     is_for_nodes: bool = False
@@ -153,7 +156,8 @@ def _ack_batch(a: Attempt) -> Failure | None:
 
 def _lock(a: Attempt) -> Failure | None:
     body = decode_request(a.request.body, LockBatchRequestBody)
-    failure = a.access.check_consume(a.principal, body.consumer_group, [queue.topic for queue in body.mq_set])
+    topics = dict.fromkeys(queue.topic for queue in body.mq_set)
+    failure = a.access.check_consume(a.principal, body.consumer_group, topics)
     return failure or a.access.claim_client_id(a.principal, body.client_id)
 
 
@@ -180,8 +184,9 @@ def _consume_queue(a: Attempt) -> Failure | None:
 
 def _consume_stats(a: Attempt) -> Failure | None:
     group = a.field("consumerGroup")
-    topics = [*a.given("topic"), *(name for names in a.given("topicList") for name in names.split(";") if name)]
-    return a.needs([(READ, Kind.GROUP, group)], *[a.access.topic_rights(INSPECT, topic, group) for topic in topics])
+    topics = filter(None, [*a.given("topic"), *"".join(a.given("topicList")).split(";")])
+    rights = (right for topic in topics for right in a.access.topic_rights(INSPECT, topic, group))
+    return a.needs([(READ, Kind.GROUP, group)], rights)
 
 
 def _update_group(a: Attempt, group: str, *more: Right) -> Failure | None:
@@ -309,7 +314,7 @@ CONSUME_DIRECTLY: Final = (
     .audited("consumerGroup", "msgId")
 )
 CREATE_TOPIC: Final = on_topic(Action.CREATE).audited("topic", "readQueueNums", "writeQueueNums", "perm")
-CREATE_TOPICS: Final = _any_user("Create on each T").audited("topics")
+CREATE_TOPICS: Final = _any_user("Create on each T")._replace(change=lambda _attempt: None)
 DELETE_TOPIC: Final = on_topic(Action.DELETE).audited("topic")
 PURGE_TOPIC: Final = on_topic(Action.DELETE).audited("topic", "beforeMs")
 CREATE_GROUP: Final = Permission(
@@ -317,5 +322,5 @@ CREATE_GROUP: Final = Permission(
     lambda a: a.needs([(Action.CREATE, Kind.GROUP, _configured_group(a))]),
     lambda a: f"groups={_configured_group(a)}",
 )
-CREATE_GROUPS: Final = _any_user("Create on each G").audited("groups")
+CREATE_GROUPS: Final = _any_user("Create on each G")._replace(change=lambda _attempt: None)
 DELETE_GROUP: Final = on_group(Action.DELETE, "groupName").audited("groupName", "cleanOffset", "removeOffset")

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from broker.service import LOG_FAILURES, Callback, Caller, Done, ErrorCode, Failure
 from broker.shares import user_of
 from broker.steps import PART_ROWS, Steps, by_weight
-from quorate.remoting.bodies import from_plain, parse_request
+from quorate.remoting.bodies import decode_request, from_plain, parse_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.errors import BodyError
@@ -191,13 +190,14 @@ def respond_in_steps(
 def body_in_steps(request: Command, kind: type[_Result]) -> Steps[_Result | Failure]:
     """Like `decode_request`, with pauses if the body is long."""
     try:
+        if len(request.body) <= _ONE_STEP_BYTES:
+            return decode_request(request.body, kind)
+        yield None
         with uncollected():
             plain = parse_request(request.body, kind)
-        if len(request.body) > _ONE_STEP_BYTES:
-            yield None
-            with suppress(BodyError):  # `from_plain` raises it again, with the names of the members
-                for _values, pause in by_weight(read_rows(plain, kind), int, 4 * PART_ROWS):
-                    yield from pause
+        yield None
+        for _values, pause in by_weight(read_rows(plain, kind), int, 2 * PART_ROWS):
+            yield from pause
         return from_plain(plain, kind)
     except BodyError as error:
         return Failure(ErrorCode.FAILED, str(error))

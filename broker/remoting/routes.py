@@ -169,7 +169,7 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
         **_timers(RecallProcessor(broker)),
         **_lookups(QueryProcessor(broker)),
         **_pops(PopProcessor(broker), PopAckProcessor(broker)),
-        **_clients(ConsumerProcessor(broker), AssignmentProcessor(broker), ClientCallProcessor(broker)),
+        **_clients(ConsumerProcessor(broker), AssignmentProcessor(broker, long), ClientCallProcessor(broker)),
         **_topics_and_groups(admin),
         **_node_administration(admin),
         **_topic_reports(TopicReportProcessor(broker)),

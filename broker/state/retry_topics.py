@@ -68,7 +68,9 @@ def pop_readers_of(tables: ReplicatedTables, name: str) -> list[str]:
 
     A group counts if `name` has the form `%RETRY%<group>_<topic>` and the group has a consumer offset in that topic.
     """
-    return [group for group, _topic in split_names(name) if _has_offset(tables, group, name)]
+    rest = name.removeprefix(RETRY_TOPIC_PREFIX)
+    readers = (group for group in tables.offsets.readers_of(name) if rest.startswith(f"{group}_"))
+    return sorted(group for group in readers if _has_offset(tables, group, name))
 
 
 def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:

@@ -9,7 +9,7 @@ from attrs import field, frozen
 
 from quorate.access.audit import AuditLog
 from quorate.access.config import AccessMode
-from quorate.access.model import Action, Kind, User, action_names, explicit_denial
+from quorate.access.model import Action, Kind, RuleIndex, User, action_names, deciding_rule, explicit_denial
 from quorate.access.table import AccessTable, rule_to_plain
 
 DECISIONS_MAX: Final = 50_000
@@ -69,6 +69,9 @@ class AccessControl:
         """Increases whenever a decision may have changed. Caches of decisions must be dropped when it does."""
         self.on_changed: list[Callable[[], None]] = []
         self._decisions: dict[tuple[Principal, Action, Kind, str], str | None] = {}
+        self._indexes: dict[str, RuleIndex] = {}
+        self._allowed: set[tuple[object, ...]] = set()
+        """Decisions by a rule's pattern, for the many new names that one request may have."""
 
     def set_table(self, table: AccessTable) -> None:
         self.table = table
@@ -79,6 +82,8 @@ class AccessControl:
         self._changed()
 
     def _changed(self) -> None:
+        self._indexes.clear()
+        self._allowed.clear()
         self._decisions.clear()
         self.version += 1
         for listener in self.on_changed:
@@ -129,17 +134,29 @@ class AccessControl:
             return reason
         if user is not None and user.is_super:
             return None
-        rules = [] if user is None else [user.deciding_rule(one, kind, name, principal.host) for one in any_of]
+        index = self._index_of(user)
+        if (key := (principal, any_of, kind, index.pattern_of(name))) in self._allowed:
+            return None
+        rules = [deciding_rule(index.rules_of(name), one, kind, name, principal.host) for one in any_of]
         if any(rule is not None and rule.is_allowed for rule in rules):
+            if len(self._allowed) >= DECISIONS_MAX:
+                self._allowed.clear()
+            self._allowed.add(key)
             return None
         return _no_permission(principal, kind, name, "the decision is deny" if any(rules) else "no matched policies")
+
+    def _index_of(self, user: User | None) -> RuleIndex:
+        if user is None:
+            return RuleIndex(())
+        return self._indexes.get(user.name) or self._indexes.setdefault(user.name, RuleIndex(user.rules))
 
     def explicit_denial(self, principal: Principal, any_of: Action, topic: str) -> str | None:
         """Like `denial`, for actions on a topic that are allowed unless a rule denies them (`explicit_denial`)."""
         user = self.user(principal.user)
         if user is None or user.is_super:
             return None
-        is_denied = all(explicit_denial(user.rules, one, topic, principal.host) for one in any_of)
+        rules = self._index_of(user).rules_of(topic)
+        is_denied = all(explicit_denial(rules, one, topic, principal.host) for one in any_of)
         return _no_permission(principal, Kind.TOPIC, topic, "the decision is deny") if is_denied else None
 
     def check(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:

@@ -189,6 +189,29 @@ class User:
         return deciding_rule(self.rules, action, kind, name, host)
 
 
+class RuleIndex:
+    """Finds the rules that may cover a name, in a time that does not grow with the number of rules."""
+
+    def __init__(self, rules: Iterable[Rule]) -> None:
+        self._rules: dict[tuple[str, bool], list[Rule]] = {}
+        for rule in rules:
+            self._rules.setdefault((rule.resource.name, rule.resource.is_prefix), []).append(rule)
+        self._lengths = sorted({len(name) for name, is_prefix in self._rules if is_prefix}, reverse=True)
+
+    def pattern_of(self, name: str) -> tuple[str, bool] | None:
+        """Return the most specific (name, is prefix) that matches. Names with one pattern have the same rules."""
+        if (name, False) in self._rules:
+            return name, False
+        for length in self._lengths:
+            if (pattern := (name[:length], True)) in self._rules:
+                return pattern
+        return None
+
+    def rules_of(self, name: str) -> list[Rule]:
+        patterns = [(name, False), *((name[:length], True) for length in self._lengths if length <= len(name))]
+        return [rule for pattern in patterns for rule in self._rules.get(pattern, ())]
+
+
 def deciding_rule(rules: Iterable[Rule], action: Action, kind: Kind, name: str, host: str) -> Rule | None:
     """Return the most specific rule that covers a single action, or None. Deny wins a tie."""
     matching = (

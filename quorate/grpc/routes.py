@@ -7,7 +7,8 @@ use such a list, according to `quorate.grpc.clients`, get other routes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from heapq import merge
 from ipaddress import ip_address
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -73,13 +74,13 @@ def ip_version(host: str) -> int | None:
 
 def route_queues(
     topic: pb.Resource, groups: Sequence[GroupRoute], types: Sequence[str], viewer: Viewer
-) -> list[pb.MessageQueue]:
-    """Return one `pb.MessageQueue` for each queue of `topic`, a `pb.Resource` that accepts the message `types`.
+) -> Iterator[pb.MessageQueue]:
+    """Yield one `pb.MessageQueue` for each queue of `topic`, a `pb.Resource` that accepts the message `types`.
 
     The Raft groups alternate, because a simple consumer polls the queues in this order.
     """
-    queues = []
-    for group in groups:
+
+    def of_group(group: GroupRoute) -> Iterator[tuple[float, pb.MessageQueue]]:
         count = max(group.read_queues, group.write_queues, 1)
         addresses = _members(group, viewer)
         sets = [_addresses(group, viewer)]
@@ -91,25 +92,24 @@ def route_queues(
         for queue_id in range(count):
             broker = brokers[queue_id % len(brokers)]
             permission = _PERMISSIONS[queue_id < group.readable, queue_id < group.writable]
-            queues.append(((queue_id + 0.5) / count, _queue(topic, queue_id, permission, broker, types)))
-    return [queue for _position, queue in sorted(queues, key=itemgetter(0))]
+            yield (queue_id + 0.5) / count, _queue(topic, queue_id, permission, broker, types)
+
+    return map(itemgetter(1), merge(*map(of_group, groups), key=itemgetter(0)))
 
 
 def assigned_queues(
     topic: pb.Resource, groups: Sequence[GroupRoute], types: Sequence[str], viewer: Viewer, *, is_ordered: bool
-) -> list[pb.MessageQueue]:
-    """Return the `pb.MessageQueue`s from which a push consumer receives, with one open call for each.
+) -> Iterator[pb.MessageQueue]:
+    """Yield the `pb.MessageQueue`s from which a push consumer receives, with one open call for each.
 
     A consumer group that consumes in order gets every readable queue. Any other gets one entry per Raft group.
     """
-    queues = []
     for group in groups:
         if group.readable:
             broker = _broker(group, _addresses(group, viewer), viewer)
             permission = _PERMISSIONS[True, group.writable > 0]
             queue_ids = range(group.readable) if is_ordered else [ALL_QUEUES]
-            queues += [_queue(topic, queue_id, permission, broker, types) for queue_id in queue_ids]
-    return queues
+            yield from (_queue(topic, queue_id, permission, broker, types) for queue_id in queue_ids)
 
 
 def _queue(

@@ -9,11 +9,12 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from quorate._limits import FRAME_BYTES, LIST_BODY_VALUES, SETTINGS_BYTES, WHOLE_REGISTRATION_TOPICS
+from quorate._limits import FRAME_BYTES, LIST_BODY_VALUES, OBJECT_VALUES, SETTINGS_BYTES, WHOLE_REGISTRATION_TOPICS
 from quorate.remoting.codes import LANGUAGE_CODES, PERM_WRITE, VERSION, VERSION_STATIC_TOPIC_TAIL
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import (
@@ -26,7 +27,7 @@ from quorate.remoting.fastjson import (
     queue_object,
     queue_of_key,
 )
-from quorate.remoting.lenient import JAVA_INT, names_of, reader_of
+from quorate.remoting.lenient import JAVA_INT, count_object, names_of, reader_of
 from quorate.remoting.message import MessageQueue, java_hash
 
 B = TypeVar("B")
@@ -43,6 +44,11 @@ class Body(msgspec.Struct, kw_only=True, rename="camel"):
 
     The rows of large tables have `gc=False`, so that a full garbage collection need not examine them.
     """
+
+
+class _RawList(Body, forbid_unknown_fields=True):
+    topic_config_list: list[msgspec.Raw] = []
+    group_config_list: list[msgspec.Raw] = []
 
 
 Int = Annotated[int, JAVA_INT]
@@ -83,12 +89,22 @@ def decode_body(data: bytes | memoryview | str, kind: type[B]) -> B:
 
 def decode_request(data: bytes | memoryview, kind: type[B]) -> B:
     """Like `decode_body`, for servers: a body with too many values is rejected before it is parsed."""
-    return from_plain(parse_request(data, kind), kind)
+    plain = parse_request(data, kind)
+    if len(data) > OBJECT_VALUES and kind in (SubscriptionGroupConfig, CheckClientRequestBody, TopicQueueMappingDetail):
+        count_object(plain)
+    return from_plain(plain, kind)
 
 
-def parse_request(data: bytes | memoryview, kind: type) -> Any:
+def parse_request(data: bytes | memoryview, kind: Any) -> Any:
     """Return the plain values of a request's body, within the limits for `kind`. Raises BodyError."""
-    return loads(data, _LIST_BUDGET if kind in (TopicConfigList, SubscriptionGroupList) else REQUEST_BUDGET)
+    if kind in (TopicConfigList, SubscriptionGroupList) and may_exceed(data, REQUEST_BUDGET):
+        if may_exceed(data, _LIST_BUDGET):
+            raise BodyError(f"JSON: more values than the limit of {LIST_BODY_VALUES}")
+        # The rows stay unparsed, because one with all values would take too long.
+        with suppress(*DECODE_ERRORS):
+            found = msgspec.json.decode(data, type=_RawList)
+            return {kind.__struct_encode_fields__[0]: getattr(found, kind.__struct_fields__[0])}
+    return loads(data, REQUEST_BUDGET)
 
 
 def decode_strict_request(data: bytes | memoryview, kind: type[B]) -> B:

@@ -12,6 +12,7 @@ Unknown members are ignored, and a null member gets the field's default value.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
@@ -20,8 +21,9 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec import inspect
 
+from quorate._limits import OBJECT_VALUES
 from quorate.remoting.errors import BodyError
-from quorate.remoting.fastjson import dumps
+from quorate.remoting.fastjson import REQUEST_BUDGET, dumps, loads
 from quorate.remoting.message import MessageQueue
 
 Reader: TypeAlias = Callable[[Any], Any]
@@ -30,6 +32,7 @@ Reader: TypeAlias = Callable[[Any], Any]
 It returns None if the value should be treated as missing.
 """
 
+_ROW_BUDGET: Final = REQUEST_BUDGET._replace(values=OBJECT_VALUES, lenient_bytes=0)
 _TRUE: Final = frozenset({"true", "1", "y", "t"})
 _FALSE: Final = frozenset({"false", "0", "n", "f"})
 _NULLS: Final = frozenset({"", "null"})
@@ -54,6 +57,9 @@ def text_of(value: object) -> str:
     if value is False:
         return "false"
     if type(value) is not int and isinstance(value, dict | list):  # most values of a response are numbers
+        with suppress(TypeError, RecursionError):
+            if msgspec.json.decode(text := msgspec.json.encode(value)) == value:  # it has only strings as keys
+                return text.decode()
         return dumps(value, raw_keys=True).decode()
     return str(value)
 
@@ -72,17 +78,36 @@ def reader_of(kind: Any) -> Reader:
 def read_rows(value: Any, kind: type) -> Iterator[int]:
     """Convert, in place, the objects in the lists of a struct, so that `reader_of(kind)` has little left to do.
 
-    Yields about how many values each had, so that the caller can pause. Raises BodyError.
+    Yields how many values each object has, so that the caller can pause. Raises BodyError.
     """
-    if type(value) is not dict or not (kinds := _row_kinds(kind)):
-        return
-    for key, rows in value.items():
-        if type(rows) is list and (row_kind := kinds.get(_folded(key))):
-            read = reader_of(row_kind)
-            for at, row in enumerate(rows):
+    lists = {}
+    if type(value) is dict and len(value) <= OBJECT_VALUES and (kinds := _row_kinds(kind)):
+        lists = {
+            key: kinds[name] for key, rows in value.items() if type(rows) is list and (name := _folded(key)) in kinds
+        }
+    yield count_object([member for key, member in value.items() if key not in lists] if lists else value)
+    for key, row_kind in lists.items():
+        rows, read = value[key], reader_of(row_kind)
+        try:
+            for at, row in enumerate(map(_parsed, rows)):
                 yield from read_rows(row, row_kind)
                 rows[at] = read(row)
-                yield 1 + len(row) if type(row) is dict else 1
+        except BodyError as error:
+            raise BodyError(f"{key}: {error}") from error
+
+
+def _parsed(row: Any) -> Any:
+    return loads(bytes(row), _ROW_BUDGET) if type(row) is msgspec.Raw else row
+
+
+def count_object(value: Any) -> int:
+    """Return the number of values in parsed JSON. Raises BodyError if they are too many to convert in one step."""
+    count, level = 0, [value]
+    while level:
+        if (count := count + len(level)) > OBJECT_VALUES:
+            raise BodyError(f"an object has more values than the limit of {OBJECT_VALUES}")
+        level = gc.get_referents(*(each for each in level if type(each) in (dict, list)))
+    return count
 
 
 @cache
@@ -126,6 +151,8 @@ def _struct(info: inspect.StructType) -> Reader:
         if type(value) is kind:
             return value  # from `read_rows`
         if type(value) is not dict and not isinstance(value, Mapping):
+            if type(value) is msgspec.Raw:
+                return read(_parsed(value))
             if value is None or value == "" or value == []:
                 return None
             raise BodyError(f"an object was expected, not {_shown(value)}")
@@ -177,6 +204,7 @@ def _queues(value: Any) -> Any:
         queues = msgspec.convert(value, list[MessageQueue])
         if all(0 <= queue.queue_id < 1 << 63 for queue in queues):
             return queues
+    count_object(value)
     return _list(reader_of(MessageQueue))(value)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import random
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from quorate.access.audit import AuditLog
 from quorate.access.authentication import NO_KEY, authenticate, identify
 from quorate.access.config import AccessMode
 from quorate.access.control import BAD_SIGNATURE, AccessControl, LocalUsers, Principal
-from quorate.access.model import Action, Kind, Resource, Rule, User
+from quorate.access.model import Action, Kind, Resource, Rule, User, deciding_rule
 from quorate.access.table import AccessTable
 from quorate.remoting.command import Command
 from quorate.remoting.signature import sign
@@ -97,6 +99,21 @@ async def test_cached_decisions_are_bounded(tmp_path: Path, monkeypatch: pytest.
     access = access_of(tmp_path, rule("*"))
     assert all(may_send(access, name) for name in (*"abcdefg", "x" * 1000))
     assert [key[-1] for key in access._decisions] == ["g"]
+
+
+async def test_decisions_by_pattern_equal_those_of_all_rules(tmp_path: Path) -> None:
+    rng = random.Random(1)
+    names = ["".join(letters) for size in range(1, 4) for letters in itertools.product("ab", repeat=size)]
+    resources = ["*", *(f"{kind}:{name}{star}" for kind in ("Topic", "Group") for name in names for star in ("", "*"))]
+    for _ in range(100):
+        rules = [
+            Rule(Resource.parse(each), rng.choice((Action.PUB, Action.SUB, Action.ALL)), rng.random() < 0.6)
+            for each in rng.choices(resources, k=12)
+        ]
+        access = access_of(tmp_path, *rules)
+        for name, kind in itertools.product(rng.sample([*names, "", "a*", "abab"], 17), (Kind.TOPIC, Kind.GROUP)):
+            expected = deciding_rule(rules, Action.PUB, kind, name, ALICE.host)
+            assert (access.denial(ALICE, Action.PUB, kind, name) is None) == bool(expected and expected.is_allowed)
 
 
 async def test_only_a_right_signature_identifies_a_user(tmp_path: Path) -> None:

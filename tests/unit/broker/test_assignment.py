@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 import trio
 
+from broker.remoting.incremental import STEPS_AT_ONCE, Listing
 from quorate.remoting.bodies import QueueData, TopicRouteData
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
 from quorate.remoting.fastjson import loads
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.trees import TESTS
 
@@ -73,6 +75,13 @@ async def test_queues_of_all_groups_are_shared_out_as_java_does(tmp_path: Path, 
     assert broker.asked == 1, "a route is asked for once in a while"
 
 
+@pytest.mark.parametrize("strategy", ["AVG", "CONSISTENT_HASH"])
+async def test_a_wide_topic_is_assigned_in_steps(tmp_path: Path, strategy: str) -> None:
+    broker = Broker(tmp_path, {"broker-a": 4 * STEPS_AT_ONCE}, ["c1"])
+    with at_most_per_pass(STEPS_AT_ONCE, Listing, "append"):
+        assert len(await broker.share("c1", strategyName=strategy)) == 4 * STEPS_AT_ONCE
+
+
 async def test_a_broadcasting_consumer_gets_every_queue(tmp_path: Path) -> None:
     broker = Broker(tmp_path, {"broker-a": 2}, ["c1", "c2"])
     assert await broker.share("c1", messageModel="BROADCASTING") == ["broker-a:0", "broker-a:1"]
@@ -108,7 +117,7 @@ async def test_a_group_in_pop_mode_gets_whole_brokers_or_shares_queues(tmp_path:
     assert await broker.share("a client whose heartbeat is on its way") == ["broker-a:-1", "broker-b:-1"]
     assert set_mode(broker.rig, "T", "POP", 1).code == ResponseCode.SUCCESS
     shares = [await broker.share(member) for member in members]
-    assert shares[0] == ["broker-a:0", "broker-a:1"] and shares[3] == ["broker-b:1", "broker-a:0"]
+    assert shares[0] == ["broker-a:0", "broker-a:1"] and shares[3] == ["broker-a:0", "broker-b:1"]
     assert set_mode(broker.rig, "T", "PULL").code == ResponseCode.SUCCESS
     broker.mode = "PULL"
     assert await broker.share("c1") == ["broker-a:0"]

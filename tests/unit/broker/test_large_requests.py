@@ -46,22 +46,13 @@ from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_owners import OWNED_LOCK_S
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.passes import at_most_per_pass
+from tests.support.broker.passes import at_most_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, heartbeat, pop, pull, secured, send
 from tests.support.env import needs_extension, wait_until
 from tests.support.grpc.rig import grpc_rig, messages_in, receive_request
 
 WIDE, QUEUES = "wide", 2 * PART_ROWS + 1
 LONG_FILTER = " or ".join(["a=2"] * 1_100)
-
-
-def slow_clock() -> Any:
-    """Return a clock on which each step takes a whole time slice."""
-    return SimpleNamespace(monotonic=count(0, 0.6 * SLICE_S).__next__)
-
-
-def set_step_clock(broker, monotonic):
-    broker.loop.steps._monotonic = broker.loop.steps._paused._monotonic = monotonic
 
 
 @asynccontextmanager

@@ -28,7 +28,7 @@ every_client = pytest.mark.parametrize("language", [*NAMES, "UNKNOWN"])
 
 def endpoint_sets(language: str, kind: str = "NORMAL") -> list[Any]:
     group = GroupRoute("broker-a", 3, 3, 6, LIVE, MEMBERS)
-    queues = route_queues(pb.Resource(name=T), [group], [kind], Viewer(traits_of(language), uses_tls=False))
+    queues = list(route_queues(pb.Resource(name=T), [group], [kind], Viewer(traits_of(language), uses_tls=False)))
     return [queue.broker.endpoints.addresses for queue in queues]
 
 

@@ -43,7 +43,7 @@ def hosts_of(queue: Any) -> list[str]:
 
 def encoded(members: Any, language: str, types: Any = ("NORMAL",), *, needs_tls: bool = False) -> list[Any]:
     group = GroupRoute("broker-a", 3, 2, 6, (("leader.example", 9), ("follower.example", 9)), members)
-    return route_queues(pb.Resource(name=T), [group], types, Viewer(CLIENTS[language], needs_tls))
+    return list(route_queues(pb.Resource(name=T), [group], types, Viewer(CLIENTS[language], needs_tls)))
 
 
 @pytest.mark.parametrize(
@@ -89,13 +89,13 @@ def test_no_member_is_in_every_endpoint_set_of_a_client_that_keeps_its_streams(l
 )
 def test_a_group_address_is_the_only_endpoint(language: str, kind: str, needs_tls: bool, is_used: bool) -> None:
     group = GroupRoute("broker-a", 3, 3, 6, V4, V4, ("lb.example", 9))
-    queues = route_queues(pb.Resource(name=T), [group], [kind], Viewer(CLIENTS[language], needs_tls))
+    queues = list(route_queues(pb.Resource(name=T), [group], [kind], Viewer(CLIENTS[language], needs_tls)))
     assert [hosts_of(queue) == ["lb.example"] for queue in queues] == [is_used] * 3
 
 
 def test_the_only_live_member_is_in_every_endpoint_set() -> None:
     group = GroupRoute("broker-a", 3, 3, 6, V4[:1], V4)
-    queues = route_queues(pb.Resource(name=T), [group], ["TRANSACTION"], Viewer(CLIENTS["GO"], uses_tls=False))
+    queues = list(route_queues(pb.Resource(name=T), [group], ["TRANSACTION"], Viewer(CLIENTS["GO"], uses_tls=False)))
     assert [len(hosts_of(queue)) for queue in queues] == [3, 3, 3]
 
 

@@ -1,0 +1,116 @@
+"""No single request of an ordinary user makes one pass of the event loop long, whether it succeeds or not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from quorate._limits import CONNECTION_GROUPS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
+from quorate.access.config import AccessMode
+from quorate.grpc import messages as pb
+from quorate.grpc.wire import field
+from quorate.remoting.codes import RequestCode as Code
+from quorate.remoting.codes import ResponseCode
+from tests.support.broker.passes import lines_per_pass, set_step_clock, slow_clock
+from tests.support.broker.secured import G, Request, T, heartbeat, secured, send, user
+from tests.support.grpc.rig import grpc_rig, status_in
+
+LINES_MAX = 400_000
+"""About 100 ms."""
+MANY = 20_000
+WIDE = f"{T}-wide"
+OWNER = user("owner", f"All Topic:{T}*", f"All Group:{G}*", *(f"All Topic:exact-{number}" for number in range(900)))
+NAMES = [f"{T}{number}" for number in range(CONNECTION_GROUPS)]
+RETRIES = [f"%RETRY%{G}_{T}{'_' * 200}{number}" for number in range(2_000)]
+OK, DENIED, MALFORMED = ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.SYSTEM_ERROR
+
+
+def lock(topics: list[str]) -> Request:
+    queues = [{"topic": topic, "brokerName": "broker-a", "queueId": 0} for topic in topics]
+    return Request(Code.LOCK_BATCH_MQ, body={"consumerGroup": G, "clientId": "c", "mqSet": queues})
+
+
+def stats(topics: list[str]) -> Request:
+    return Request(Code.GET_CONSUME_STATS, {"consumerGroup": G, "topicList": ";".join(topics)})
+
+
+def groups(*rows: dict) -> Request:
+    return Request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, body={"groupConfigList": list(rows)})
+
+
+def attributes(count: int) -> dict:
+    return {"groupName": G, "attributes": {f"-k{number}": "" for number in range(count)}}
+
+
+REQUESTS = {
+    "progress in as many topics as allowed": (lambda: stats(NAMES[: REQUEST_RIGHTS - 1]), OK),
+    "progress in more topics": (lambda: stats(NAMES), DENIED),
+    "locks in many topics": (lambda: lock(NAMES), DENIED),
+    "locks in many retry topics": (lambda: lock(RETRIES), DENIED),
+    "many locks in one retry topic": (lambda: lock(RETRIES[:1] * 2_000), OK),
+    "many subscriptions to retry topics": (lambda: heartbeat("c", {G: RETRIES}), OK),
+    "many producer groups": (
+        lambda: Request(
+            Code.HEART_BEAT, body={"clientID": "c", "producerDataSet": [{"groupName": name} for name in NAMES] * 2}
+        ),
+        OK,
+    ),
+    "a list as a name": (lambda: groups({"groupName": [{"k": 1}] * 10_000}), DENIED),
+    "a list of groups with many attributes": (lambda: groups(*[attributes(10_000)] * 12), OK),
+    "a listed group with too many attributes": (lambda: groups(attributes(120_000)), MALFORMED),
+    "a group with too many attributes": (
+        lambda: Request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=attributes(90_000)),
+        MALFORMED,
+    ),
+    "a malformed batch": (lambda: send(body=b"\0\0\0\x05x" * 500_000, m="true"), ResponseCode.MESSAGE_ILLEGAL),
+}
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+async def test_a_request_with_many_items_keeps_passes_short(tmp_path: Path, name: str) -> None:
+    build, code = REQUESTS[name]
+    async with secured(tmp_path) as rig:
+        rig.set_users(OWNER)
+        await rig.ok("root", Request(Code.UPDATE_BROKER_CONFIG, body=b"clientMessagesPerSecond=1000000\n"))
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with lines_per_pass() as lines:
+            response = await rig.ask("owner", build())
+        assert (response.code, max(lines) < LINES_MAX) == (code, True), (response.remark, max(lines))
+
+
+async def test_a_wide_topic_is_routed_in_steps_without_unknown_fields(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        await rig.create_topic(WIDE, MANY)
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        request = pb.QueryRouteRequest.FromString(field(1, field(2, WIDE.encode()) + field(9, bytes(500))))
+        with lines_per_pass() as lines:
+            route = await rig.ok("QueryRoute", request, who="other")
+        assert [queue.id for queue in route.message_queues] == list(range(MANY))
+        assert max(lines) < MANY and route.ByteSize() < 200 * MANY
+
+
+@pytest.mark.parametrize("count", [GRPC_SEND_MESSAGES, 5 * MANY])
+async def test_a_send_to_many_topics_keeps_passes_short(tmp_path: Path, count: int) -> None:
+    messages = [pb.Message(topic=pb.Resource(name=f"{T}{number}")) for number in range(count // 2)]
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        with lines_per_pass() as lines:
+            response = await rig.call("SendMessage", pb.SendMessageRequest(messages=messages), who="topic-owner")
+        assert status_in(response).code not in (pb.Code.OK, pb.Code.FORBIDDEN) and max(lines) < LINES_MAX
+
+
+async def test_a_rejected_list_is_no_change_in_the_audit_log(tmp_path: Path) -> None:
+    body = {"topicConfigList": [{"topicName": "outcome unknown"}]}
+    async with secured(tmp_path) as rig:
+        await rig.rejected("other", Request(Code.UPDATE_AND_CREATE_TOPIC_LIST, {"topics": T}, body))
+        await rig.ok(
+            "topic-owner",
+            Request(
+                Code.UPDATE_AND_CREATE_TOPIC_LIST, {"topics": "forged"}, {"topicConfigList": [{"topicName": WIDE}]}
+            ),
+        )
+        events = [
+            (each.outcome, each.detail) for each in rig.broker().access_control.audit.recent if each.user != "root"
+        ]
+        assert [outcome for outcome, _detail in events] == ["rejected", "changed"]
+        assert events[1][1] == f"UPDATE_AND_CREATE_TOPIC_LIST topics={WIDE}"
