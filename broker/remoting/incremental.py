@@ -6,7 +6,8 @@ the Raft group would then elect another leader.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
@@ -80,14 +81,27 @@ class Listing(Page):
         self.count(self.rows.put(key, value))
 
 
+class Builders:
+    """Lets only a few jobs build their responses at a time, which bounds their memory and their work in each pass."""
+
+    def __init__(self) -> None:
+        self._all = trio.CapacityLimiter(LONG_RESPONSES)
+        self._of_user: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
+        """Lets only one request of each user wait for a builder, so that users take turns."""
+
+    @asynccontextmanager
+    async def turn_of(self, user: str) -> AsyncIterator[None]:
+        own = self._of_user.setdefault(user, trio.CapacityLimiter(1 if user else LONG_RESPONSES))
+        async with own, self._all:
+            yield
+
+
 class LongResponses:
-    """Finishes the responses that take many steps in background jobs, only a few at a time to bound their memory."""
+    """Finishes the responses that take many steps in background jobs."""
 
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
-        self._builders = trio.CapacityLimiter(LONG_RESPONSES)
-        self._of_user: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
-        """Lets only one request of each user wait for a builder, so that users take turns."""
+        self._builders = Builders()
 
     def respond_with(self, request: Command, conn: Client, listing: Listing, steps: Iterator[None]) -> bytes | None:
         """Respond with `listing`, to which the generator `steps` adds the rows."""
@@ -113,9 +127,8 @@ class LongResponses:
         user = user_of(conn.principal)
 
         async def finish(_request: Command, _conn: Client) -> bytes:
-            own = self._of_user.setdefault(user, trio.CapacityLimiter(1 if user else LONG_RESPONSES))
             try:
-                async with own, self._builders:
+                async with self._builders.turn_of(user):
                     while not _take_steps(steps):
                         await trio.lowlevel.checkpoint()
                     if ages is not None:

@@ -22,9 +22,10 @@ import trio
 from broker.access.service import READ
 from broker.consume.lag import queue_lags
 from broker.jobs import TOO_MANY_READS
-from broker.remoting.incremental import STEPS_AT_ONCE
+from broker.remoting.incremental import STEPS_AT_ONCE, Builders
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.retention.visible import SAMPLES, queue_bytes
+from broker.shares import user_of
 from broker.stats import GROUP_GET_NUMS, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE
 from broker.storage.queue_state import QueueState
 from broker.storage.records import STORE_TIMESTAMP_END, UNIT, UNIT_BYTES, store_timestamp_of
@@ -76,11 +77,19 @@ class TopicReportProcessor:
         self._broker = broker
         self._state = broker.state
         self._queues = broker.state.queues
+        self._builders = Builders()
+        """Not shared with other reports, because these may wait long for the disk."""
         self._store_times: dict[tuple[QueueState, int], int] = {}
         """Store times by queue and offset. A console repeats its query, and old messages must be read from disk."""
 
     def _start(self, job: Callable[..., Awaitable[bytes]], request: Command, conn: Client, *args: Any) -> bytes | None:
-        is_started = start_job(self._broker.jobs, job, request, conn, *args)
+        user = user_of(conn.principal)
+
+        async def in_turn(*arguments: Any) -> bytes:
+            async with self._builders.turn_of(user):
+                return await job(*arguments)
+
+        is_started = start_job(self._broker.jobs, in_turn, request, conn, *args)
         return None if is_started else failure_response(request, TOO_MANY_READS)
 
     # ------------------------------------------------------------------------------------------------------- reports

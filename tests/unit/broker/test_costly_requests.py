@@ -6,14 +6,17 @@ from pathlib import Path
 
 import pytest
 
+from broker.remoting.incremental import STEPS_AT_ONCE
+from broker.storage.consume_queue import QueueTable
 from quorate._limits import CONNECTION_GROUPS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.wire import field
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
-from tests.support.broker.passes import lines_per_pass, set_step_clock, slow_clock
+from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import G, Request, T, heartbeat, secured, send, user
+from tests.support.env import wait_until
 from tests.support.grpc.rig import grpc_rig, status_in
 
 LINES_MAX = 400_000
@@ -77,6 +80,16 @@ async def test_a_request_with_many_items_keeps_passes_short(tmp_path: Path, name
         with lines_per_pass() as lines:
             response = await rig.ask("owner", build())
         assert (response.code, max(lines) < LINES_MAX) == (code, True), (response.remark, max(lines))
+
+
+async def test_a_burst_of_reports_on_a_wide_topic_keeps_passes_short(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        ext = {"topic": WIDE, "readQueueNums": 600, "writeQueueNums": 600, "perm": 6}
+        await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
+        with at_most_per_pass(2 * STEPS_AT_ONCE, QueueTable, "offsets_of"):
+            pending = [rig.in_background("root", Request(Code.TOPIC_DESCRIBE, {"topic": WIDE})) for _ in range(30)]
+            await wait_until(lambda: all(pending))
+        assert {each[0].code for each in pending} == {OK}
 
 
 async def test_a_wide_topic_is_routed_in_steps_without_unknown_fields(tmp_path: Path) -> None:
