@@ -23,6 +23,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.relay import Relay
 from namesrv.route_manager import RouteManager
 from quorate._limits import (
+    GRPC_CLIENT_TOPICS,
     GRPC_RELAYED_BYTES,
     GRPC_RELAYED_CALLS,
     GRPC_RELAYED_REQUEST_BYTES,
@@ -31,7 +32,7 @@ from quorate._limits import (
 )
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
-from quorate.access.model import Action, Kind
+from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
@@ -98,6 +99,8 @@ class _Stream:
     """The stream's user, if access control is enforced and the signature is valid."""
     rights: list[tuple[Action, Kind, str]] = field(factory=list)
     """Those of the user's rights that the stream's settings rely on."""
+    user: User | None = None
+    """The user's entry when `rights` were last checked."""
     outdated: trio.Event = field(factory=trio.Event)
     """Set when the client sends new settings, or the stream ends."""
 
@@ -134,6 +137,7 @@ class AccessPoint:
         }
         self._call_ids = count(1)
         self._streams: dict[int, _Stream] = {}
+        self._noting = trio.Lock()
         """The open Telemetry streams, by call id."""
         access.control.on_changed.append(self._rights_changed)
 
@@ -260,13 +264,20 @@ class AccessPoint:
         if not _has_allowed_size(call, body) or not (command := _parse(pb.TelemetryCommand, body)).HasField("settings"):
             return
         stream, relayed = self._streams[call_id], self._describe(call, body)
-        self._note_rights(stream, relayed.sender, command.settings)
+        serve: Callable[[Call, RelayedCall], Awaitable[None]] = self._ask
+        budget = self._budgets[TELEMETRY]
         if relayed.sender.is_proxied:
             stream.outdated.set()
             stream.outdated = trio.Event()
-            self._start(call, replace(relayed, call_id=call_id), self._waits, partial(self._renew, stream.outdated))
-        else:
-            self._start(call, relayed, self._budgets[TELEMETRY], self._ask)
+            relayed = replace(relayed, call_id=call_id)
+            serve, budget = partial(self._renew, stream.outdated), self._waits
+
+        async def note_and_serve(call: Call, relayed: RelayedCall) -> None:
+            async with self._noting:  # one message in each pass of the event loop
+                self._note_rights(stream, relayed.sender, command.settings)
+            await serve(call, relayed)
+
+        self._start(call, relayed, budget, note_and_serve)
 
     async def _renew(self, outdated: trio.Event, call: Call, relayed: RelayedCall) -> None:
         """Open a stream at the leader of every Raft group, and repeat that, which also reaches new leaders."""
@@ -297,9 +308,13 @@ class AccessPoint:
         subscription = settings.subscription
         name_of = partial(qualified_name, default_namespace=sender.namespace, has_namespaces=self._has_namespaces)
         rights = [(Action.SUB, Kind.GROUP, name_of(subscription.group))]
-        rights += [(Action.SUB, Kind.TOPIC, name_of(entry.topic)) for entry in subscription.subscriptions]
-        rights += [(Action.PUB, Kind.TOPIC, name_of(topic)) for topic in settings.publishing.topics]
-        denial = self._access.control.denial
+        rights += [
+            (Action.SUB, Kind.TOPIC, name_of(entry.topic)) for entry in subscription.subscriptions[:GRPC_CLIENT_TOPICS]
+        ]
+        rights += [
+            (Action.PUB, Kind.TOPIC, name_of(topic)) for topic in settings.publishing.topics[:GRPC_CLIENT_TOPICS]
+        ]
+        denial, stream.user = self._access.control.denial, self._access.control.user(principal.user)
         stream.rights = [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
 
     def _rights_changed(self) -> None:
@@ -308,7 +323,8 @@ class AccessPoint:
         for stream in list(self._streams.values()):
             if (principal := stream.principal) is None:
                 continue
-            denials = (control.denial(principal, *right) for right in stream.rights)
+            former, stream.user = stream.user, control.user(principal.user)
+            denials = (control.denial(principal, *right) for right in (stream.rights if former != stream.user else ()))
             if reason := control.revocation(principal) or next(filter(None, denials), None):
                 control.reject(principal, reason, action=TELEMETRY)
                 stream.call.cancel(stream_error(pb.Code.FORBIDDEN), reason)

@@ -94,6 +94,8 @@ CLIENT_TABLE_BYTES: Final = 192 * 1024 * 1024
 """The estimated memory of a broker's members and subscriptions. Beyond it, only known members' heartbeats succeed."""
 GRPC_SETTINGS_BYTES: Final = 256 * 1024
 """The topics and filters in a gRPC client's settings."""
+GRPC_CLIENT_TOPICS: Final = 1_200
+"""The topics in those settings, if access control is on. Every 8 characters of an SQL92 filter count as one more."""
 GRPC_SESSIONS_BYTES: Final = 64 * 1024 * 1024
 """The settings of all gRPC clients of a Raft group, counting 1 KiB more for each client."""
 

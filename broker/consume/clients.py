@@ -7,6 +7,7 @@ gRPC clients talk to one node only, so `broker.consume.sessions` enters them int
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ _GROUP_BYTES: Final = 800
 _MEMBER_BYTES: Final = 400
 _SUBSCRIPTION_BYTES: Final = 300
 """The estimated memory of a consumer group, a membership and a subscription, without their texts."""
+_EXPIRED_AT_ONCE: Final = 10_000
 
 
 def bytes_of(subscriptions: Iterable[Subscription]) -> int:
@@ -190,9 +192,11 @@ class ConsumerGroup:
 class _Memberships:
     """The groups that one connection has joined, stored on the connection for fast cleanup."""
 
-    __slots__ = ("consumers", "producers")
+    __slots__ = ("consumers", "producers", "seen_since")
 
     def __init__(self) -> None:
+        self.seen_since = math.inf
+        """No membership has had its last heartbeat before this time."""
         self.consumers: dict[str, None] = {}
         self.producers: dict[str, None] = {}
 
@@ -212,6 +216,8 @@ class ClientTable:
         self._notify = notify
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[Caller, Member]] = {}
+        self._connections: dict[Caller, _Memberships] = {}
+        """The connections that have a membership."""
         self.shares: KeyedShares[str] = KeyedShares()
         """The estimated memory of the table. The keys are the consumer groups, without their members."""
         self.changes = 0
@@ -247,6 +253,9 @@ class ClientTable:
     def consumer_groups(self) -> Iterable[ConsumerGroup]:
         return self._consumers.values()
 
+    def connections(self) -> list[Caller]:
+        return list(self._connections)
+
     def producers(self, group: str) -> list[Member]:
         return list(self._producers.get(group, {}).values())
 
@@ -271,6 +280,8 @@ class ClientTable:
     def _renew(self, members: dict[Caller, Member], new: Member) -> None:
         """Add a member, or update the membership that its connection already has."""
         member = members.setdefault(new.conn, new)
+        own = self._connections.setdefault(new.conn, _memberships(new.conn))
+        own.seen_since = min(own.seen_since, new.last_seen)
         self.shares.add(user_of(member.principal), 0 if member is new else -member.nbytes)
         self.shares.add(user_of(new.principal), new.nbytes)
         member.client_id, member.language, member.version = new.client_id, new.language, new.version
@@ -369,26 +380,41 @@ class ClientTable:
         for name in list(own.consumers):
             self._leave_consumers(own, name, conn)
 
+    def drop_producers(self, conn: Caller, is_valid: Callable[[Principal | None], bool]) -> None:
+        """Remove a connection from the producer groups that it has joined with a principal that is no longer valid."""
+        own = _memberships(conn)
+        for name in [name for name in own.producers if not is_valid(self._producers[name][conn].principal)]:
+            self._leave_producers(own, name, conn)
+
     def expire(self, now: float) -> list[Caller]:
-        """Remove the members whose heartbeats have timed out. Return their connections, which the caller must close."""
-        limit = now - self._expiry_s
-        silent: dict[Caller, None] = {}
-        for group in self._consumers.values():
-            silent.update((conn, None) for conn, member in group.members.items() if member.last_seen < limit)
-        for members in self._producers.values():
-            silent.update((conn, None) for conn, member in members.items() if member.last_seen < limit)
-        for conn in silent:
-            own = _memberships(conn)
-            for name in list(own.producers):
-                if self._producers[name][conn].last_seen < limit:
-                    self._leave_producers(own, name, conn)
-            for name in list(own.consumers):
-                if self._consumers[name].members[conn].last_seen < limit:
-                    self._leave_consumers(own, name, conn)
-        return [conn for conn in silent if not isinstance(conn, Session)]
+        """Remove the members whose heartbeats have timed out. Return their connections, which the caller must close.
+
+        If very many are due, the next call continues.
+        """
+        limit, examined, silent = now - self._expiry_s, 0, []
+        for conn, own in [row for row in self._connections.items() if row[1].seen_since < limit]:
+            if examined >= _EXPIRED_AT_ONCE:
+                break
+            rows = [(self._producers[name][conn].last_seen, self._leave_producers, name) for name in own.producers]
+            rows += [
+                (self._consumers[name].members[conn].last_seen, self._leave_consumers, name) for name in own.consumers
+            ]
+            examined += len(rows)
+            own.seen_since = min((row[0] for row in rows if row[0] >= limit), default=now)
+            for seen, leave, name in rows:
+                if seen < limit:
+                    leave(own, name, conn)
+            if len(rows) > len(own.producers) + len(own.consumers) and not isinstance(conn, Session):
+                silent.append(conn)
+        return silent
+
+    def _forget_if_idle(self, own: _Memberships, conn: Caller) -> None:
+        if not (own.consumers or own.producers):
+            del self._connections[conn]
 
     def _leave_producers(self, own: _Memberships, name: str, conn: Caller) -> None:
         del own.producers[name]
+        self._forget_if_idle(own, conn)
         members = self._producers[name]
         member = members.pop(conn)
         self.shares.add(user_of(member.principal), -member.nbytes)
@@ -397,6 +423,7 @@ class ClientTable:
 
     def _leave_consumers(self, own: _Memberships, name: str, conn: Caller) -> None:
         del own.consumers[name]
+        self._forget_if_idle(own, conn)
         self.changes += 1
         group = self._consumers[name]
         member = group.members.pop(conn)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
@@ -23,15 +23,17 @@ from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
-from broker.steps import Steps, in_parts
+from broker.steps import Steps, by_weight, in_parts
 from quorate._limits import (
     CLIENT_ID_CHARS,
     CONNECTION_GROUPS,
     NAME_CHARS,
     OWNER_TOKEN_CHARS,
     REQUEST_LOCKS,
+    SQL92_CHARS,
 )
 from quorate.remoting.bodies import SubscriptionGroupConfig
+from quorate.remoting.codes import SQL92
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group, validate_size
 from quorate.runtime.logs import Logger
@@ -166,8 +168,21 @@ class GroupService:
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         results = []
-        # A consumer may create a group and a retry topic.
-        consumer_parts = in_parts(consumers, weight=lambda each: 16 + len(each.subscriptions or ()))
+
+        def weight(consumer: ConsumerInfo) -> int:
+            """It may create a group and a retry topic, and replaces or restores the client's former subscriptions."""
+            group = self.clients.consumer_group(consumer.group)
+            former = () if group is None else group.reported.get(client.client_id, ())
+            return 16 + len(consumer.subscriptions or ()) + len(former)
+
+        filters = {
+            each.expression for one in consumers for each in one.subscriptions or () if each.expression_type == SQL92
+        }
+        for expression, pause in by_weight(sorted(filters), len, SQL92_CHARS // 8):
+            yield from pause
+            with suppress(InvalidExpression):
+                filter_of(expression)  # compiles it for the cache
+        consumer_parts = in_parts(consumers, weight=weight)
         producer_parts = in_parts(list(dict.fromkeys(producer_groups)))
         for (part, _), (producers, _) in zip_longest(consumer_parts, producer_parts, fillvalue=((), None)):
             yield from (pause := consumer_parts[0][1] or producer_parts[0][1])
@@ -238,10 +253,7 @@ class GroupService:
 
         members = [(group, member) for group in clients.consumer_groups() for member in group.members.values()]
         self._state.steps.for_each(members, check)
-        for name, producers in clients.producer_groups().items():
-            for member in producers:
-                if not access.is_user(member.principal):
-                    clients.unregister(member.conn, member.client_id, name, "")
+        self._state.steps.for_each(clients.connections(), partial(clients.drop_producers, is_valid=access.is_user))
 
     def unregister(
         self, caller: Caller, client_id: str, producer_group: str, consumer_group: str, fence: Fence = NO_FENCE

@@ -91,7 +91,9 @@ class PendingResets:
     """
 
     def __init__(self) -> None:
-        self._offsets: dict[tuple[str, str, int], int] = {}
+        self._offsets: dict[QueueKey, int] = {}
+        self._by_topic: dict[str, dict[QueueKey, None]] = {}
+        """One request may delete many retry topics."""
         self._told: dict[QueueKey, list[tuple[str, bool]]] = {}
         """The latest addresses whose pulls have been redirected, and whether those had waited."""
         self._reserve = Reserve()
@@ -119,6 +121,7 @@ class PendingResets:
         if len(self._offsets) >= limit and key not in self._offsets:
             return False
         self._offsets[key] = offset
+        self._by_topic.setdefault(topic, {})[key] = None
         self._told.pop(key, None)
         self.count += 1
         return True
@@ -128,8 +131,12 @@ class PendingResets:
 
     def take(self, group: str, topic: str, queue_id: int) -> int | None:
         """Remove and return the pending reset offset of a queue, or return None."""
-        self._told.pop((group, topic, queue_id), None)
-        return self._offsets.pop((group, topic, queue_id), None)
+        self._told.pop(key := (group, topic, queue_id), None)
+        if key in self._offsets:
+            del self._by_topic[topic][key]
+            if not self._by_topic[topic]:
+                del self._by_topic[topic]
+        return self._offsets.pop(key, None)
 
     def redirect(self, key: QueueKey, peer: str, offset: int, *, has_waited: bool) -> int | None:
         """Return where a pull must continue, if elsewhere.
@@ -147,12 +154,14 @@ class PendingResets:
 
     def forget(self, *, group: str | None = None, topic: str | None = None) -> None:
         """Drop the pending offset resets of a deleted group or topic."""
-        for key in [key for key in self._offsets if group == key[0] or topic == key[1]]:
+        keys = self._by_topic.get(topic or "", ()) if group is None else self._offsets
+        for key in [key for key in keys if group == key[0] or topic == key[1]]:
             self.take(*key)
 
     def clear(self) -> None:
         """Drop all pending offset resets. Call this when the node loses leadership."""
         self._offsets.clear()
+        self._by_topic.clear()
         self._told.clear()
         self.count += 1  # another leader may reset offsets
 

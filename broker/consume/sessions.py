@@ -144,11 +144,20 @@ class SessionTable:
     def evict(self) -> None:
         """Notice closed connections, and remove the clients that have timed out."""
         now = self._clock.monotonic()
-        for client_id, row in list(self._rows.items()):
-            if row.until <= now:
-                self._remove(row, is_clean=False)
-            elif row.connection is not None and row.connection.is_closed:
-                self.leave(client_id, Event.DISCONNECTED)
+        due = [
+            name
+            for name, row in self._rows.items()
+            if row.until <= now or (row.connection and row.connection.is_closed)
+        ]
+        self._state.steps.for_each(due, self._evict)
+
+    def _evict(self, client_id: str) -> None:
+        if (row := self._rows.get(client_id)) is None:
+            return
+        if row.until <= self._clock.monotonic():
+            self._remove(row, is_clean=False)
+        elif row.connection is not None and row.connection.is_closed:
+            self.leave(client_id, Event.DISCONNECTED)
 
     def _register(
         self, report: Report, principal: Principal | None, nbytes: int, connection: Caller | None, node: str

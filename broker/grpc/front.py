@@ -24,6 +24,7 @@ from broker.grpc.relayed import RelayedCalls
 from broker.grpc.rpc import Deliver, Rpc
 from broker.grpc_loader import FrontStatistics, RelaySource
 from broker.service import NOT_LEADER, ErrorCode, Failure, failure_of
+from broker.shares import user_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
@@ -198,7 +199,10 @@ class Front:
             self._dispatch(rpc, method, None)
 
     def _streamed(self, rpc: Rpc, method: Method, body: bytes) -> None:
-        """Handle one message of a Telemetry stream."""
+        """Handle one message of a Telemetry stream in its user's turn."""
+        self.in_turn(rpc, partial(self._handle_streamed, rpc, method, body), len(body))
+
+    def _handle_streamed(self, rpc: Rpc, method: Method, body: bytes) -> None:
         if (command := _decode(rpc, method, body)) is None:
             return
         if self._gate is None or self._gate.authorize(rpc, method, command):
@@ -231,9 +235,13 @@ class Front:
 
     def _rights_changed(self) -> None:
         """End the streams, long polls and queued calls that the new users or rules no longer allow."""
-        for rpc in (*self._waiting, *self.relayed.open.values()):
+
+        def check(rpc: Rpc) -> None:
             if not rpc.is_closed and (failure := self._withdrawn(rpc)) is not None:
                 rpc.interrupt(pb.Code.FORBIDDEN, failure.message)
+
+        calls: list[Rpc] = [*self._waiting, *self.relayed.open.values()]
+        self._loop.steps.for_each(calls, check, lambda rpc: user_of(rpc.principal))
         self.forwarder.backlog.reject_withdrawn()
         self._other_groups.reject_withdrawn()
 
@@ -251,14 +259,14 @@ class Front:
         else:
             self.in_turn(rpc, partial(self._handle, rpc, method, request))
 
-    def in_turn(self, rpc: Rpc, then: Callable[[], None]) -> None:
+    def in_turn(self, rpc: Rpc, then: Callable[[], None], nbytes: int = 0) -> None:
         def serve(failure: Failure | None) -> None:
             if failure is not None:
                 rpc.fail(failure)
             elif not rpc.is_closed:
                 self.run(rpc, then)
 
-        self._loop.turns.take(rpc.principal, serve, len(rpc.body))
+        self._loop.turns.take(rpc.principal, serve, nbytes or len(rpc.body))
 
     def _handle(self, rpc: Rpc, method: Method, request: Any) -> None:
         if method.node is not ANY and not self._raft.takes_requests:

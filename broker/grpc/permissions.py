@@ -7,6 +7,7 @@ it refers belongs to the topic and group in the request, or check the rights on 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import groupby, islice
 from typing import Any
 
 from broker.access.service import AccessService
@@ -28,9 +29,9 @@ def route(_access: AccessService, _principal: Principal, _request: pb.QueryRoute
 def send(
     access: AccessService, principal: Principal, request: pb.SendMessageRequest, name_of: NameOf
 ) -> Failure | None:
-    """Require Pub on the topic of every message. The handler rejects a call with more messages than this reads."""
-    topics = dict.fromkeys(name_of(message.topic) for message in request.messages[:GRPC_SEND_MESSAGES])
-    return access.check_sends(principal, topics)
+    """Require Pub on the messages' topic. Two are enough to check, because the handler rejects a call with several."""
+    topics = groupby(name_of(message.topic) for message in request.messages[:GRPC_SEND_MESSAGES])
+    return access.check_sends(principal, [topic for topic, _same in islice(topics, 2)])
 
 
 def publish(

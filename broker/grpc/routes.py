@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -51,6 +51,7 @@ NEW_TOPIC_QUEUES: Final = 4
 
 _ORDER_PART: Final = re.compile(r"(?:^|;)([^:;]+):([0-9]{1,4})(?=;|$)")
 _TOO_MANY: Final = Failure(ErrorCode.OVERLOADED, "too many calls wait for a name server: try again later")
+_ROW_BYTES: Final = 48
 _TOO_WIDE: Final = Failure(ErrorCode.INVALID_ARGUMENT, f"the route exceeds {FRAME_BYTES} bytes: use fewer queues")
 
 
@@ -309,6 +310,9 @@ class RouteHandlers:
     ) -> None:
         """Respond with the `queues`. They are encoded in steps, because protobuf merges concatenated messages."""
 
+        first = list(islice(queues, 1))
+        queues = chain(first, queues)
+
         def steps() -> Steps[bytes | Failure]:
             encoded = bytearray(OK_RESPONSE)
             while not rpc.is_closed and (part := list(islice(queues, PART_CALLS))):
@@ -326,7 +330,9 @@ class RouteHandlers:
                 rpc.reply(result)
             self._broker.loop.flush_responses()
 
-        rows = sum(max(group.read_queues, group.write_queues) for group in route.groups)
+        # Responses that end together must fit into the connection to a name server, which all users share.
+        count = sum(max(group.read_queues, group.write_queues) for group in route.groups)
+        rows = count * sum(each.ByteSize() for each in first) // _ROW_BYTES
         self._broker.loop.steps.start(rpc, steps(), done, rows)
 
     def _viewer(self, rpc: Rpc, request: pb.QueryRouteRequest | pb.QueryAssignmentRequest) -> Viewer:

@@ -22,7 +22,7 @@ from broker.grpc.transactions import transaction_id
 from broker.service import NOT_LEADER, Failure
 from broker.shares import Shares, user_of
 from broker.storage.records import Record
-from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
+from quorate._limits import GRPC_CLIENT_TOPICS, GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.settings import consumer_settings, producer_settings
@@ -66,6 +66,9 @@ class SessionHandlers:
         settings = command.settings
         count = len(settings.subscription.subscriptions) + len(settings.publishing.topics)
         if (problem := validate_size("the client", count, HEARTBEAT_SUBSCRIPTIONS, "topics")) is not None:
+            rpc.interrupt(pb.Code.BAD_REQUEST, problem)
+            return
+        if _user_of(rpc) and (problem := _validate_cost(settings, count)) is not None:
             rpc.interrupt(pb.Code.BAD_REQUEST, problem)
             return
         report, old = _report_of(rpc, settings), self._streams.get(rpc.client_id, {}).get(rpc)
@@ -216,6 +219,13 @@ def _report_of(rpc: Rpc, settings: pb.Settings) -> Report:
     topics = tuple(sorted({rpc.name_of(topic) for topic in settings.publishing.topics}))
     group = rpc.name_of(settings.subscription.group)
     return Report(rpc.client_id, rpc.language, rpc.peer, _user_of(rpc), group, subscriptions, topics)
+
+
+def _validate_cost(settings: pb.Settings, topics: int) -> str | None:
+    """Every member registers a client's topics, and compiles its filters, in one step."""
+    filters = (entry.expression for entry in settings.subscription.subscriptions[:GRPC_CLIENT_TOPICS])
+    count = topics + sum(len(each.expression) for each in filters if each.type == pb.FilterType.SQL) // 8
+    return validate_size("the client", count, GRPC_CLIENT_TOPICS, "topics, counting SQL92 filters by their length")
 
 
 def _validate(settings: pb.Settings, report: Report) -> str | None:

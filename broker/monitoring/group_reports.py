@@ -65,7 +65,7 @@ class GroupReporter:
             yield
             if self._state.groups.get(group) is None and group not in query.assumed:
                 continue
-            report = self._group_report(group)
+            report = yield from self._group_report(group)
             topics = self._topics_of(group, offsets.topics_of(group), query.assumed.get(group, ()))
             for part in self._add_topics(report, [topic for topic in topics if only is None or topic in only]):
                 queue_ids = self._state.queues.queues_of(part.topic)
@@ -87,7 +87,7 @@ class GroupReporter:
         Each topic lists up to `messages` in-flight messages, and as many waiting ones. A topic for which `may_read`
         is false gets only its figures, and nothing about single messages.
         """
-        page, report = self.page, self._group_report(group)
+        page, report = self.page, (yield from self._group_report(group))
         self._reports.append(report)
         connected = self._broker.clients.consumer_group(group)
         members = {} if connected is None else connected.oldest_members()
@@ -96,6 +96,7 @@ class GroupReporter:
             member = _member_report(connected, members[key.removeprefix(_MEMBER)], self._monotonic())
             page.count(len(msgspec.json.encode(member)))
             report.members.append(member)
+            yield from _steps_for(connected, member.client_id)
             yield from repeat(None, 1 + len(member.subscriptions) // QUEUES_PER_STEP)
         topics = self._topics_of(group, self._state.offsets.topics_of(group), assumed)
         on_page = (key.removeprefix(_TOPIC) for key in page.take(_TOPIC + topic for topic in topics))
@@ -128,7 +129,7 @@ class GroupReporter:
                 report.retention_used = max(report.retention_used, self._usage.of_age(report.topic, report.age_ms or 0))
         return self._reports
 
-    def _group_report(self, group: str) -> GroupReport:
+    def _group_report(self, group: str) -> Generator[None, None, GroupReport]:
         config, connected = self._state.groups.get(group), self._broker.clients.consumer_group(group)
         queues, dlq = self._state.queues, DLQ_TOPIC_PREFIX + group
         spans = [queues.offsets_of(dlq, queue_id) for queue_id in queues.queues_of(dlq)]
@@ -143,10 +144,15 @@ class GroupReporter:
         )
         if connected is not None:
             client_ids = connected.client_ids()
-            filters = [own for client_id in client_ids if (own := _filters_of(connected, client_id))]
             report.member_count = len(client_ids)
             report.is_broadcast = connected.message_model == "BROADCASTING"
-            report.is_mismatched = any(own != filters[0] for own in filters)
+            first: dict[str, str] = {}
+            for client_id in client_ids:
+                own = _filters_of(connected, client_id)
+                yield from _steps_for(connected, client_id)
+                if own and own != (first := first or own):
+                    report.is_mismatched = True
+                    break
         return report
 
     def _topics_of(self, group: str, with_offsets: Iterable[str], assumed: Iterable[str]) -> list[str]:
@@ -250,6 +256,11 @@ def _member_report(group: ConsumerGroup, member: Member, now: float) -> MemberRe
         connected_ms=int(1000 * (now - member.joined)),
         subscriptions=_filters_of(group, member.client_id),
     )
+
+
+def _steps_for(group: ConsumerGroup, client_id: str) -> Iterator[None]:
+    """Return as many steps as `_filters_of` costs."""
+    return repeat(None, sum(1 + len(each.expression) // 16 for each in group.reported.get(client_id, {}).values()) // 8)
 
 
 def _filters_of(group: ConsumerGroup, client_id: str) -> dict[str, str]:

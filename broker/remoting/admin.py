@@ -88,7 +88,7 @@ from quorate.remoting.names import validate_group, validate_topic
 from quorate.remoting.paging import AFTER
 
 if TYPE_CHECKING:
-    from broker.consume.clients import ConsumerGroup, Member
+    from broker.consume.clients import Member
     from broker.consume.subscriptions import Subscription
     from broker.context import BrokerContext
 
@@ -138,6 +138,7 @@ class AdminProcessor:
         configs: Sequence[_C],
         validate: Callable[[Sequence[_C]], object],
         put: Callable[[Sequence[_C]], Steps[bool | Failure]],
+        weight: Callable[[_C], int] = lambda _config: 0,
     ) -> Steps[Failure | None]:
         """Validate all configurations, and then log them in parts. End once the last part is committed.
 
@@ -146,7 +147,7 @@ class AdminProcessor:
         state, term, parts = (
             self._state,
             self._state.term,
-            in_parts(configs, PART_CALLS, lambda each: 1 + len(each.attributes) // 16),
+            in_parts(configs, PART_CALLS, lambda each: 1 + len(each.attributes) // 16 + weight(each)),
         )
         for part, pause in parts if len(parts) > 1 else ():
             yield from pause
@@ -306,7 +307,17 @@ class AdminProcessor:
         return None
 
     def _store_topics(self, configs: list[TopicConfig], update: _Update[TopicConfig]) -> Steps[Failure | None]:
-        return self._put_in_parts(configs, partial(self._topic_changes, update), partial(self._log_topics, update))
+        widths: dict[str, int] = {}
+
+        def weight(config: TopicConfig) -> int:
+            """A change of size examines each subscriber's offset in each queue."""
+            old = self._state.topics.get_pending(name := config.topic_name) or config
+            counts = config.read_queue_nums, config.write_queue_nums, old.read_queue_nums, old.write_queue_nums
+            widths[name] = max(widths.get(name, 0), *counts)
+            return widths[name] * len(self._state.offsets.readers_of(name)) // PART_CALLS
+
+        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update)
+        return self._put_in_parts(configs, validate, put, weight)
 
     def _topic_changes(
         self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]
@@ -557,12 +568,28 @@ class AdminProcessor:
         if group is None:
             remark = f"the consumer group[{name}] not online"
             return self._reject(request, ResponseCode.CONSUMER_NOT_ONLINE, remark)
-        listing = Listing(request, _connection_body(group), "connectionSet")
+        body = ConsumerConnection(
+            consume_type=group.consume_type,
+            message_model=group.message_model,
+            consume_from_where=group.consume_from_where,
+        )
+        listing, table = Listing(request, body, "connectionSet"), Listing(request, body, "subscriptionTable")
         members = group.oldest_members()
         # Without paging, the members stay in the order of their arrival.
         ids = listing.take(sorted(members)) if AFTER in request.ext else members
-        steps = map(listing.append, (_connection_info(members[client_id]) for client_id in ids))
-        return self._long.respond_with(request, conn, listing, steps)
+
+        def steps() -> Iterator[None]:
+            yield from map(listing.append, (_connection_info(members[client_id]) for client_id in ids))
+            for subscription in list(group.subscriptions.values()):
+                table.put(subscription.topic, _subscription_data(subscription))
+                yield from repeat(None, 1 + len(subscription.expression) // 32)
+
+        def encode() -> bytes:
+            return encode_response(
+                request, ResponseCode.SUCCESS, listing.fields, listing.rows.encode(table.rows.encode())
+            )
+
+        return self._long.respond(request, conn, steps(), encode)
 
     def producer_connections(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_PRODUCER_CONNECTION_LIST: list a producer group's connected clients."""
@@ -784,16 +811,4 @@ def _subscription_data(subscription: Subscription) -> SubscriptionData:
         sub_version=subscription.version,
         expression_type=subscription.expression_type,
         class_filter_mode=subscription.class_filter,
-    )
-
-
-def _connection_body(group: ConsumerGroup) -> ConsumerConnection:
-    """Return the body of GET_CONSUMER_CONNECTION_LIST without its connections."""
-    return ConsumerConnection(
-        subscription_table={
-            topic: _subscription_data(subscription) for topic, subscription in group.subscriptions.items()
-        },
-        consume_type=group.consume_type,
-        message_model=group.message_model,
-        consume_from_where=group.consume_from_where,
     )

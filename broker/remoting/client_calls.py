@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, cast
 
 import trio
@@ -10,11 +11,14 @@ import trio
 from broker.access.service import READ
 from broker.consume.clients import Session
 from broker.produce.reappend import is_findable
+from broker.remoting.incremental import Builders, Listing
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.service import Caller
+from broker.shares import user_of
 from broker.storage.records import decode_record
+from quorate._limits import FRAME_BYTES
 from quorate.access.control import Principal
-from quorate.remoting.bodies import GetConsumerStatusBody, decode_consumer_status, encode_body
+from quorate.remoting.bodies import GetConsumerStatusBody, decode_consumer_status
 from quorate.remoting.codes import (
     VERSION_RESET_OFFSET_PUSH,
     VERSION_RUNNING_INFO,
@@ -28,6 +32,7 @@ from quorate.remoting.errors import BodyError, ConnectionLost, RequestTimeout
 from quorate.remoting.fastjson import REQUEST_BUDGET
 from quorate.remoting.headers import require
 from quorate.remoting.message import parse_offset_msg_id
+from quorate.remoting.paging import ListingTooLarge
 from quorate.remoting.signature import ACCESS_KEY, SECURITY_TOKEN, SIGNATURE
 
 if TYPE_CHECKING:
@@ -54,9 +59,14 @@ def push(member: Caller, command: Command) -> None:
             connection_of(member).send_oneway(command)
 
 
+_STATUS_BUDGET: Final = REQUEST_BUDGET._replace(values=16_384)
+"""Enough for the offsets of about 4,000 queues."""
+
+
 class ClientCallProcessor:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
+        self._builders = Builders()
 
     def running_info(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_CONSUMER_RUNNING_INFO: relay the request to the consumer, and return its response unchanged."""
@@ -160,24 +170,42 @@ class ClientCallProcessor:
             if member.version < VERSION_RESET_OFFSET_PUSH:
                 remark = f"the client does not support this feature. version={version_name(member.version)}"
                 return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-        if start_job(self._broker.jobs, self._ask_all, request, conn, members, {"topic": topic, "group": group_name}):
+        ext = {"topic": topic, "group": group_name}
+        if start_job(self._broker.jobs, self._ask_all, request, conn, members, ext, user_of(conn.principal)):
             return None
         return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many calls to clients")
 
-    async def _ask_all(self, request: Command, conn: Client, members: list[Member], ext: dict[str, str]) -> bytes:
-        body = GetConsumerStatusBody()
+    async def _ask_all(
+        self, request: Command, conn: Client, members: list[Member], ext: dict[str, str], user: str
+    ) -> bytes:
+        listing = Listing(request, GetConsumerStatusBody(), "consumerTable")
+        answers: dict[str, bytes] = {}
+        room = FRAME_BYTES
 
         async def ask(member: Member) -> None:
+            nonlocal room
             command = Command(code=RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT, opaque=0, ext=dict(ext))
-            try:
+            with self._noting_absence(member.client_id):
                 response = await connection_of(member.conn).request(command, STATUS_TIMEOUT_S)
                 if response.code == ResponseCode.SUCCESS and response.body:
-                    status = decode_consumer_status(response.body, REQUEST_BUDGET)
-                    body.consumer_table[member.client_id] = status.message_queue_table
-            except (RequestTimeout, ConnectionLost, BodyError) as error:
-                self._broker.log.info("consumer status is missing", client=member.client_id, reason=str(error))
+                    if len(response.body) > room:
+                        raise ListingTooLarge
+                    room -= len(response.body)
+                    answers[member.client_id] = bytes(response.body)
 
         async with trio.open_nursery() as nursery:
             for member in members:
                 nursery.start_soon(ask, member)
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        async with self._builders.turn_of(user):
+            for client_id, answer in answers.items():
+                await trio.lowlevel.checkpoint()
+                with self._noting_absence(client_id):
+                    listing.put(client_id, decode_consumer_status(answer, _STATUS_BUDGET).message_queue_table)
+        return encode_response(request, ResponseCode.SUCCESS, body=listing.rows.encode())
+
+    @contextmanager
+    def _noting_absence(self, client_id: str) -> Iterator[None]:
+        try:
+            yield
+        except (RequestTimeout, ConnectionLost, BodyError, ListingTooLarge) as error:
+            self._broker.log.info("consumer status is missing", client=client_id, reason=str(error))

@@ -61,8 +61,9 @@ class Rows:
         self._encoded += b"," + row if self._encoded else row
         return len(row) + 1
 
-    def encode(self) -> bytes:
-        frame = encode_body(self._body)
+    def encode(self, frame: bytes = b"") -> bytes:
+        """Return the body with its rows. `frame` is the result of another `Rows` of this body, for a later member."""
+        frame = frame or encode_body(self._body)
         inside = frame.index(self._member) + len(self._member) + 1
         return b"".join((frame[:inside], self._encoded, frame[inside:]))
 

@@ -7,7 +7,7 @@ the first unacknowledged message. If the invisible time expires first, the next 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
 from attrs import define, evolve
@@ -16,7 +16,7 @@ from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import PopLeases
 from broker.state.resets import InterruptedPops
-from broker.state.table import LazyRows, Operation
+from broker.state.table import LazyRows, Operation, deletions
 
 _NEXT: Final = 3
 """In each item of a `pop` log operation (see `PopTable.operations`), the index of the group's next offset."""
@@ -109,8 +109,7 @@ class PopOrder:
             "offsets": Operation(apply=lambda _term, rows: self._forget(row[:3] for row in rows)),
             "pop": Operation(apply=lambda _term, rows: self._forget(row[:3] for row in rows if row[_NEXT] >= 0)),
             "queue_moved": Operation(apply=self._queue_moved),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
-            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(0, name)),
+            **deletions(self._remove),
         }
 
     def _put(
@@ -191,8 +190,8 @@ class PopOrder:
                     self.interrupted.rows[key] = window.pop_ms, lease.owner
                 self._drop(key)
 
-    def _remove(self, part: int, name: str) -> None:
-        for key in [key for key in self._windows if key[part] == name]:
+    def _remove(self, part: int, names: Collection[str]) -> None:
+        for key in [key for key in self._windows if key[part] in names]:
             self._drop(key)
 
     def _drop(self, key: QueueKey) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import cbor2
@@ -92,6 +93,7 @@ class ReplicatedTables:
         They are kept separately because they must also be replayed when lost queue files are rebuilt from the log.
         """
         self._operations = {name: [operation] for name, operation in self._queue_operations.items()}
+        self._with_runs: set[str] = set()
         self._timestamped: set[str] = set()
 
         self.config = config
@@ -158,6 +160,8 @@ class ReplicatedTables:
         self._tables[name] = table
         for kind, operation in table.operations().items():
             self._operations.setdefault(kind, []).append(operation)
+            if operation.apply_run is not nothing:
+                self._with_runs.add(kind)
             if operation.has_timestamp:
                 self._timestamped.add(kind)
         return table
@@ -221,8 +225,10 @@ class ReplicatedTables:
         the entry.
         """
         try:
-            for op in staged.ops:
+            for at, op in enumerate(staged.ops):
                 operations = self._operations[op[0]]
+                if op[0] in self._with_runs and not (at and staged.ops[at - 1][0] == op[0]):
+                    self._apply_run(staged.ops[at:], term)
                 for operation in operations:
                     operation.apply(term, *op[1:])
                 for operation in operations:
@@ -236,6 +242,12 @@ class ReplicatedTables:
         self.pop.check_invariants()
         self.pop_leases.check_invariants()
         self.transactions.check_invariants()
+
+    def _apply_run(self, ops: list[Any], term: int) -> None:
+        kind = ops[0][0]
+        run = [op[1:] for op in takewhile(lambda op: op[0] == kind, ops)]
+        for operation in self._operations[kind]:
+            operation.apply_run(term, run)
 
     def apply_covered(self, staged: Staged, term: int) -> None:
         """Replay a log entry's operations on the ConsumeQueues only, while rebuilding lost queue files.

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import chain, count
 from typing import Any, Final
 
 from broker.state.offsets import FORMER_MAX
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_leases import Owner
-from broker.state.table import LazyRows, Operation
+from broker.state.table import LazyRows, Operation, deletions
 
 EPOCHS_MAX: Final = 1_000
 _MARKS: Final = 2**20
@@ -31,16 +31,15 @@ class _ByQueue:
         return {
             "pop": Operation(apply=self._forget),
             "pop_ordered": Operation(apply=lambda term, *row: self._forget(term, [row])),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
-            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(0, name)),
+            **deletions(self._remove),
         }
 
     def _forget(self, _term: int, rows: Iterable[Sequence[Any]]) -> None:
         for group, topic, queue_id, *_rest in rows if self.rows else ():
             self.rows.pop((group, topic, queue_id), None)
 
-    def _remove(self, part: int, name: str) -> None:
-        for key in [key for key in self.rows if key[part] == name]:
+    def _remove(self, part: int, names: Collection[str]) -> None:
+        for key in [key for key in self.rows if key[part] in names]:
             del self.rows[key]
 
 
@@ -107,10 +106,9 @@ class ResetIds(_ByQueue):
 
     def operations(self) -> dict[str, Operation]:
         """["topic_reset", topic, time] precedes a "topic_del", and ["epoch", position, time] a leader's messages."""
-        deletions = {name: each for name, each in super().operations().items() if name in ("topic_del", "group_del")}
-        return deletions | {
+        return deletions(self._remove) | {
             "resets_unseen": Operation(apply=self._advance, has_timestamp=True),
-            "topic_reset": Operation(apply=self._advance_topic, has_timestamp=True),
+            "topic_reset": Operation(apply_run=self._advance_topics, has_timestamp=True),
             "epoch": Operation(apply=self._begin_epoch, has_timestamp=True),
         }
 
@@ -123,11 +121,16 @@ class ResetIds(_ByQueue):
     def _advance(self, _term: int, queues: list[list[Any]], wall_ms: int) -> None:
         self.rows |= {key: _id_after(self.latest(key), wall_ms, self.epoch) for key in map(tuple, queues)}
 
-    def _advance_topic(self, _term: int, topic: str, wall_ms: int) -> None:
-        former = [self.deleted.pop(topic, 0), *(each for key, each in self.rows.items() if key[1] == topic)]
-        self.deleted[topic] = _id_after(max(self.epoch, *former), wall_ms, self.epoch)
-        if len(self.deleted) > FORMER_MAX:
-            del self.deleted[next(iter(self.deleted))]
+    def _advance_topics(self, _term: int, run: list[Any]) -> None:
+        newest = {topic: 0 for topic, _wall_ms in run}
+        for key in [key for key in self.rows if key[1] in newest]:
+            newest[key[1]] = max(newest[key[1]], self.rows[key])
+        for topic, wall_ms in run:
+            self.deleted[topic] = _id_after(
+                max(self.epoch, self.deleted.pop(topic, 0), newest[topic]), wall_ms, self.epoch
+            )
+            if len(self.deleted) > FORMER_MAX:
+                del self.deleted[next(iter(self.deleted))]
 
     def snapshot(self) -> LazyRows:
         own = LazyRows.of(self.rows, lambda key, reset_id: [*key, reset_id])

@@ -14,7 +14,7 @@ log after a truncation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -70,8 +70,21 @@ class Operation:
     discard: Callable[..., object] = nothing
     applied: Callable[..., object] = nothing
     """Called after every table has applied the operation, to notify listeners."""
+    apply_run: Callable[[int, list[Any]], object] = nothing
+    """Instead of `apply`, for a table that must be scanned: gets the arguments of consecutive operations of this kind.
+
+    It is called before `apply` of the first of them.
+    """
     has_timestamp: bool = False
     """If true, the leader appends its wall-clock time to the operation's arguments when it proposes the operation."""
+
+
+def deletions(remove: Callable[[int, Collection[str]], None]) -> dict[str, Operation]:
+    """Return the operations that call `remove(0, groups)` and `remove(1, topics)`, for keys that begin so."""
+    return {
+        "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: remove(0, {name})),
+        "topic_del": Operation(apply_run=lambda _term, run: remove(1, {name for name, _wall_ms in run})),
+    }
 
 
 class ReplicatedTable(Protocol):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -11,7 +11,7 @@ import msgspec
 from broker.shares import KeyedShares
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
-from broker.state.table import LazyRows, Operation
+from broker.state.table import LazyRows, Operation, deletions
 from quorate.remoting.windows import Window
 
 
@@ -52,8 +52,7 @@ class WindowTable:
             "pop": forget,
             "pop_ordered": Operation(apply=lambda _term, *row: self._forget([row])),
             "queue_moved": Operation(apply=self._queue_moved),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
-            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(0, name)),
+            **deletions(self._remove),
         }
 
     def _put(self, group: str, topic: str, queue_id: int, writer: str, serial: int, window: Any) -> None:
@@ -67,8 +66,8 @@ class WindowTable:
             if (row := self._rows.pop((group, topic, queue_id), None)) is not None:
                 self.shares.count(group, -row.window.size)
 
-    def _remove(self, part: int, name: str) -> None:
-        self._forget([key for key in self._rows if key[part] == name])
+    def _remove(self, part: int, names: Collection[str]) -> None:
+        self._forget([key for key in self._rows if key[part] in names])
 
     def _queue_moved(self, _term: int, topic: str, queue_id: int, _first: int, _end: int, _dropped: list[int]) -> None:
         """Translate a queue's windows. Their writers have the old offsets, and must open them again."""

@@ -70,8 +70,8 @@ class AccessControl:
         self.on_changed: list[Callable[[], None]] = []
         self._decisions: dict[tuple[Principal, Action, Kind, str], str | None] = {}
         self._indexes: dict[str, RuleIndex] = {}
-        self._allowed: set[tuple[object, ...]] = set()
-        """Decisions by a rule's pattern, for the many new names that one request may have."""
+        self._by_pattern: dict[tuple[object, ...], str | None] = {}
+        """Why the names of a rule's pattern are denied, or None. One request may have many new names."""
 
     def set_table(self, table: AccessTable) -> None:
         self.table = table
@@ -83,7 +83,7 @@ class AccessControl:
 
     def _changed(self) -> None:
         self._indexes.clear()
-        self._allowed.clear()
+        self._by_pattern.clear()
         self._decisions.clear()
         self.version += 1
         for listener in self.on_changed:
@@ -135,15 +135,14 @@ class AccessControl:
         if user is not None and user.is_super:
             return None
         index = self._index_of(user)
-        if (key := (principal, any_of, kind, index.pattern_of(name))) in self._allowed:
-            return None
-        rules = [deciding_rule(index.rules_of(name), one, kind, name, principal.host) for one in any_of]
-        if any(rule is not None and rule.is_allowed for rule in rules):
-            if len(self._allowed) >= DECISIONS_MAX:
-                self._allowed.clear()
-            self._allowed.add(key)
-            return None
-        return _no_permission(principal, kind, name, "the decision is deny" if any(rules) else "no matched policies")
+        key = principal, any_of, kind, index.pattern_of(name)
+        if (why := self._by_pattern.get(key, "")) == "":
+            rules = [deciding_rule(index.rules_of(name), one, kind, name, principal.host) for one in any_of]
+            why = "the decision is deny" if any(rules) else "no matched policies"
+            if len(self._by_pattern) >= DECISIONS_MAX:
+                self._by_pattern.clear()
+            why = self._by_pattern[key] = None if any(rule is not None and rule.is_allowed for rule in rules) else why
+        return why and _no_permission(principal, kind, name, why)
 
     def _index_of(self, user: User | None) -> RuleIndex:
         if user is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from quorate._limits import NAME_CHARS
 from quorate.remoting.names import in_namespace
 
 NameOf = Callable[[Any], str]
@@ -20,6 +21,7 @@ def qualified_name(resource: Any, default_namespace: str = "", has_namespaces: b
 
     `has_namespaces` is the cluster's setting `grpc_namespaces`.
     """
-    name: str = resource.name
-    namespace = resource.resource_namespace or default_namespace
+    # No valid name is as long, and a call may validate and quote a name for each of its entries.
+    name: str = resource.name[:NAME_CHARS]
+    namespace = (resource.resource_namespace or default_namespace)[:NAME_CHARS]
     return in_namespace(name, namespace) if namespace and name and has_namespaces else name

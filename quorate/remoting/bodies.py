@@ -144,7 +144,9 @@ def encode_body(value: Any, *, raw_keys: bool = True, ascii_only: bool = False) 
     With `raw_keys`, map keys that are numbers or queues are left unquoted. `ascii_only` escapes non-ASCII characters.
     """
     if (
-        isinstance(value, str | TopicList | TopicConfig | SubscriptionGroupConfig | LockBatchResponseBody)
+        isinstance(
+            value, str | TopicList | TopicConfig | SubscriptionGroupConfig | LockBatchResponseBody | SubscriptionData
+        )
         and not ascii_only
     ):
         # Fast path for large listings and their rows.

@@ -31,6 +31,7 @@ def validate_group(name: str) -> str | None:
     """Return RocketMQ's error message for an invalid group name, or None if the name is valid."""
     if not name.strip():
         return "the specified group is blank"
+    name = name[: 2 * GROUP_NAME_LIMIT]  # bounds the work and the message
     if _NAME.fullmatch(name) is None:
         return f"the specified group[{name}] contains illegal characters, allowing only ^[%|a-zA-Z0-9_-]+$"
     if len(name) > GROUP_NAME_LIMIT:

@@ -5,19 +5,24 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import trio.testing
 
+from broker.grpc.gate import Gate
+from broker.monitoring import group_reports
 from broker.remoting.incremental import STEPS_AT_ONCE
 from broker.storage.consume_queue import QueueTable
-from quorate._limits import CONNECTION_GROUPS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
+from quorate._limits import CONNECTION_GROUPS, GRPC_CLIENT_TOPICS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
+from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.wire import field
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
-from tests.support.broker.secured import G, Request, T, heartbeat, secured, send, user
+from tests.support.broker.secured import G, Request, Secured, T, commit, create_topic, heartbeat, secured, send, user
 from tests.support.env import wait_until
-from tests.support.grpc.rig import grpc_rig, status_in
+from tests.support.grpc.client import GrpcError
+from tests.support.grpc.rig import grpc_rig, headers_of, status_in
 
 LINES_MAX = 400_000
 """About 100 ms."""
@@ -80,6 +85,101 @@ async def test_a_request_with_many_items_keeps_passes_short(tmp_path: Path, name
         with lines_per_pass() as lines:
             response = await rig.ask("owner", build())
         assert (response.code, max(lines) < LINES_MAX) == (code, True), (response.remark, max(lines))
+
+
+def tagged(number: int) -> Request:
+    """Build a heartbeat with the same tags as any other, in its own order."""
+    tags = [f"t{each}" for each in range(6_000)]
+    subscription = {"topic": f"{T}{number}", "subString": "||".join(tags[number:] + tags[:number])}
+    consumer = {"groupName": G, "subscriptionDataSet": [subscription]}
+    return Request(Code.HEART_BEAT, body={"clientID": f"c{number}", "consumerDataSet": [consumer]})
+
+
+async def members_with_tags(rig: Secured) -> None:
+    for number in range(12):
+        await rig.ok("owner", tagged(number), via=f"c{number}")
+
+
+async def stored_subscriptions(rig: Secured) -> None:
+    for number in range(12):
+        await rig.ok("owner", heartbeat("c", {f"{G}{number}": NAMES[:4_000]}), via="first")
+
+
+async def wide_topic(rig: Secured) -> None:
+    await rig.ok("owner", resize(MANY))
+    await rig.ok("owner", Request(Code.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": WIDE, "group": G, "isForce": "true"}))
+
+
+async def retry_topics(rig: Secured) -> None:
+    await wide_topic(rig)
+    for name in NAMES[:30]:
+        for request in create_topic(name), commit(name, f"{G}-source"), create_topic(f"%RETRY%{G}-source_{name}"):
+            await rig.ok("root", request)
+    await rig.settle()
+
+
+def resize(queues: int, times: int = 1) -> Request:
+    row = {"topicName": WIDE, "readQueueNums": queues, "writeQueueNums": MANY, "perm": 6}
+    return Request(Code.UPDATE_AND_CREATE_TOPIC_LIST, body={"topicConfigList": [row] * times})
+
+
+SMALL_REQUESTS = {
+    "connections": (members_with_tags, Request(Code.GET_CONSUMER_CONNECTION_LIST, {"consumerGroup": G})),
+    "a heartbeat without subscriptions": (
+        stored_subscriptions,
+        Request(
+            Code.HEART_BEAT,
+            body={
+                "clientID": "c",
+                "withoutSub": True,
+                "consumerDataSet": [{"groupName": f"{G}{n}"} for n in range(12)],
+            },
+        ),
+    ),
+    "a list that closes queues": (wide_topic, resize(1, times=30)),
+    "the deletion of a group": (
+        retry_topics,
+        Request(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": f"{G}-source", "cleanOffset": "true"}),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SMALL_REQUESTS)
+async def test_a_small_request_about_much_state_keeps_passes_short(tmp_path: Path, name: str) -> None:
+    prepare, request = SMALL_REQUESTS[name]
+    async with secured(tmp_path) as rig:
+        rig.set_users(OWNER)
+        await prepare(rig)
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with lines_per_pass() as lines:
+            await rig.ok("owner", request)
+        assert max(lines) < LINES_MAX
+
+
+async def test_the_details_of_a_group_normalise_its_filters_in_steps(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        rig.set_users(OWNER)
+        await members_with_tags(rig)
+        with at_most_per_pass(3, group_reports, "_filters_of"):
+            await rig.ok("owner", Request(Code.GROUP_DETAILS, {"consumerGroup": G}))
+
+
+@pytest.mark.parametrize(("topics", "code"), [(GRPC_CLIENT_TOPICS, "OK"), (GRPC_CLIENT_TOPICS + 1, "INVALID_ARGUMENT")])
+async def test_the_topics_of_a_grpc_client_are_limited(tmp_path: Path, topics: int, code: str) -> None:
+    settings = pb.Settings(publishing=pb.Publishing(topics=[pb.Resource(name=name) for name in NAMES[:topics]]))
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        streams = [(await rig.client()).open("Telemetry", headers=headers_of("topic-owner")) for _ in range(10)]
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        for stream in streams:
+            stream.send(pb.TelemetryCommand(settings=settings))
+            try:
+                assert pb.Code((await stream.receive()).status.code).name == code
+            except GrpcError as error:
+                assert GrpcCode(error.code).name == code
+                return
+        with at_most_per_pass(4, Gate, "withdrawn"):
+            rig.set_users(user("newcomer"))
+            await trio.testing.wait_all_tasks_blocked()
 
 
 async def test_a_burst_of_reports_on_a_wide_topic_keeps_passes_short(tmp_path: Path) -> None:
