@@ -175,13 +175,7 @@ class GroupService:
             former = () if group is None else group.reported.get(client.client_id, ())
             return 16 + len(consumer.subscriptions or ()) + len(former)
 
-        filters = {
-            each.expression for one in consumers for each in one.subscriptions or () if each.expression_type == SQL92
-        }
-        for expression, pause in by_weight(sorted(filters), len, SQL92_CHARS // 8):
-            yield from pause
-            with suppress(InvalidExpression):
-                filter_of(expression)  # compiles it for the cache
+        yield from _compile_filters(consumers)
         consumer_parts = in_parts(consumers, weight=weight)
         producer_parts = in_parts(list(dict.fromkeys(producer_groups)))
         for (part, _), (producers, _) in zip_longest(consumer_parts, producer_parts, fillvalue=((), None)):
@@ -400,6 +394,17 @@ def group_not_found(name: str) -> Failure:
         ErrorCode.GROUP_NOT_FOUND,
         f"consumer group {name} does not exist: create it with `quorate group create {name}`",
     )
+
+
+def _compile_filters(consumers: Sequence[ConsumerInfo]) -> Steps[None]:
+    """Put the consumers' SQL92 filters into the cache, so that registering them costs little."""
+    filters = {
+        each.expression for one in consumers for each in one.subscriptions or () if each.expression_type == SQL92
+    }
+    for expression, pause in by_weight(sorted(filters), len, SQL92_CHARS // 8):
+        yield from pause
+        with suppress(InvalidExpression):
+            filter_of(expression)
 
 
 def _groups_rejected(rejected: dict[str, Failure]) -> Failure:

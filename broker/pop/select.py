@@ -130,7 +130,6 @@ class Selector:
         self._state = state
         self._queues = state.queues
         self._batcher = batcher
-        self.next_offset = batcher.next_offset
         self._resets = resets
         self._rng = state.env.rng("broker.pop_priority")
         self.terms = 0
@@ -370,8 +369,11 @@ class OrderedSelector:
     expires.
     """
 
-    def __init__(self, state: BrokerState, waits: PopWaits, selector: Selector, resets: PendingResets) -> None:
+    def __init__(
+        self, state: BrokerState, batcher: PopBatcher, resets: PendingResets, waits: PopWaits, selector: Selector
+    ) -> None:
         self._state = state
+        self._batcher = batcher
         self._resets = resets
         self._order = state.tables.pop_order
         self._waits = waits
@@ -422,7 +424,7 @@ class OrderedSelector:
         if self._resets.get(*queue) is not None or state.offsets.has_unlogged(*queue):  # these discard the window
             return []
         # An uncommitted pop without order may have taken some. A search for those would pass all later messages.
-        low = max(state.queues.min_offset(*queue[1:]), self._selector.next_offset(*queue) or 0)
+        low = max(state.queues.min_offset(*queue[1:]), self._batcher.next_offset(*queue) or 0)
         return [each.offset for each in window.messages if not each.is_acknowledged and each.offset >= low]
 
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:

@@ -204,8 +204,8 @@ class PopService:
         self._access = access
         self._host = host
         self.memory = ResponseMemory(state, loop, waits)
-        self._selector = Selector(state, batcher, offsets.resets, self._waits)
-        self._ordered = OrderedSelector(state, waits, self._selector, offsets.resets)
+        self._selector = Selector(state, batcher, offsets.resets, waits)
+        self._ordered = OrderedSelector(state, batcher, offsets.resets, waits, self._selector)
         self._clock = state.env.clock
         self._rng = state.env.rng("broker.pop")
         self._popped_at: dict[str, float] = {}
