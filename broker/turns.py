@@ -69,6 +69,8 @@ class Turns:
         self._slices = TimeSlices()
         self._waiting = FairQueue(clock, SOFT_LIMIT_S)
         self._bytes = Shares()
+        self._changes: dict[str, deque[Callable[[], None]]] = {}
+        """For each user with a change in progress, its later changes."""
 
     def take(self, principal: Principal | None, serve: Done, nbytes: int = 0) -> None:
         """Call `serve` after the user's earlier requests, or with BUSY. It must check again whether this node leads."""
@@ -77,11 +79,49 @@ class Turns:
         if not self._waiting.is_running or (slices.spent < SOFT_LIMIT_S and user not in self._waiting):
             serve(None)
             slices.spent += self._monotonic() - now
-        elif nbytes + _OVERHEAD_BYTES > self._bytes.room(user, WAITING_BYTES_MAX):
-            serve(BUSY)
+        elif call := self._postponed(user, serve, nbytes):
+            self._waiting.add(user, call)
         else:
-            self._bytes.add(user, nbytes + _OVERHEAD_BYTES)
-            self._waiting.add(user, partial(self._serve, user, serve, nbytes + _OVERHEAD_BYTES, now + WAIT_MAX_S))
+            serve(BUSY)
+
+    def take_for_change(
+        self, after_in_flight: Callable[[Done], None], principal: Principal | None, serve: Done, nbytes: int
+    ) -> None:
+        """Like `take`, but only once the user's previous change is committed.
+
+        A small log entry, such as a deletion, can be costly to apply, and every later entry waits for that.
+        """
+        user = user_of(principal)
+
+        def begin_next(_failure: Failure | None) -> None:
+            if later := self._changes[user]:
+                self._waiting.add(user, later.popleft())
+            else:
+                del self._changes[user]
+
+        def change(failure: Failure | None) -> None:
+            with self._boundary:
+                serve(failure)
+            if failure is None:
+                after_in_flight(begin_next)
+            else:
+                begin_next(None)
+
+        if user not in self._changes:
+            self._changes[user] = deque()
+            self.take(principal, change, nbytes)
+        elif call := self._postponed(user, change, nbytes):
+            self._changes[user].append(call)
+        else:
+            serve(BUSY)
+
+    def _postponed(self, user: str, serve: Done, nbytes: int) -> Callable[[], None] | None:
+        """Return a function that serves the request later, or None if too many of the user's requests wait."""
+        nbytes += _OVERHEAD_BYTES
+        if nbytes > self._bytes.room(user, WAITING_BYTES_MAX):
+            return None
+        self._bytes.add(user, nbytes)
+        return partial(self._serve, user, serve, nbytes, self._monotonic() + WAIT_MAX_S)
 
     def _serve(self, user: str, serve: Done, nbytes: int, expires: float) -> None:
         self._bytes.add(user, -nbytes)

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import trio
 from attrs import define, field
@@ -65,7 +66,6 @@ _MESSAGES: Final = (
     *("AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
 )
 _LOSSES: Final = "lost responses"
-_USER: Final = "first user"
 
 
 @define
@@ -137,8 +137,8 @@ class AccessPoint:
         }
         self._call_ids = count(1)
         self._streams: dict[int, _Stream] = {}
-        self._noting = trio.Lock()
         """The open Telemetry streams, by call id."""
+        self._noting: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         access.control.on_changed.append(self._rights_changed)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -160,8 +160,8 @@ class AccessPoint:
             if self._is_enforcing and (call.method == TELEMETRY or not connection.is_authenticated):
                 found = identify(self._access.control, Signature.of(call.headers), connection.peer[0])
                 if isinstance(found, Principal):
-                    principal, connection.is_authenticated = found, True
-                    connection.attributes.setdefault(_USER, found.user)
+                    principal = found
+                    connection.connection.authenticated_as(found.user)
             if call.method == TELEMETRY:
                 call_id = next(self._call_ids)
                 self._streams[call_id] = _Stream(call, principal)
@@ -198,7 +198,7 @@ class AccessPoint:
         self, call: Call, relayed: RelayedCall, budget: _Budget, serve: Callable[[Call, RelayedCall], Awaitable[None]]
     ) -> None:
         """Run `serve` in a task of its own, within `budget` and within the call's failure boundary."""
-        user = call.connection.attributes.get(_USER, "")
+        user = call.connection.connection.user
 
         async def run() -> None:
             try:
@@ -273,7 +273,8 @@ class AccessPoint:
             serve, budget = partial(self._renew, stream.outdated), self._waits
 
         async def note_and_serve(call: Call, relayed: RelayedCall) -> None:
-            async with self._noting:  # one message in each pass of the event loop
+            # One message of each user in each pass of the event loop.
+            async with self._noting.setdefault(call.connection.connection.user, trio.Lock()):
                 self._note_rights(stream, relayed.sender, command.settings)
             await serve(call, relayed)
 

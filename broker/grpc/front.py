@@ -46,6 +46,7 @@ STOP_WAIT_S: Final = 1.0
 _STOP_POLL_S: Final = 0.01
 _INTERNAL: Final = pb.Code.INTERNAL_SERVER_ERROR
 _KINDS: Final[dict[str, type[ClientRpc]]] = {TELEMETRY: StreamRpc, "ReceiveMessage": WaitingRpc}
+_SEND: Final = "SendMessage"
 _STOPPING: Final = "this broker is stopping"
 
 
@@ -176,7 +177,7 @@ class Front:
             client.sender = msgspec.structs.replace(rpc.sender, user=rpc.principal.user, authorization=b"", date=b"")
             rpc.sender, client.principal = client.sender, rpc.principal
             assert isinstance(rpc, ClientRpc)
-            rpc.call.connection.is_authenticated = True
+            rpc.call.connection.connection.authenticated_as(rpc.principal.user)
         return True
 
     def serve_relayed(self, call: RelayedCall, source: RelaySource) -> None:
@@ -195,8 +196,12 @@ class Front:
             self._contain(rpc, self._accept_passed_on, rpc, method, keep)
 
     def _accept_passed_on(self, rpc: Rpc, method: Method, keep: Callable[[], bool] | None) -> None:
-        if self._identify(rpc, method) and (keep is None or keep()):
+        if not self._identify(rpc, method) or not (keep is None or keep()):
+            return
+        if rpc.method == _SEND:
             self._dispatch(rpc, method, None)
+        else:  # its connection carries the calls of all users, so even the check of its rights takes turns
+            self.in_turn(rpc, partial(self._dispatch, rpc, method, None))
 
     def _streamed(self, rpc: Rpc, method: Method, body: bytes) -> None:
         """Handle one message of a Telemetry stream in its user's turn."""
@@ -213,11 +218,11 @@ class Front:
             self.run(rpc, method.handler, rpc, command)
 
     def _dispatch(self, rpc: Rpc, method: Method, connection: GrpcConnection | None) -> None:
-        """Check the call's rights, and serve or forward it. `connection` is None if another node passed it on."""
+        """Check the call's rights, and serve or forward it. Without `connection`, it was passed on and has its turn."""
         request, gate = None, self._gate
         if gate is not None and not gate.is_open(method):
             request = _decode(rpc, method, rpc.body)
-            authorize = gate.authorize_send if connection and rpc.method == "SendMessage" else gate.authorize
+            authorize = gate.authorize_send if connection and rpc.method == _SEND else gate.authorize
             if request is None or not authorize(rpc, method, request):
                 return
         if connection is not None:
@@ -225,7 +230,7 @@ class Front:
                 listener(rpc)
         # Calls that are still queued go first, to keep the order.
         if method.node is ANY or (self._raft.takes_requests and not self._queued):
-            self._serve(rpc, request)
+            self._serve(rpc, request, has_turn=connection is None)
         else:
             self.forwarder.submit(rpc)
 
@@ -250,11 +255,11 @@ class Front:
     def _serve_queued(self, rpc: Rpc) -> None:
         self._contain(rpc, self._serve, rpc, None)
 
-    def _serve(self, rpc: Rpc, request: Any) -> None:
+    def _serve(self, rpc: Rpc, request: Any, *, has_turn: bool = False) -> None:
         method = self._methods[rpc.method]
         if request is None and (request := _decode(rpc, method, rpc.body)) is None:
             return
-        if rpc.method == "SendMessage":  # its work is proportional to its bytes
+        if has_turn or rpc.method == _SEND:  # the work of a send is proportional to its bytes
             self._handle(rpc, method, request)
         else:
             self.in_turn(rpc, partial(self._handle, rpc, method, request))

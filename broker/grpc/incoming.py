@@ -56,6 +56,10 @@ def check_values(messages: Sequence[pb.Message]) -> None:
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
+def is_compressed(messages: Sequence[pb.Message]) -> bool:
+    return _GZIP in [message.system_properties.body_encoding for message in messages[:GRPC_SEND_MESSAGES]]
+
+
 def read_send(
     messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf = qualified_name
 ) -> tuple[SendRequest, list[str], str]:

@@ -10,16 +10,19 @@ them together. Every other send goes to the send service, after the gathered one
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from broker.grpc.incoming import InvalidMessage, check_values, read_send
+from broker.grpc.incoming import InvalidMessage, check_values, is_compressed, read_send
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, FastSends, Responses
 from broker.service import NOT_LEADER, ErrorCode, Failure
 from broker.shares import user_of
+from broker.token_buckets import Rate
+from quorate._limits import GRPC_DECOMPRESSED_BYTES
 from quorate._native import hot
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
@@ -50,13 +53,14 @@ class SendHandler:
         self._routes = routes
         self._fast = None if hot is None else FastSends(broker.state, broker.loop, broker.sends)
         self._gathered: list[_Gathered] = []
+        self._decompressed = Rate()
+        self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
+        read = self._read_for_user if user_of(rpc.principal) else self._read
         try:
-            if user_of(rpc.principal):
-                check_values(call.messages)
-            request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
+            request, ids, group = read(rpc, call.messages)
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))
             return
@@ -66,6 +70,25 @@ class SendHandler:
             self._place(rpc, call, request, ids, group, route)
         elif is_usable_topic(rpc, request.topic, self._config):
             self._routes.fetch(rpc, request.topic, lambda found: self._place(rpc, call, request, ids, group, found))
+
+    def _read(self, rpc: Rpc, messages: Sequence[pb.Message]) -> tuple[SendRequest, list[str], str]:
+        return read_send(messages, self._config.max_message_bytes, rpc.name_of)
+
+    def _read_for_user(self, rpc: Rpc, messages: Sequence[pb.Message]) -> tuple[SendRequest, list[str], str]:
+        """Like `_read`, within the limits that keep a small call from delaying other users. Raises InvalidMessage."""
+        check_values(messages)
+        if not is_compressed(messages):
+            return self._read(rpc, messages)
+        user, now, nbytes = user_of(rpc.principal), self._state.env.clock.monotonic(), self._config.max_message_bytes
+        if not self._decompressed.allowance(user, now):
+            text = f"a user's compressed sends may expand to {GRPC_DECOMPRESSED_BYTES} bytes a second: send more slowly"
+            raise InvalidMessage(pb.Code.TOO_MANY_REQUESTS, text)
+        try:
+            found = self._read(rpc, messages)
+            nbytes = len(found[0].body)
+        finally:
+            self._decompressed.take(user, nbytes, now)
+        return found
 
     def _place(
         self,

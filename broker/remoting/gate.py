@@ -23,6 +23,7 @@ from quorate.remoting.signature import ACCESS_KEY
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from quorate.access.control import Principal
     from quorate.runtime.env import Buffer
 
 
@@ -64,9 +65,18 @@ class Gate:
                 return Failure(ErrorCode.FORBIDDEN, found)
             principal = found
             if not conn.is_forwarded:
-                cast(Connection, conn).is_authenticated = True
+                cast(Connection, conn).authenticated_as(principal.user)
         conn.principal = principal
         return self._check(permission, Attempt(self._broker, principal, request, frame)) or True
+
+    def identify(self, frame: Frame, conn: Connection) -> Principal | None:
+        """Return the sender of a request with a valid signature, and make it `conn.principal`. This logs nothing."""
+        principal = identify(self._control, decode_frame(frame), conn.peer[0])
+        if isinstance(principal, str):
+            return None
+        conn.principal = principal
+        conn.authenticated_as(principal.user)
+        return principal
 
     def count_signed(self, code: int, frames: list[Frame], conn: Client, *, are_sends: bool) -> int:
         """Return how many of the first frames have this code and one sender, and set `conn.principal` to that sender.
@@ -76,11 +86,9 @@ class Gate:
         """
         if self._native is None or conn.is_forwarded or len(frames) < 2:
             return 0
-        principal, topic = identify(self._control, decode_frame(frames[0]), conn.peer[0]), None
-        if isinstance(principal, str):
+        principal, topic = self.identify(frames[0], cast(Connection, conn)), None
+        if principal is None:
             return 0
-        conn.principal = principal
-        cast(Connection, conn).is_authenticated = True
         if are_sends:
             topic = decode_send(frames[0]).topic
             if self._broker.state.topics.get(topic) is None or not self._access.can_cache_send(principal, topic):

@@ -7,6 +7,7 @@ has confirmed its leadership, or forwarded to the leader. With access control on
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
@@ -34,7 +35,7 @@ from broker.remoting.routes import (
 from broker.remoting.send import SendProcessor
 from broker.remoting.send_back import is_withheld
 from broker.remoting.stale_offsets import respond_with_stale_offset
-from broker.service import LOG_UNAVAILABLE, Failure, failure_of
+from broker.service import LOG_UNAVAILABLE, Done, Failure, failure_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -46,6 +47,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from quorate.access.control import Principal
     from quorate.remoting.connection import Connection
     from quorate.remoting.requests import Unparsed
 
@@ -78,6 +80,11 @@ class _RequestBoundary:
             return False
         self._router.respond_to_error(*self._request, error)
         return True
+
+
+def _is_first_signed(gate: Gate, frame: Frame, conn: Client) -> bool:
+    direct = cast("Connection", conn)
+    return not direct.is_authenticated and gate.identify(frame, direct) is not None
 
 
 class Router:
@@ -190,7 +197,9 @@ class Router:
                 return frames[at:]
             code, count = peek_code(frames[at]), 1
             with _RequestBoundary(self, code, frames[at], conn):
-                if code in self._pulls:
+                if self._gate is not None and can_pause and _is_first_signed(self._gate, frames[at], conn):
+                    count = 0  # the server can now give the request its user's turn
+                elif code in self._pulls:
                     count = self._handle_pull(self._pulls[code], frames[at], cast(DirectClient, conn))
                 elif code in ORDERED and not (is_leader and (not can_pause or self._forwarder.is_caught_up())):
                     count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
@@ -392,9 +401,13 @@ class Router:
             self._broker.loop.flush_later(conn)
 
         def confirmed(failure: Failure | None) -> None:
-            self._turns.take(operation.principal, lambda busy: done(failure or busy), len(frame[1]) + len(frame[2]))
+            take(operation.principal, lambda busy: done(failure or busy), len(frame[1]) + len(frame[2]))
 
         operation = self._operation(route, request, frame, conn)
+        take: Callable[[Principal | None, Done, int], None] = self._turns.take
+        user = operation.principal
+        if route.permission.change and user and user.user and not self._broker.access_control.is_super(user):
+            take = partial(self._turns.take_for_change, self._broker.state.proposer.after_in_flight)
         self._broker.pop_batcher.flush()  # the request may read the POP tables
         self._forwarder.confirm_leader(operation, confirmed, with_offsets=route.lead is WITH_OFFSETS)
 

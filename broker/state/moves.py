@@ -50,15 +50,16 @@ class QueueMoves(PendingTable[tuple[str, int], tuple[Move, ...]]):
                 apply=lambda _term, topic, queue_id, *_move: self.apply((topic, queue_id)),
                 discard=lambda topic, queue_id, *_move: self.discard((topic, queue_id)),
             ),
-            "topic_del": Operation(apply=self._forget),
+            "topic_del": Operation(apply_run=self._forget),
         }
 
     def _stage(self, topic: str, queue_id: int, *move: Any) -> None:
         earlier = self.get_pending((topic, queue_id)) or ()
         self.stage((topic, queue_id), (*earlier, Move(*move))[-MOVES_KEPT:])
 
-    def _forget(self, _term: int, topic: str, _wall_ms: int) -> None:
-        self.committed = {key: moves for key, moves in self.committed.items() if key[0] != topic}
+    def _forget(self, _term: int, run: list[Any]) -> None:
+        names = {name for name, _wall_ms in run}
+        self.committed = {key: moves for key, moves in self.committed.items() if key[0] not in names}
 
     def snapshot(self) -> list[list[Any]]:
         return [[*key, list(map(list, moves))] for key, moves in self.committed.items()]

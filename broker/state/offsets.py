@@ -331,7 +331,7 @@ class OffsetTable:
         """
         return {
             "offsets": Operation(self.stage, lambda _term, rows: self.apply(rows), self.discard),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.remove_topic(name)),
+            "topic_del": Operation(apply_run=lambda _term, run: self.remove_topics([name for name, _wall_ms in run])),
             "group_del": Operation(apply=self._group_deleted),
             "queue_moved": Operation(apply=self._queue_moved),
         }
@@ -404,23 +404,24 @@ class OffsetTable:
         if self.former.queues:
             self.former.settle(group, topic, queue_id)
 
-    def remove_topic(self, topic: str) -> None:
-        """Remove the offsets of a deleted topic, including buffered updates."""
-        passed: dict[str, set[int]] = {}
-        count_before = len(self._committed)
-        for group in self._readers.pop(topic, ()):
-            topics = self._committed[group].copy()  # a snapshot may share it
-            if queues := {queue_id for queue_id, offset in topics.pop(topic).items() if offset > 0}:
-                passed[group] = queues
-            self._writable.pop(group, None)
-            if topics:
-                self._committed[group] = topics
-            else:
+    def remove_topics(self, names: Sequence[str]) -> None:
+        """Remove the offsets of deleted topics, including buffered updates."""
+        left: dict[str, dict[str, dict[int, int]]] = {}
+        for topic in names:
+            passed: dict[str, set[int]] = {}
+            for group in self._readers.pop(topic, ()):
+                if group not in left:
+                    left[group] = self._committed[group] = self._committed[group].copy()  # a snapshot may share it
+                    self._writable.pop(group, None)
+                if queues := {queue_id for queue_id, offset in left[group].pop(topic).items() if offset > 0}:
+                    passed[group] = queues
+            self.former.add(topic, passed)
+        if emptied := [group for group, topics in left.items() if not topics]:
+            for group in emptied:
                 del self._committed[group]
-        if len(self._committed) < count_before:
             self.groups.retain(self._committed)
-        self.former.add(topic, passed)
-        for unlogged in [key for key in self._delta if key[1] == topic]:
+        deleted = set(names)
+        for unlogged in [key for key in self._delta if key[1] in deleted]:
             del self._delta[unlogged]
 
     def remove_group(self, group: str, kept: Collection[str] = ()) -> None:

@@ -253,7 +253,7 @@ class PopTable:
         return {
             "pop": Operation(self._stage_add, lambda _term, rows: self._add_all(rows), self._discard_add),
             "pop_done": Operation(self._stage_close, lambda _term, rows: self._close_all(rows), self._discard_close),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(lambda owner: owner[1] == name)),
+            "topic_del": Operation(apply_run=self._topics_deleted),
             "group_del": Operation(apply=self._group_deleted),
         }
 
@@ -330,6 +330,10 @@ class PopTable:
         self._count -= 1
         if not batches:
             self._batches.drop(reader)
+
+    def _topics_deleted(self, _term: int, run: list[Any]) -> None:
+        names = {name for name, _wall_ms in run}
+        self._remove(lambda owner: owner[1] in names)
 
     def _group_deleted(self, _term: int, name: str, clean: bool, _wall_ms: int) -> None:
         # A group that keeps its offsets also keeps its in-flight messages, since it may be recreated.

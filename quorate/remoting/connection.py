@@ -141,6 +141,7 @@ class Connection:
         "peer",
         "peer_text",
         "principal",
+        "user",
     )
 
     is_forwarded = False
@@ -194,6 +195,8 @@ class Connection:
 
         A request handler clears the flag in `on_open`, and sets it later. See `Limits.unauthenticated_bytes`.
         """
+        self.user = ""
+        """The user whose valid signature a server has last seen on this connection. Its connections share its turns."""
         self.attributes: dict[str, Any] = {}
         """Free-form state that request handlers keep about this connection, such as the client id and group."""
         self.principal: Any = None
@@ -390,7 +393,7 @@ class Connection:
         log."""
         await self._stream.wait_writable()
         if self._slices is not None and self._slices.spent > HARD_LIMIT_S:
-            await self._slices.wait()
+            await self._slices.wait(self.user)
         if self.closed_reason is not None:
             return
         if self._flush_stored():
@@ -416,6 +419,10 @@ class Connection:
         if not self.is_behind:
             self._drained.set()
             self._drained = trio.Event()
+
+    def authenticated_as(self, user: str) -> None:
+        """Note that a request has passed authentication."""
+        self.is_authenticated, self.user = True, user
 
     @property
     def has_time_slice(self) -> bool:

@@ -2,13 +2,12 @@
 
 With one task per connection, switching tasks would cost more than handling a small request. The single task instead
 polls for readable connections and serves them in sequence. A connection gets a task of its own only while backpressure
-pauses it.
+pauses it, or while it waits because its user's other connections have kept the server busy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import trio
@@ -24,6 +23,8 @@ from quorate.runtime.readable import ReadableStreams
 
 AGAIN_S: Final = 0.001
 """How many seconds the reading task may keep polling for new requests, while several connections have some."""
+FEW: Final = 8
+"""A poll that finds fewer connections has missed none, so it ends a round in which every client has had a turn."""
 
 Gathered: TypeAlias = tuple[list[Unparsed], list[tuple[int, memoryview | None]]]
 """The reads for the server's `TakeUnparsed` function, and (descriptor, bytes) for the other readable connections.
@@ -58,6 +59,9 @@ class Receiver(Protocol):
     async def catch_up(self) -> None: ...
 
 
+_Ready: TypeAlias = tuple[SocketStream, Receiver, Buffer | None]
+
+
 class SharedReader:
     """Reads and dispatches the requests of many connections until they close. Start `run` as a task."""
 
@@ -85,13 +89,14 @@ class SharedReader:
         self._offer_boundary = boundaries.connection("-", self._close_offered)
         self._receive_boundary = boundaries.connection("-")
         self._streams = ReadableStreams[Receiver]()
-        self._ready: list[tuple[SocketStream, Receiver, Buffer | None]] = []
+        self._ready: list[_Ready] = []
         """The connections that are served next, with the bytes that the fast path has left, if it has read them.
 
         Nothing is polled until this list is empty, so those bytes stay valid, and later ones cannot overtake them.
         """
-        self._blocked: list[tuple[SocketStream, Receiver]] = []
-        """Connections paused by backpressure. Each is read again only after its `Receiver.catch_up` has finished."""
+        self._nursery: trio.Nursery
+        self._spent: dict[str, float] = {}
+        """The seconds that each user's connections have taken in this round."""
 
     def add(self, stream: SocketStream, requests: Receiver) -> None:
         """Start reading from `stream`."""
@@ -99,16 +104,15 @@ class SharedReader:
 
     async def run(self) -> None:
         """Serve readable connections until cancelled."""
-        async with trio.open_nursery() as nursery:
-            read = partial(self._read, nursery)
+        async with trio.open_nursery() as self._nursery:
             while True:
-                await read_while(self._streams.descriptor, read, can_wait=True)
+                await read_while(self._streams.descriptor, self._read, can_wait=True)
                 while self._ready:
                     await trio.lowlevel.checkpoint()
-                    read()
+                    self._read()
                 await trio.lowlevel.checkpoint()  # otherwise clients could get two time slices in one pass
 
-    def _read(self, nursery: trio.Nursery) -> bool:
+    def _read(self) -> bool:
         """Serve the readable connections. Return False if this stopped early to let other tasks run."""
         self._slices.reset()
         if not self._ready:
@@ -116,10 +120,6 @@ class SharedReader:
         while self._ready or self._is_taken:
             is_busy = len(self._ready) > 1
             self._serve()
-            for stream, requests in self._blocked:
-                self._streams.remove(stream)
-                nursery.start_soon(self._catch_up, stream, requests)
-            self._blocked = []
             if self._ready:
                 return False
             if is_busy and self._slices.spent < AGAIN_S:
@@ -129,14 +129,17 @@ class SharedReader:
     def _poll(self) -> None:
         """Find the connections that Python code must serve, after the fast path has handled what it can."""
         streams, slices, monotonic = self._streams, self._slices, self._clock.monotonic
+        gathered = None
         if self._fast_path is not None and streams.known and slices.has_budget:
             began = monotonic()
             with self._fast_path_boundary:
                 if (gathered := self._fast_path(streams.descriptor, streams.known)) is not None:
                     self._take_gathered(*gathered, began)
                     slices.spent += monotonic() - began
-                    return
-        self._ready = [(stream, requests, None) for stream, requests in streams.ready()]
+        if gathered is None:
+            self._ready = [(stream, requests, None) for stream, requests in streams.ready()]
+        if self._spent and len(self._ready) < FEW:
+            self._spent.clear()
 
     def _take_gathered(self, reads: list[Unparsed], others: list[tuple[int, memoryview | None]], now: float) -> None:
         """Pass all `reads` to the handler at once. What it leaves is served later, like the `others`."""
@@ -173,32 +176,51 @@ class SharedReader:
         now = monotonic()
         while ready and slices.spent <= HARD_LIMIT_S:
             stream, requests, data = ready.pop()
-            if data is None or requests.connection.is_closed:
-                data = b""
-                with self._receive_boundary:
-                    try:
-                        data = stream.receive_nowait(self._read_bytes)
-                    except trio.BrokenResourceError:
-                        pass
-            if data is not None:
-                requests.connection.last_activity = now
-                self._take(stream, requests, data)
+            user = requests.connection.user
+            if user and self._spent.get(user, 0) > HARD_LIMIT_S:
+                self._streams.remove(stream)
+                self._nursery.start_soon(self._serve_in_turn, stream, requests, None if data is None else bytes(data))
+            else:
+                self._take(stream, requests, data, now)
             began, now = now, monotonic()
             slices.spent += now - began
+            if user:
+                self._spent[user] = self._spent.get(user, 0) + now - began
+        self._end_read(now)
+
+    def _end_read(self, since: float) -> None:
         if self._is_taken:
             self._is_taken = False
             self._on_read_done()
-            slices.spent += monotonic() - now
+        self._slices.spent += self._clock.monotonic() - since
 
-    def _take(self, stream: SocketStream, requests: Receiver, data: Buffer) -> None:
-        """Pass `data`, which was read from a connection, to the request handler, and flush the responses."""
+    async def _serve_in_turn(self, stream: SocketStream, requests: Receiver, data: bytes | None) -> None:
+        await self._slices.wait(requests.connection.user)
+        if not requests.connection.is_closed:
+            self.add(stream, requests)
+            self._take(stream, requests, data, began := self._clock.monotonic())
+            self._end_read(began)
+
+    def _take(self, stream: SocketStream, requests: Receiver, data: Buffer | None, now: float) -> None:
+        """Pass a connection's `data`, or else its next read, to the request handler, and flush the responses."""
         connection, is_taken = requests.connection, True
+        if data is None or connection.is_closed:
+            data = b""
+            with self._receive_boundary:
+                try:
+                    data = stream.receive_nowait(self._read_bytes)
+                except trio.BrokenResourceError:
+                    pass
+        if data is None:
+            return
+        connection.last_activity = now
         with self._boundaries.connection(connection.peer_text, connection.close):
             is_taken = requests.take(data)
             connection.flush()
         self._is_taken |= is_taken
         if requests.must_wait:
-            self._blocked.append((stream, requests))
+            self._streams.remove(stream)
+            self._nursery.start_soon(self._catch_up, stream, requests)
         elif requests.has_partial_frame:
             self._streams.known.pop(stream.descriptor, None)
 

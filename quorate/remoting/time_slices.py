@@ -4,7 +4,8 @@ The event loop runs every ready task before it polls sockets and timers again. W
 pull requests would occupy it for a second, during which the broker would send no Raft heartbeats.
 
 Client work therefore has a time budget, called a time slice. Once the slice is used up, clients with expensive requests
-(pulls) are queued. A few of them are resumed in each event loop iteration.
+(pulls) are queued. A few of them are resumed in each event loop iteration. Users take turns at that, so that opening
+many connections gains a user nothing.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class TimeSlices:
         self.spent = 0.0
         """Seconds spent on client requests since the time budget was last renewed."""
         self._since = 0.0
-        self._waiting = trio.lowlevel.ParkingLot()
+        self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
+        """The waiting clients by user, in the order of the users' turns."""
+        self._has_resumed = False
+        """Whether a client has been resumed in this event loop iteration."""
         self._has_waiters = trio.Event()
 
     def begin(self, now: float) -> None:
@@ -51,21 +55,29 @@ class TimeSlices:
         client is waiting."""
         return self.spent < SOFT_LIMIT_S and not self._waiting
 
-    async def wait(self) -> None:
+    async def wait(self, user: str = "") -> None:
         """Wait until it is this client's turn to be served, at least one event loop iteration from now. Cancel-safe."""
-        self._has_waiters.set()
-        await self._waiting.park()
+        while True:
+            self._has_waiters.set()
+            await self._waiting.setdefault(user, trio.lowlevel.ParkingLot()).park()
+            if not (user and self._has_resumed and self.spent >= SOFT_LIMIT_S):
+                self._has_resumed = True
+                return
 
     def reset(self) -> None:
         """Renew the time budget for client requests. Call this after all other tasks have had a chance to run."""
         self.spent = 0.0
 
     async def run(self) -> None:
-        """Resume the tasks blocked in `wait` in FIFO order, a few per event loop iteration, until cancelled."""
+        """Resume the tasks blocked in `wait`, a few of one user in each event loop iteration, until cancelled."""
         while True:
             await self._has_waiters.wait()
             self._has_waiters = trio.Event()
             while self._waiting:
                 await trio.lowlevel.checkpoint()
                 self.reset()
-                self._waiting.unpark(count=WAKEUPS_PER_PASS)
+                self._has_resumed = False
+                clients = self._waiting.pop(user := next(iter(self._waiting)))
+                clients.unpark(count=WAKEUPS_PER_PASS)
+                if clients:
+                    self._waiting[user] = clients

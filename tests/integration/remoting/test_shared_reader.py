@@ -108,6 +108,26 @@ async def test_other_tasks_continue_before_all_clients_are_served() -> None:
         assert handler.reads_done == 5, "what was read is submitted before others go on"
 
 
+@pytest.mark.parametrize("pipelined", [1, 3])
+async def test_a_user_gains_nothing_from_many_connections(pipelined: int) -> None:
+    served: list[str] = []
+
+    class Costly(Busy):
+        def on_frames(self, connection: Connection, frames: list[Frame]) -> list[Frame]:
+            served.append(connection.user)
+            self.now += 2 * HARD_LIMIT_S * (connection.user == "careless")
+            return frames[1:]
+
+    handler = Costly()
+    async with clients_of(handler, 60) as streams:
+        for connection in handler.opened:
+            connection.authenticated_as("other" if connection.peer == streams[-1].local else "careless")
+        for stream in streams:
+            stream.send_nowait([REQUEST * pipelined])
+        await wait_until(lambda: len(served) == 60 * pipelined, what="all requests")
+    assert "other" not in served[6 * pipelined :]
+
+
 async def test_thousands_of_requests_in_one_read_are_handled_in_steps() -> None:
     handler = Busy()
     async with clients_of(handler, 1) as [stream]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio.testing
@@ -10,6 +12,8 @@ import trio.testing
 from broker.grpc.gate import Gate
 from broker.monitoring import group_reports
 from broker.remoting.incremental import STEPS_AT_ONCE
+from broker.state.offsets import OffsetTable
+from broker.state.pop_batches import PopTable
 from broker.storage.consume_queue import QueueTable
 from quorate._limits import CONNECTION_GROUPS, GRPC_CLIENT_TOPICS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
@@ -18,6 +22,7 @@ from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.wire import field
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.time_slices import TimeSlices
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import G, Request, Secured, T, commit, create_topic, heartbeat, secured, send, user
 from tests.support.env import wait_until
@@ -210,6 +215,50 @@ async def test_a_send_to_many_topics_keeps_passes_short(tmp_path: Path, count: i
         with lines_per_pass() as lines:
             response = await rig.call("SendMessage", pb.SendMessageRequest(messages=messages), who="topic-owner")
         assert status_in(response).code not in (pb.Code.OK, pb.Code.FORBIDDEN) and max(lines) < LINES_MAX
+
+
+async def test_a_user_has_one_administrative_change_in_the_log_at_a_time(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        rig.set_users(OWNER)
+        names, groups_table = [f"{G}{number}" for number in range(20)], rig.broker().state.groups
+        await rig.ok("owner", groups(*({"groupName": name} for name in names)))
+        uncommitted = []
+        groups_table.on_outdated.append(lambda _name: uncommitted.append(len(list(groups_table.pending_keys()))))
+        deletions = [Request(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": name}) for name in names]
+        pending = [rig.in_background("owner", deletion) for deletion in deletions]
+        await wait_until(lambda: all(pending))
+        assert {each[0].code for each in pending} == {OK} and max(uncommitted) == 1
+
+
+async def test_the_deletion_of_many_topics_scans_each_table_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        rig.set_users(OWNER)
+        await retry_topics(rig)
+        with at_most_per_pass(2, PopTable, "_remove"), at_most_per_pass(1, OffsetTable, "remove_topics"):
+            await rig.ok("root", SMALL_REQUESTS["the deletion of a group"][1])
+
+
+async def test_the_first_request_of_a_connection_waits_for_the_turn_of_its_user(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        with patch.object(TimeSlices, "has_budget", False), patch.object(TimeSlices, "wait") as wait:
+            await rig.ok("other", heartbeat("c", {}), via="new")
+        wait.assert_called_once_with("other")
+
+
+async def test_a_user_can_have_only_so_much_decompressed(tmp_path: Path) -> None:
+    system = pb.SystemProperties(message_id="A1", body_encoding=pb.Encoding.GZIP)
+    message = pb.Message(topic=pb.Resource(name=T), body=gzip.compress(bytes(5 * 2**20)), system_properties=system)
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+
+        async def code(who: str) -> str:
+            response = await rig.call("SendMessage", pb.SendMessageRequest(messages=[message]), who=who)
+            return pb.Code(status_in(response).code).name
+
+        codes = [await code("topic-owner") for _ in range(6)]
+        assert (codes[3], codes[5]) == ("MESSAGE_BODY_TOO_LARGE", "TOO_MANY_REQUESTS")
+        assert await code("root") == "MESSAGE_BODY_TOO_LARGE"
+        await trio.sleep(0.25)  # the allowance is renewed
+        assert await code("topic-owner") == "MESSAGE_BODY_TOO_LARGE"
 
 
 async def test_a_rejected_list_is_no_change_in_the_audit_log(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from broker.service import ignore_result
 
 @pytest.mark.parametrize(
     ("table", "field", "value"),
-    [("pop", "_count", 1), ("pop_leases", "_by_batch", {"key": None}), ("transactions", "checks", {5: 0})],
+    [("pop", "_count", 1), ("pop_leases", "_by_batch", {"key": None}), ("transactions", "moved", {5: 0})],
 )
 def test_the_next_entry_with_an_operation_finds_a_broken_table(node, table, field, value):
     setattr(getattr(node.state.tables, table), field, value)

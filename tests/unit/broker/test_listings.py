@@ -150,7 +150,7 @@ def test_a_snapshot_of_the_offsets_is_not_affected_by_later_changes() -> None:
         if step % 13 == 0:
             offsets.remove_group(group)
         elif step % 17 == 0:
-            offsets.remove_topic(topic)
+            offsets.remove_topics([topic])
         else:
             offsets.move(group, topic, rng.randrange(2), step)
         if step % 7 == 0:
