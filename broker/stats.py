@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
+from collections.abc import Callable
 from heapq import nlargest
+from operator import methodcaller
 from typing import Final, NamedTuple
 
 from attrs import Factory, define, frozen
@@ -293,13 +295,14 @@ class BrokerStats:
 
     def forget_topic(self, topic: str) -> None:
         self._topic_put_nums.pop(topic, None)
-        for items in map(self._items.__getitem__, _BY_TOPIC_AND_GROUP):
-            for key in [key for key in items if key.startswith(f"{topic}@")]:
-                self._forgotten_get_bytes += items.pop(key).nbytes
+        self._forget(methodcaller("startswith", f"{topic}@"))
 
     def forget_group(self, group: str) -> None:
+        self._forget(methodcaller("endswith", f"@{group}"))
+
+    def _forget(self, is_gone: Callable[[str], bool]) -> None:
         for items in map(self._items.__getitem__, _BY_TOPIC_AND_GROUP):
-            for key in [key for key in items if key.endswith(f"@{group}")]:
+            for key in list(filter(is_gone, items)):
                 self._forgotten_get_bytes += items.pop(key).nbytes
 
     # -------------------------------------------------------------------------------------------------------- sampling

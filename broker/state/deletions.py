@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
-from broker.service import Done, failure_of
+from broker.service import OUTCOME_UNKNOWN, Done, Failure, failure_of
 from broker.state.floors import floor_operation
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import holds_pull_retries, is_shared, pop_readers_of
 from broker.state.topics import dlq_topic, has_hold, owner_of, retry_topic
+from broker.steps import Steps, in_parts
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
@@ -19,19 +21,31 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
     from quorate.remoting.bodies import TopicConfig
 
+TOPICS_PER_ENTRY: Final = 64
+"""Each deleted topic costs every member file operations and scans of some tables."""
+_ROUNDS_MAX: Final = 3
+"""Running consumers may create retry topics again while they are deleted."""
+_Deletion = tuple[list[tuple[Any, ...]], list[str]]
+"""Log operations, and the topics to delete after them."""
+
 
 def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: bool = False) -> None:
     """Propose the deletion of a topic, along with the retry topics that POP consumers use for it.
 
     It stays if `why_kept` has a reason. With `has_returned`, its group counts as deleted even if it exists.
     """
+    plan = partial(_topic_deletion, state, name, has_returned)
+    state.steps.start(None, _delete(state, plan, partial(state.topics.get_pending, name)), done, 0)
+
+
+def _topic_deletion(state: BrokerState, name: str, has_returned: bool) -> _Deletion:
     topics = [] if why_kept(state, name, has_returned=has_returned) else [name, *pop_retry_topics_of(state, name)]
     if (group := owner_of(name)) is not None and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = {*_kept_topics(group, _work_queues_left(state, group)), *state.holds.claimed(group)}
         topics += [topic for topic in others if topic not in kept]
-    _propose(state, remaining_holds(state, name, None) if name in topics else [], topics, done)
+    return remaining_holds(state, name, None) if name in topics else [], topics
 
 
 def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | None) -> list[tuple[Any, ...]]:
@@ -97,6 +111,11 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     unfinished messages of a work queue (`broker.state.departures`) or that it claims (`broker.state.claims`). Its
     dead-letter topic is always kept.
     """
+    plan = partial(_group_deletion, state, name, clean)
+    state.steps.start(None, _delete(state, plan, partial(state.groups.get_pending, name)), done, 0)
+
+
+def _group_deletion(state: BrokerState, name: str, clean: bool) -> _Deletion:
     work_queues = _work_queues_left(state, name)
     kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
@@ -120,7 +139,7 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
             ends = {each: state.holds.pending_end(shared, each) for each in state.queues.queues_of(shared)}
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    _propose(state, ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)], done)
+    return ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -188,7 +207,34 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
     ]
 
 
-def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:
+def _delete(state: BrokerState, plan: Callable[[], _Deletion], config: Callable[[], object]) -> Steps[Failure | None]:
+    """Log a deletion. If it has too many topics for one entry, all but the first go beforehand, in parts.
+
+    It is given up if the `config` of the topic or group changes meanwhile, as when a repeated request has deleted it.
+    """
+    term, original = state.term, config()
+
+    def is_outdated() -> bool:
+        return state.term != term or config() is not original
+
+    for _ in range(_ROUNDS_MAX):
+        ops, topics = plan()
+        if len(topics) <= TOPICS_PER_ENTRY:
+            failure: Failure | None = yield partial(_propose, state, ops, topics)
+            return failure
+        for part, pause in in_parts(topics[1:], TOPICS_PER_ENTRY // 4):
+            while state.is_ready_leader and any(map(state.topics.is_being_deleted, state.topics.pending_keys())):
+                yield state.proposer.after_in_flight
+                yield from pause
+            if is_outdated() or (yield partial(_propose, state, [], part)) is not None:
+                return OUTCOME_UNKNOWN
+            yield from pause
+        if is_outdated():
+            break
+    return OUTCOME_UNKNOWN
+
+
+def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: Sequence[str], done: Done) -> None:
     existing = [topic for topic in dict.fromkeys(topics) if state.topics.get_pending(topic) is not None]
     if not state.raft.older_members(UNSEEN_RESETS_SINCE):
         ops += [("topic_reset", topic) for topic in existing]

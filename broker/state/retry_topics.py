@@ -68,9 +68,10 @@ def pop_readers_of(tables: ReplicatedTables, name: str) -> list[str]:
 
     A group counts if `name` has the form `%RETRY%<group>_<topic>` and the group has a consumer offset in that topic.
     """
-    rest = name.removeprefix(RETRY_TOPIC_PREFIX)
-    readers = (group for group in tables.offsets.readers_of(name) if rest.startswith(f"{group}_"))
-    return sorted(group for group in readers if _has_offset(tables, group, name))
+    rest, groups = name.removeprefix(RETRY_TOPIC_PREFIX), tables.offsets.readers_of(name)
+    if len(groups) > rest.count("_"):  # a user can make either list long
+        groups = [group for group, _topic in split_names(name)]
+    return sorted(group for group in groups if rest.startswith(f"{group}_") and _has_offset(tables, group, name))
 
 
 def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:

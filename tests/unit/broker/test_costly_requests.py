@@ -12,6 +12,8 @@ import trio.testing
 from broker.grpc.gate import Gate
 from broker.monitoring import group_reports
 from broker.remoting.incremental import STEPS_AT_ONCE
+from broker.service import ignore_result
+from broker.state.deletions import TOPICS_PER_ENTRY
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
 from broker.storage.consume_queue import QueueTable
@@ -20,6 +22,7 @@ from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.wire import field
+from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.time_slices import TimeSlices
@@ -36,6 +39,7 @@ WIDE = f"{T}-wide"
 OWNER = user("owner", f"All Topic:{T}*", f"All Group:{G}*", *(f"All Topic:exact-{number}" for number in range(900)))
 NAMES = [f"{T}{number}" for number in range(CONNECTION_GROUPS)]
 RETRIES = [f"%RETRY%{G}_{T}{'_' * 200}{number}" for number in range(2_000)]
+CLEAN = {"groupName": G, "cleanOffset": "true"}
 OK, DENIED, MALFORMED = ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.SYSTEM_ERROR
 
 
@@ -236,6 +240,34 @@ async def test_the_deletion_of_many_topics_scans_each_table_once(tmp_path: Path)
         await retry_topics(rig)
         with at_most_per_pass(2, PopTable, "_remove"), at_most_per_pass(1, OffsetTable, "remove_topics"):
             await rig.ok("root", SMALL_REQUESTS["the deletion of a group"][1])
+
+
+@pytest.mark.parametrize("is_topic", [True, False])
+async def test_many_retry_topics_are_deleted_in_parts(tmp_path: Path, is_topic: bool) -> None:
+    pairs = [(f"{G}{number}", T) if is_topic else (G, f"{T}{number}") for number in range(3 * TOPICS_PER_ENTRY)]
+    names = {f"%RETRY%{group}+{topic}" for group, topic in pairs}
+    deletion = Request(Code.DELETE_TOPIC_IN_BROKER, {"topic": T})
+    async with secured(tmp_path) as rig:
+        state = rig.broker().state
+        state.proposer.propose_ops([("topic_put", TopicConfig(topic_name=name)) for name in names], ignore_result)
+        await wait_until(lambda: names <= state.topics.committed.keys())
+        uncommitted = []
+        state.topics.on_outdated.append(lambda _name: uncommitted.append(len(list(state.topics.pending_keys()))))
+        await rig.ok("root", deletion if is_topic else Request(Code.DELETE_SUBSCRIPTIONGROUP, CLEAN))
+        assert max(uncommitted) <= TOPICS_PER_ENTRY and names.isdisjoint(state.topics.committed)
+        assert (state.topics.get(T) if is_topic else state.groups.get(G)) is None
+
+
+async def test_the_rights_on_a_retry_topic_do_not_depend_on_the_number_of_its_readers(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        rig.set_users(OWNER)
+        await rig.ok("root", create_topic(name := f"%RETRY%{G}"))
+        rows = [[f"{G}{number}", name, 0, 0] for number in range(2_000)]
+        rig.broker().state.proposer.propose_op(("offsets", rows), ignore_result)
+        await wait_until(lambda: rig.broker().state.offsets.readers_of(name))
+        with lines_per_pass() as lines:
+            await rig.ok("owner", stats([name] * 300))
+        assert max(lines) < LINES_MAX
 
 
 async def test_the_first_request_of_a_connection_waits_for_the_turn_of_its_user(tmp_path: Path) -> None:
