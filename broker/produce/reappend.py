@@ -125,12 +125,13 @@ def is_cancelled(state: BrokerState, waiting: Record) -> bool:
 
 
 def is_findable(state: BrokerState, data: bytes | memoryview) -> bool:
-    """Return whether a query may return a stored message, which neither a floor nor a purge hides."""
+    """Return whether a query may return a stored message, which no floor, purge or deletion hides."""
     record = decode_record(data)
-    is_delayed = record.topic.decode(errors="replace") in (SCHEDULE_TOPIC, TIMER_TOPIC)
-    destination = find_property(record.properties, b"REAL_TOPIC\x01") if is_delayed else None
-    is_purged = destination and state.tables.purges.is_fenced(destination, record.properties, record.physical_offset)
-    return not is_purged and not state.is_hidden(record)
+    if record.topic.decode(errors="replace") in (SCHEDULE_TOPIC, TIMER_TOPIC):
+        is_removed = is_fenced(state, record)
+    else:
+        is_removed = state.tables.fences.is_fenced(record.topic, b"", record.physical_offset)
+    return not is_removed and not state.is_hidden(record)
 
 
 def due_message(state: BrokerState, data: bytes | memoryview) -> Reappend | None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
 from broker.state.topics import retry_topic
-from broker.storage.key_index import index_key
+from broker.storage.key_index import KeysLost, index_key
 from broker.storage.records import Record, decode_record, find_property
 from quorate.remoting.attributes import RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX
@@ -30,6 +31,8 @@ class _Resent(NamedTuple):
     """How far the group's retry queues were purged. If that changes, copies may have been deleted."""
     retries: int | None
     """The sum of their ends, if the letter at `offset` was not resent then. It is checked again once that changes."""
+    searched_to: int = 0
+    """The log position before which that letter has no copy."""
 
 
 class ResentLetters:
@@ -83,15 +86,19 @@ class ResentLetters:
     async def _scan(self, queue: QueueState) -> _Resent:
         first, purged = max(queue.min_offset, self.resent_to(queue)), self._purged(queue)
         retries = sum(each.max_offset for each in purged)
-        if self._known.get(queue) == (first, purged, retries):
-            return self._known[queue]
+        known, end = self._known.get(queue), self._state.committed_position
+        since = known.searched_to if known is not None and known[:2] == (first, purged) else 0
+        if known is not None and known[:3] == (first, purged, retries):
+            return known
         for offset in range(first, first + LETTERS_PER_SCAN):
             await trio.lowlevel.checkpoint()
             data = await self._state.reader.read_queued(self._state.queues, queue.topic, queue.queue_id, offset)
             if data is None:
                 self.progress = "failed"
-            if not data or not await self._is_resent(decode_record(data)):
-                return _Resent(offset, purged, None if self.progress == "failed" else retries)
+            if not data or not await self._is_resent(decode_record(data), since if offset == first else 0):
+                if self.progress == "failed":
+                    return _Resent(offset, purged, None)
+                return _Resent(offset, purged, retries, end)
         self.progress = "working"
         return _Resent(first + LETTERS_PER_SCAN, purged, None)
 
@@ -106,15 +113,20 @@ class ResentLetters:
         offsets = (state.holds.offset_of(each, topic, queue.queue_id) or 0 for each in readers)
         return min([self.resent_to(queue), state.holds.stored_since_poll(topic, queue.queue_id), *offsets])
 
-    async def _is_resent(self, letter: Record) -> bool:
-        """Return whether `quorate dlq resend` has copied a dead letter to its group's retry topic."""
+    async def _is_resent(self, letter: Record, since: int) -> bool:
+        """Return whether `quorate dlq resend` has copied a dead letter to its group's retry topic.
+
+        There is no copy before the log position `since`.
+        """
         state, topic = self._state, retry_topic(letter.topic.decode().removeprefix(DLQ_TOPIC_PREFIX))
         if not state.queues.queues_of(topic):
             return False
         key = index_key(topic.encode(), find_property(letter.properties, b"UNIQ_KEY\x01") or b"")
         ids = {offset_msg_id(letter.store_host, at).encode() for at in (letter.physical_offset, letter.prepared_offset)}
-        for position, is_match in state.index.scan({key}, 1 << 62, letter.store_timestamp, 1 << 62):
+        for position, is_match in self._scan_index(key, letter.store_timestamp):
             await trio.lowlevel.checkpoint()
+            if not is_match and position < since:
+                break
             if is_match and (data := await state.reader.read_anywhere(position)) is not None:
                 copy = decode_record(data)
                 named = find_property(copy.properties, _RESENT) or b""
@@ -124,3 +136,9 @@ class ResentLetters:
             elif is_match and state.reader.is_damaged(position):
                 self.progress = "failed"
         return False
+
+    def _scan_index(self, key: int, begin_ms: int) -> Iterator[tuple[int, bool]]:
+        try:
+            yield from self._state.index.scan({key}, 1 << 62, begin_ms, 1 << 62)
+        except KeysLost:
+            self.progress = "failed"  # the file is being rebuilt

@@ -11,7 +11,7 @@ A third has store times instead of positions: those before which topics were pur
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from broker.state.table import Operation, PendingTable
@@ -20,27 +20,29 @@ from broker.storage.records import find_property
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 FENCES_MAX: Final = 10_000
-"""Maximum number of deleted topics that are remembered. Beyond it, the oldest deletion is forgotten."""
+"""How many deleted topics are remembered at least. The fence of an existing topic is never forgotten."""
 _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 
 
 class TopicFences(PendingTable[str, int]):
     """Maps each deleted topic's name to the log position of its latest deletion. The oldest deletion comes first."""
 
-    __slots__ = ("_is_exempt", "_operation", "_origin_of")
+    __slots__ = ("_is_exempt", "_operation", "_origin_of", "_topics")
 
     def __init__(
         self,
         operation: str,
+        topics: Collection[str],
         origin_of: Callable[[str, str], str],
         is_exempt: Callable[[str, str], bool] = lambda *_: False,
     ) -> None:
-        """`origin_of(group, name)` returns the original topic of a retry whose RETRY_TOPIC is `name`.
+        """`topics` are those that exist. `origin_of(group, name)` returns the original topic of a retry's RETRY_TOPIC.
 
         `is_exempt(group, topic)` returns whether a group's retries outlast the fence of that topic.
         """
         super().__init__()
         self._operation = operation
+        self._topics = topics
         self._origin_of = origin_of
         self._is_exempt = is_exempt
 
@@ -71,8 +73,10 @@ class TopicFences(PendingTable[str, int]):
     def _apply_fence(self, topic: str) -> None:
         self.committed.pop(topic, None)  # so that it becomes the newest
         self.apply(topic)
-        if len(self.committed) > FENCES_MAX:
-            del self.committed[next(iter(self.committed))]
+        while len(self.committed) > FENCES_MAX + len(self._topics):
+            position = self.committed.pop(oldest := next(iter(self.committed)))
+            if oldest in self._topics:
+                self.committed[oldest] = position
 
     def snapshot(self) -> dict[str, int]:
         return dict(self.committed)

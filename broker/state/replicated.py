@@ -114,12 +114,14 @@ class ReplicatedTables:
         self.pop_retry_limits = self.add("pop_retry_limits", PopRetryLimits())
         self.claims = self.add("claims", Claims())
         self.origin_of = origin = partial(origin_of, self.offsets, self.claims)
-        self.fences = self.add("fences", TopicFences("topic_fence", origin, is_exempt=self.claims.covers))
+        self.fences = self.add(
+            "fences", TopicFences("topic_fence", self.topics.committed, origin, is_exempt=self.claims.covers)
+        )
         self.pop_leases = self.add("pop_leases", leases)
         self.pins = self.add("pins", Pins(queues))
         self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
-        self.purges = self.add("purges", TopicFences("topic_purge", origin))
+        self.purges = self.add("purges", TopicFences("topic_purge", self.topics.committed, origin))
         self.known = self.add("known_subscribers", KnownSubscribers(self.topics))
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
@@ -133,7 +135,7 @@ class ReplicatedTables:
         """The topics that were created without a hold, and take the one that they have in another Raft group."""
         self.unconfirmed = self.add("unconfirmed", UnpolledTopics("retention_unconfirmed", "retention_confirmed"))
         """The topics whose hold or limits may be different in another Raft group."""
-        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", origin))
+        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", self.topics.committed, origin))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
         self.reset_ids = self.add("reset_ids", ResetIds())

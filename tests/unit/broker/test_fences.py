@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import trio
 
 from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.compaction import read_all
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.transactions import COMMIT, end, send_half, stored
+from tests.support.client.whole_cluster import whole_cluster
 
 
 def recreate(rig: ProcessorRig, topic: str) -> None:
@@ -31,10 +34,37 @@ async def test_no_fence_is_logged_while_a_member_cannot_read_it(rig: ProcessorRi
     assert rig.state.tables.fences.committed == {}
 
 
-async def test_only_the_newest_fences_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_newest_fences_of_deleted_topics_are_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("broker.state.fences.FENCES_MAX", 2)
     rig = ProcessorRig(tmp_path)
-    for topic in ("A", "B", "A", "C"):
+    deleted = [f"t{number}" for number in range(2 + len(rig.state.topics.committed))]
+    for topic in (*deleted, "t0", "last"):
         rig.create_topic(topic)
-        recreate(rig, topic)
-    assert list(rig.state.tables.fences.committed) == ["A", "C"]
+        assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}).code == ResponseCode.SUCCESS
+    assert list(rig.state.tables.fences.committed) == [*deleted[2:], "t0", "last"]
+
+
+async def test_queries_of_a_recreated_topic_find_no_former_message(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        sent = [await mq.send("orders", "old", keys=["k"], delay=delay) for delay in (None, 400)]
+        await mq.admin.delete_topic("orders")
+        await mq.admin.create_topic("orders", queues=1)
+        await mq.send("orders", "new", keys=["k"])
+        assert [each.body for each in await mq.admin.query_by_key("orders", "k")] == [b"new"]
+        assert [await mq.admin.view(each.offset_message_id) for each in sent] == [None, None]
+
+
+async def test_a_purge_is_remembered_for_as_long_as_its_topic_exists(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.state.fences.FENCES_MAX", 2)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.send("orders", "cancelled", delay=400)
+        await mq.admin.purge_topic("orders")
+        for name in map("t{}".format, range(30)):
+            await mq.admin.create_topic(name, queues=1)
+            await mq.admin.purge_topic(name)
+            await mq.admin.delete_topic(name)
+        assert cluster.nodes["n0"].state.tables.purges.committed.keys() & {"orders", "t0"} == {"orders"}
+        await trio.sleep(410)
+        assert await read_all(mq, "orders") == []

@@ -1,5 +1,8 @@
 """Held dead letters and waiting tasks are kept or counted."""
 
+from pathlib import Path
+from unittest.mock import patch
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -7,11 +10,24 @@ from msgspec.structs import replace
 from broker.pop import migration
 from broker.service import ignore_result
 from broker.state.deletions import delete_topic
+from broker.storage.key_index import KeyIndex
+from quorate import QuorateError
 from quorate._admin.drain import DrainAdmin
-from tests.support.broker.compaction import NO_WINDOW, after_scans
+from tests.support.broker.compaction import NO_WINDOW, after_scans, flip_byte
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
-from tests.support.broker.trims import SHORT, fill_segments, log, pass_traffic
-from tests.support.client.jobs import HELD, WORK, declare, expire, fill, finish_all, receive, reject, send_tagged
+from tests.support.broker.trims import SHORT, SMALL, fill_segments, log, pass_traffic
+from tests.support.client.jobs import (
+    HELD,
+    WORK,
+    declare,
+    expire,
+    fill,
+    finish_all,
+    receive,
+    reject,
+    send_retry,
+    send_tagged,
+)
 from tests.support.client.whole_cluster import whole_cluster
 
 
@@ -179,3 +195,47 @@ async def test_the_retry_of_a_dead_letter_belongs_to_a_work_queue_that_is_declar
         await getattr(mq.admin, change)("old" if change == "delete_group" else "jobs")
         await trio.sleep(30)
         assert await finish_all(mq, "new" if change == "delete_group" else "old", "%DLQ%g") == [b"0"]
+
+
+async def leave_letter_before_index_files(mq, cluster):
+    await declare(mq, 1, HELD, "g")
+    await reject(mq, "g")
+    await mq.admin.create_topic("other", queues=1)
+    for number in range(60):
+        await mq.send("other", "x", keys=[f"k{number}"])
+    await fill_segments(cluster.nodes["n0"])
+    await trio.sleep(100)
+
+
+async def test_a_damaged_key_index_does_not_stop_the_search_for_resent_letters(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL, index_segment_keys=16) as (mq, _, cluster):
+        await leave_letter_before_index_files(mq, cluster)
+        flip_byte(Path(cluster.nodes["n0"].state.index._segments[-1].path), 70)
+        cluster.nodes["n0"].broker.topic_retention._letters._known.clear()  # as on a new leader
+        await send_retry(mq, cluster)
+        await trio.sleep(30)
+        await mq.admin.resend_dead_letters("g")
+        await after_scans(lambda: cluster.nodes["n0"].state.queues.min_offset("%DLQ%g", 0))
+
+
+async def test_a_new_retry_does_not_repeat_the_search_of_the_key_index(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL, index_segment_keys=16) as (mq, _, cluster):
+        await leave_letter_before_index_files(mq, cluster)
+        with patch.object(KeyIndex, "_read", autospec=True, side_effect=KeyIndex._read) as read:
+            for _ in range(2):
+                await send_retry(mq, cluster)
+                await trio.sleep(30)
+                searches = read.call_count
+                read.reset_mock()
+        assert searches <= 1 < len(cluster.nodes["n0"].state.index._segments)
+
+
+async def test_a_deleted_letter_cannot_be_resent(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await declare(mq, 2, {})
+        await reject(mq, "g")
+        (letter,) = await mq.admin.dead_letters("g")
+        await mq.admin.delete_topic("%DLQ%g")
+        await reject(mq, "g")
+        with pytest.raises(QuorateError):
+            await mq.admin.resend_dead_letters("g", letter.message_id)
