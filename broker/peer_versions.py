@@ -60,6 +60,7 @@ FORMER_OFFSETS_SINCE: Final = 8  # the `offsets_former` operation
 POSTPONED_DECISIONS_SINCE: Final = 8  # the `half_postponed` operation
 RECALL_TOKENS_SINCE: Final = 8  # the property that tells apart timer messages with the same id and due time
 POP_USERS_SINCE: Final = 8  # the table of each popping group's user
+WITHHELD_SINCE: Final = 8  # the `pop_lease_withheld` operation
 REQUESTER_USERS_SINCE: Final = 8  # the report of the user to whom a relayed reply goes
 
 

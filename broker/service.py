@@ -72,6 +72,10 @@ Done = Callable[[Failure | None], None]
 """The `Callback` of a request that has no result: None means success."""
 
 
+def failure_in(result: object) -> Failure | None:
+    return result if isinstance(result, Failure) else None
+
+
 def ignore_result(_result: object) -> None:
     """The callback for a request that nobody waits for."""
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from broker.consume.pop_waits import PopWaits
+from broker.peer_versions import WITHHELD_SINCE
 from broker.pop.batcher import Closed, PopBatcher
-from broker.service import Callback, Caller, Done, ErrorCode, Failure, ignore_result
+from broker.service import Callback, Caller, Done, ErrorCode, Failure, failure_in, ignore_result
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import NO_OFFSET, RELEASED_MS, Batch, BatchKey, QueueKey, bit_of, bits_of, offsets_of
 from broker.state.pop_leases import Lease
@@ -173,10 +175,12 @@ class AckService:
         """
 
         def logged(failure: Failure | None) -> None:
-            for queue in queues if failure is None else ():
+            for queue in queues:
+                _count_down(self._batcher.acknowledging, queue)
                 self._waits.wake(*queue)
             done(failure)
 
+        self._batcher.acknowledging.update(queues)
         self._batcher.log((), closed, logged, operations=ordered)
 
     def change_invisible_time(
@@ -196,7 +200,8 @@ class AckService:
         is_in_flight = self.is_in_flight(receipt)
         # A client repeats the request if the response was late or lost.
         given_ms = None if is_in_flight or is_ordered else self._batcher.renewed_pop_ms(key, offset)
-        if failure is None and not is_in_flight and given_ms is None:
+        given = self._state.tables.pop.get(key._replace(start=offset, pop_ms=given_ms)) if given_ms else None
+        if failure is None and not is_in_flight and (given_ms is None or (given and given.invisible_ms != logged_ms)):
             message = f"the message at {offset} is not in flight: it was acknowledged, or its invisible time is over"
             failure = Failure(ErrorCode.MESSAGE_NOT_FOUND, message)
         if failure is not None:
@@ -211,14 +216,18 @@ class AckService:
                 lambda failed: done(failed or Renewal(Receipt(own, offset), invisible_ms)),
             )
 
+    def withhold(self, key: BatchKey, bits: int) -> None:
+        """Log that a response omits these messages. Their end is then no evidence that the response has arrived."""
+        is_leased = self._state.tables.pop_leases.of_batch(key) is not None
+        if is_leased and not self._state.raft.older_members(WITHHELD_SINCE):
+            self._batcher.log((), (), ignore_result, operations=[("pop_lease_withheld", *key, bits)])
+
     def release(self, key: BatchKey, bits: int, done: Done, *, is_ordered: bool) -> None:
         """Make those messages of a batch visible that are still in flight, without counting an attempt."""
         offsets = self.offsets_in_flight(key, bits, is_ordered=is_ordered)
         if is_ordered:
             for offset in offsets:
-                self._renew_ordered(
-                    Receipt(key, offset, True), RELEASED_MS, lambda got: done(got if isinstance(got, Failure) else None)
-                )
+                self._renew_ordered(Receipt(key, offset, True), RELEASED_MS, lambda got: done(failure_in(got)))
         elif offsets:
             bits, own = bits_of(key.start, offsets), key._replace(pop_ms=self._batcher.pop_ms([(key[:3], key.start)]))
             self._batcher.log([(own, Batch(RELEASED_MS, bits), NO_OFFSET)], [(key, bits)], done)
@@ -259,15 +268,20 @@ class AckService:
         renewal = Renewal(receipt, self._clock.wall_ms() + max(0, invisible_ms) - key.pop_ms)
 
         def logged(failure: Failure | None) -> None:
-            renewing[queue] -= 1
-            if not renewing[queue]:
-                del renewing[queue]
+            _count_down(renewing, queue)
             self._waits.wake(*queue)
             done(failure or renewal)
 
         renewing[queue] += 1
         later = ("pop_ordered_later", *queue, key.pop_ms, receipt.offset, invisible_ms)
         self._batcher.log((), (), logged, operations=[later])
+
+    def bits_in_flight(self, key: BatchKey, *, is_ordered: bool) -> int:
+        if not is_ordered:
+            return self._batcher.in_flight(key)
+        window = self._state.tables.pop_order.get(key[:3])
+        offsets = (message.offset for message in window.messages) if window is not None else ()
+        return bits_of(key.start, (at for at in offsets if self.is_in_flight(Receipt(key, at, True))))
 
     def offsets_in_flight(self, key: BatchKey, bits: int, *, is_ordered: bool) -> list[int]:
         return [at for at in offsets_of(key.start, bits) if self.is_in_flight(Receipt(key, at, is_ordered))]
@@ -307,6 +321,12 @@ class AckService:
             return Failure(ErrorCode.INVALID_MESSAGE, message)
         message = f"offset is illegal, key:{key.topic}@{key.queue_id}, commit:{offset}, store:{low}~{high}"
         return Failure(ErrorCode.MESSAGE_NOT_FOUND, message)
+
+
+def _count_down(counts: Counter[QueueKey], queue: QueueKey) -> None:
+    counts[queue] -= 1
+    if not counts[queue]:
+        del counts[queue]
 
 
 def report_expired(done: Done, failure: Failure | None) -> None:

@@ -85,6 +85,12 @@ class PopBatcher:
 
         Pops skip a queue while it is listed here.
         """
+        self.acknowledging: Counter[QueueKey] = Counter()
+        """The same for acknowledgements, which may have come just before the end of the invisible time."""
+
+    def is_blocked(self, queue: QueueKey) -> bool:
+        """Return whether an uncommitted change or a search decides what comes next in a queue."""
+        return queue in self.busy_queues or queue in self.renewing or queue in self.acknowledging
 
     # ------------------------------------------------------------------------------------------------------ reading
 

@@ -15,22 +15,24 @@ distinguish that pause from a timeout.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import trio
+from attrs import evolve
 
 from broker.access.service import AccessService
 from broker.consume.sessions import SessionTable
 from broker.jobs import TOO_MANY_READS, Jobs
-from broker.pop.ack import AckService
+from broker.pop.ack import AckService, Receipt
 from broker.pop.batcher import PopBatcher
 from broker.pop.service import Popped, PoppedBatch, PopRequest, PopService
-from broker.service import Callback, Caller, Failure
+from broker.service import Callback, Caller, Done, Failure, ignore_result
 from broker.shares import user_of
 from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
-from broker.state.pop_batches import offsets_of
+from broker.state.pop_batches import BatchKey, bits_of, offsets_of
 from broker.state.pop_leases import Lease, Receiver
 from broker.steps import PART_CALLS
 from quorate.grpc.clients import Traits
@@ -57,6 +59,8 @@ RESENDS_MAX: Final = 3
 """A client that cannot decode a response repeats its attempt id forever. Its messages are then redelivered instead."""
 ACK_WAIT_S: Final = 0.3
 """How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
+Withheld = dict[Receipt, Callable[[Receipt, Done], None]]
+"""The popped messages that a response omits, each with the function that disposes of it."""
 
 
 def lease_path(connections: str, node: str, *, is_tied: bool) -> str:
@@ -112,7 +116,7 @@ class LeaseService:
             elif self._is_untouched(lease):
                 lease.is_undelivered |= traits.keeps_cut_response  # it may yet acknowledge the part that it has
                 lost = lost or lease
-            elif traits.keeps_cut_response and not lease.is_released:
+            elif (traits.keeps_cut_response or _is_retry(request, lease)) and not lease.is_released:
                 self._give_back(lease)
             else:
                 self._confirm(lease)
@@ -143,6 +147,27 @@ class LeaseService:
             sent.sent_at, sent.heartbeats = self._clock.monotonic(), ()
         done(result)
 
+    def withhold(self, popped: Popped, withheld: Withheld, done: Callback[Popped]) -> None:
+        """Dispose of the leased messages that a response omits. `done` gets the others once that is committed."""
+        failures: list[Failure | None] = []
+        lease, kept = self._leases.of_batch(next(iter(withheld)).key), []
+        for key, messages, times in popped.batches:
+            omitted = {receipt.offset for receipt in withheld if receipt.key == key}
+            if omitted:
+                self._acks.withhold(key, bits_of(key.start, omitted))
+            if rest := {offset: data for offset, data in messages.items() if offset not in omitted}:
+                kept.append(PoppedBatch(key, rest, times))
+
+        def disposed(failure: Failure | None) -> None:
+            failures.append(failure)
+            if failure is not None and lease is not None:
+                lease.is_undelivered = True
+            if len(failures) == len(withheld):
+                done(next(filter(None, failures), evolve(popped, batches=kept)))
+
+        for receipt, dispose in withheld.items():
+            dispose(receipt, disposed)
+
     def _has_arrived(self, request: PopRequest, lease: Lease, traits: Traits) -> bool:
         """Return whether the request shows that the client has received the response with the lease's messages."""
         if lease.deadline is None or lease.term != self._state.term or lease.path != request.path:
@@ -163,34 +188,45 @@ class LeaseService:
         in_flight = sum(len(acks.offsets_in_flight(key, bits, is_ordered=lease.is_ordered)) for key, bits in batches)
         return in_flight == lease.count and not lease.is_released
 
+    def _in_flight(self, lease: Lease) -> list[tuple[BatchKey, int]]:
+        """Return the lease's unfinished messages by batch, with any withheld ones whose disposal has failed."""
+        rows = [(key, self._acks.bits_in_flight(key, is_ordered=lease.is_ordered)) for key in lease.batches]
+        return [row for row in rows if row[1]]
+
     async def _resend(self, caller: Caller, request: PopRequest, lease: Lease, done: Callback[Popped]) -> None:
         """Send the lease's messages again with the same receipts, or pop others if the client has them after all."""
         principal = caller.principal
         if not _is_retry(request, lease):
             await self._clock.sleep(ACK_WAIT_S)
         batches: list[PoppedBatch] = []
-        for key, bits in list(lease.batches.items()):
+        is_readable = True
+        for key, bits in self._in_flight(lease):
             offsets = offsets_of(key.start, bits)
             reader, queues = self._state.reader, self._state.queues
             records = {offset: await reader.read_queued(queues, key.topic, key.queue_id, offset) for offset in offsets}
             window = self._state.tables.pop_order.get(key[:3]) if lease.is_ordered else None
             times = {message.offset: message.times for message in window.messages} if window is not None else {}
             batches.append(PoppedBatch(key, {offset: record for offset, record in records.items() if record}, times))
+            is_readable &= all(records.values())
         if (failure := self._access.recheck_consume(principal, request.group, [request.topic])) is not None:
             done(failure)
-        elif not self._is_untouched(lease):
+        elif not (batches and self._is_untouched(lease)):
             self._pops.receive(caller, request, done)
         elif lease.is_ordered != request.is_ordered:
             # The group's setting has changed. The response would have receipts of the wrong kind, which finish nothing.
             self._give_back(lease)
             self._pops.receive(caller, request, done)
-        elif lease.resends >= RESENDS_MAX or sum(len(batch.messages) for batch in batches) < lease.count:
+        elif lease.resends >= RESENDS_MAX or not is_readable:
             self._release(lease)  # redelivery copes with messages that cannot be read
             self._pops.receive(caller, request, done)
         else:
             lease.is_undelivered = False
             lease.resends += 1
             key = batches[0].key
+            for batch in () if lease.auto_renew else batches:  # the client counts its time from this response
+                for offset in batch.messages:
+                    receipt = Receipt(batch.key, offset, lease.is_ordered)
+                    self._acks.change_invisible_time(caller, receipt, request.invisible_ms, ignore_result)
             resent = ("pop_lease_resent", *key, request.path, request.attempt_id)
             self._batcher.log(
                 (), (), lambda failed: done(failed or Popped(key.pop_ms, 0, batches)), operations=[resent]
@@ -272,7 +308,7 @@ class LeaseService:
             lease.is_released &= failure is None
 
         lease.is_released = True
-        for key, bits in lease.batches.items():
+        for key, bits in self._in_flight(lease):
             self._acks.release(key, bits, logged, is_ordered=lease.is_ordered)
 
     def _release(self, lease: Lease) -> None:

@@ -41,6 +41,8 @@ class ResponseMemory:
         """Each user's responses that wait for decompression, with their stored size and their deadline."""
         self._inflated = Shares()
         """The bytes that were decompressed so recently that `unsent` may not show them."""
+        self.inflating = Shares()
+        """The responses that are being decompressed in steps. A user's others wait for that."""
         self._resumed: WaitKey | None = None
         self._has_waiting = WakeUp()
 
@@ -55,12 +57,15 @@ class ResponseMemory:
 
     def inflate(self, user: str, nbytes: int, is_large: Callable[[], bool], until: float, respond: Respond) -> None:
         """Respond once there is room to decompress `nbytes` of messages, or give them back at the time `until`."""
-        if (user not in self._compressed and self._has_room(user, True, self._inflated)) or not is_large():
+        if (user not in self._compressed and self._may_inflate(user)) or not is_large():
             self._inflated.add(user, respond(True))
         else:
             self._compressed.setdefault(user, {})[respond] = nbytes, until
             self.reserved.add(user, nbytes)
         self._has_waiting.notify()
+
+    def _may_inflate(self, user: str) -> bool:
+        return user not in self.inflating.by_user and self._has_room(user, True, self._inflated)
 
     def _has_room(self, user: str, is_large: bool, building: Shares) -> bool:
         since = self._state.env.clock.monotonic() - STALLED_S
@@ -93,7 +98,7 @@ class ResponseMemory:
         for user, responses in list(self._compressed.items()):
             has_room = True
             for respond, (nbytes, until) in list(responses.items()):
-                if (has_room := has_room and self._has_room(user, True, self._inflated)) or until <= now:
+                if (has_room := has_room and self._may_inflate(user)) or until <= now:
                     del responses[respond], self._compressed[user]
                     if responses:
                         self._compressed[user] = responses

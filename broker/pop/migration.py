@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
+from broker.pop.service import POPPING_S, PopService
 from broker.produce.policy import priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.service import ignore_result
@@ -34,7 +35,6 @@ from quorate.runtime.clock import next_tick
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.pop.batcher import PopBatcher
-    from broker.pop.service import PopService
     from broker.state.machine import BrokerState
 
 SCAN_INTERVAL_S: Final = 2.0
@@ -45,8 +45,6 @@ STALLED_IN_POP_MODE_S: Final = 60.0
 
 This is longer than STALLED_S because RocketMQ clients may need 30 s to find a new leader.
 """
-POPPING_S: Final = 60.0
-"""How long after its last pop a group counts as one that pops. No long poll lasts longer."""
 MESSAGES_PER_ENTRY: Final = 256
 BYTES_PER_ENTRY: Final = 256 * 1024
 ENTRIES_PER_SCAN: Final = 16
@@ -157,12 +155,15 @@ class RetryMigration:
             nbytes += len(data)
             offset += 1
         lacks_retry_topic = state.topics.get_pending(retry_topic(group)) is None
+        window = state.tables.pop_order.get(queue)
         # A pop, a reset or a deletion may have run while messages were read from the disk.
         if (
             offset == start
             or not state.is_ready_leader
             or self._next_offset(queue) != start
             or self._batcher.has_unproposed(queue)  # that pop would move the offset back, or be rejected and skipped
+            or self._batcher.is_blocked(queue)
+            or (window is not None and window.visible_at > state.env.clock.monotonic())  # an ordered pop has them
             or state.topics.get_pending(topic) is not config
             or state.groups.get_pending(group) is not settings
             or (lacks_retry_topic and settings is not None and settings.retry_queue_nums > 0)

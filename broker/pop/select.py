@@ -229,7 +229,7 @@ class Selector:
         queue = self._queues.pending.get(topic.encode(), {}).get(queue_id)
         if queue is None and self._state.offsets.query(*key) == 0 and not self._resets:
             return None  # a shortcut for the many unused queues of a topic with priorities
-        if key in batcher.busy_queues or key in batcher.renewing or self._state.topics.is_being_deleted(topic):
+        if batcher.is_blocked(key) or self._state.topics.is_being_deleted(topic):
             return None
         if (group, topic) in self._resets.in_progress:
             return None

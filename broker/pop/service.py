@@ -7,6 +7,7 @@ expires (`revive.py`).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -72,6 +73,8 @@ POP_TERMS_MAX: Final = 4 * TERMS_SCANNED_MAX
 MESSAGES_MAX: Final = 32
 FILTERS_AT_ONCE: Final = 8
 """How many different filters of a group's recent pops from a work queue are remembered."""
+POPPING_S: Final = 60.0
+"""How long after its last pop a group, or a filter, counts as in use. No long poll lasts longer."""
 RETRY_FIRST: Final = 0.2
 """Probability that a pop reads the retry topics before the topic itself, so that neither starves the other."""
 FORWARDED_WAIT_MS: Final = 400
@@ -212,6 +215,9 @@ class PopService:
         """The monotonic time of each group's last pop."""
         self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
         """By (group, work queue), when each filter was last used, oldest first. The empty one matches everything."""
+        self._took_over_at = -math.inf
+        """When this node began to lead a Raft group that had consumer groups."""
+        state.on_leading.append(self._began_leading)
         self.early_pops = 0
         """How many pops were logged before all of their messages were committed."""
 
@@ -244,6 +250,8 @@ class PopService:
         assert config is not None
         had_group = state.groups.get_pending(request.group) is not None
         count = max(config.read_queue_nums, config.write_queue_nums)
+        if state.holds.may_be_work_queue(request.topic):
+            self._filters.setdefault((request.group, request.topic), {})  # it has not popped under another leader
 
         def resume(failure: Failure | None) -> None:
             if state.topics.get_pending(request.topic) is None:
@@ -363,18 +371,27 @@ class PopService:
         request, subscribers = pop.request, self._groups.subscribers
         key, own = (request.group, request.topic), as_filters(request.expression_type, request.expression)
         self._tasks.note_pop(*key)
-        if (recent := self._filters.get(key)) is None:  # the members may have shared the tasks under another leader
-            logged = self._state.tables.task_readers.filter_of(*key)
-            recent = self._filters[key] = {tuple(each): self._clock.monotonic() for each in logged if len(logged) > 1}
+        if (recent := self._filters.get(key)) is None:
+            recent = self._filters[key] = self._former_filters(*key)
         recent.pop(used := tuple(*own), None)
         recent[used] = self._clock.monotonic()
-        if len(recent) > FILTERS_AT_ONCE:
-            del recent[next(iter(recent))]
+        if len(recent.keys() - {()}) > FILTERS_AT_ONCE:  # the forgotten one may match any task
+            recent[()] = max(recent.pop(next(filter(None, recent))), recent.get((), 0.0))
         filters = [] if () in recent else sorted(map(list, recent))
         if filters != own or pop.wanted.own:
             pop.wanted = MessageFilter(sql92=AnyFilter(filters), own=AnyFilter(own))
         self._tasks.note_filter(*key, filters)
         return not subscribers.is_new_filter(*key, filters)
+
+    def _former_filters(self, group: str, topic: str) -> dict[tuple[str, ...], float]:
+        """Return the filters with which a group's members may have popped under another leader."""
+        logged, now = self._state.tables.task_readers.filter_of(group, topic), self._clock.monotonic()
+        since = now if len(logged) > 1 else self._took_over_at
+        return dict.fromkeys(map(tuple, logged or [[]]), since) if now < since + POPPING_S else {}
+
+    def _began_leading(self) -> None:
+        self._filters.clear()
+        self._took_over_at = self._clock.monotonic() if self._state.offsets.groups.at(0, 1) else -math.inf
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
         """Select up to `messages_max` messages from the topic's queues and the group's retry topics.
@@ -622,6 +639,7 @@ class PopService:
 
     def _give_back(self, pop: _Pop, selection: Selection, pop_ms: int) -> None:
         key, batch, _next = selection.opened(pop_ms, 0)
+        self._acks.withhold(key, batch.bits)
         self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
 
     def _is_intact(self, selections: list[Selection]) -> bool:

@@ -89,11 +89,13 @@ class PopProcessor:
             others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))
             retries = (batch for batch in result.batches if pop.is_ordered or batch.key.topic != pop.topic)
             for key, messages, _times in retries:
+                is_blocked = False
                 for offset, record in [(offset, decode_record(data)) for offset, data in messages.items()]:
                     properties = record.properties, 0, len(record.properties)
-                    if not tags.matches(*properties):
+                    if is_blocked or not tags.matches(*properties):
                         del messages[offset]
-                        if is_shared and others.matches(*properties):
+                        if is_blocked or (is_shared and others.matches(*properties)):
+                            is_blocked = pop.is_ordered  # no later message may overtake it
                             continue  # it returns after its invisible time, for the member that wants it
                         self._dead_letters.move(conn, Receipt(key, offset, pop.is_ordered), ignore_result)
             result.batches[:] = [batch for batch in result.batches if batch.messages]

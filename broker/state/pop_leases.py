@@ -98,8 +98,8 @@ class Lease:
     """The monotonic time until which this leader waits for evidence that the response has arrived. Not replicated."""
 
 
-_Version = tuple[dict[BatchKey, int], int, str, str, bool]
-"""What the log changes in a lease, for snapshots to share: batches, term, path, attempt id and confirmation."""
+_Version = tuple[dict[BatchKey, int], int, int, str, str, bool]
+"""What the log changes in a lease, for snapshots to share: batches, count, term, path, attempt id and confirmation."""
 _shared_receiver: Final = lru_cache(maxsize=4_096)(Receiver)
 
 
@@ -156,7 +156,7 @@ class PopLeases:
                 _discard(self._by_owner, lease.owner.token, lease)
 
     def _changed(self, lease: Lease) -> None:
-        version = lease.batches, lease.term, lease.path, lease.attempt_id, self.is_confirmed(lease)
+        version = lease.batches, lease.count, lease.term, lease.path, lease.attempt_id, self.is_confirmed(lease)
         self._all.writable(lease.partition)[lease] = version
 
     # ------------------------------------------------------------------------------------------------ state machine
@@ -174,11 +174,13 @@ class PopLeases:
           entry as its pop. Each row is [*batch key, bitmap]. The owner is optional.
         - ["pop_lease_confirmed", *batch key] notes that the client has received the lease that includes this batch.
         - ["pop_lease_resent", *batch key, path, attempt id] notes that the lease's messages are sent again.
+        - ["pop_lease_withheld", *batch key, bitmap] notes that the response omits these messages.
         """
         return {
             "pop_lease": Operation(apply=self._add),
             "pop_lease_confirmed": Operation(apply=self._confirm),
             "pop_lease_resent": Operation(apply=self._resent),
+            "pop_lease_withheld": Operation(apply=self._withheld),
         }
 
     def _add(self, term: int, *fields: Any) -> None:
@@ -217,6 +219,13 @@ class PopLeases:
             lease.term, lease.path, lease.attempt_id = term, path, attempt_id
             self._changed(lease)
 
+    def _withheld(self, _term: int, *fields: Any) -> None:
+        key, bits = BatchKey(*fields[:-1]), fields[-1]
+        if (lease := self._by_batch.get(key)) is not None:
+            lease.count -= (lease.batches[key] & bits).bit_count()
+            lease.batches = lease.batches | {key: lease.batches[key] & ~bits}
+            self._changed(lease)
+
     def snapshot(self) -> LazyRows:
         parts = self._all.share().values()
         return LazyRows(sum(map(len, parts)), starmap(_row_of, chain.from_iterable(part.items() for part in parts)))
@@ -247,9 +256,9 @@ class PopLeases:
 
 
 def _row_of(lease: Lease, version: _Version) -> list[Any]:
-    batches, *sent, is_confirmed = version
+    batches, count, *sent, is_confirmed = version
     rows, owner = [[*key, bits] for key, bits in batches.items()], lease.owner.fields if lease.owner else ()
-    return [list(lease.receiver), [lease.is_ordered, lease.auto_renew, lease.count], rows, sent, is_confirmed, *owner]
+    return [list(lease.receiver), [lease.is_ordered, lease.auto_renew, count], rows, sent, is_confirmed, *owner]
 
 
 def _discard(index: dict[K, dict[Lease, None]], key: K, lease: Lease) -> None:
