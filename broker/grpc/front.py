@@ -32,6 +32,7 @@ from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import TELEMETRY, RelayedCall, Sender
 from quorate.grpc.signature import CLIENT_ID
 from quorate.grpc.wire import exceeds_metadata_limit
+from quorate.remoting.time_slices import HARD_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -109,16 +110,21 @@ class Front:
         del self.connections[connection]
         self._loop.flush_responses()
 
-    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
-        """Handle the calls of one socket read, in order."""
+    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> list[Call]:
+        """Handle the calls of one socket read, in order. Return those that must wait for their user's next turn."""
         self._raft.defer_iteration()
         client, methods, counts = self.connections[connection], self._methods, self._counts
-        default_deadline, flush_later = self._clock.monotonic() + DEFAULT_TIMEOUT_S, self._loop.flush_later
+        began, flush_later = self._clock.monotonic(), self._loop.flush_later
+        default_deadline = began + DEFAULT_TIMEOUT_S
         unhandled, access = deque(calls), self._broker.access
         may_share_check = access.is_enforcing or not access.is_on  # audit mode logs each call that lacks a right
         if self._gate is not None:
             self._gate.begin_read()
         while unhandled:
+            if len(unhandled) < len(calls) and self._clock.monotonic() > began + HARD_LIMIT_S:
+                break
+            if not connection.is_authenticated and self._gate is not None and self._gate.identify(unhandled[0]):
+                break  # the server can now give the call its user's turn
             call = unhandled.popleft()
             name, count = call.method, len(unhandled) + 1
             method = methods.get(name)
@@ -137,6 +143,7 @@ class Front:
             self._contain(rpc, self._accept, rpc, method, client)
             rpc.unhandled = None
             counts[name] += count - len(unhandled)
+        return list(unhandled)
 
     def _accept(self, rpc: ClientRpc, method: Method, client: _Client) -> None:
         if client.principal is None and not self._identify(rpc, method, client):

@@ -15,6 +15,7 @@ from quorate.grpc.signature import Signature, authenticate, identify
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from quorate.grpc.server import Call
 
 _NO_TABLE: Final = "this broker has not received the access table from the name servers yet; try again shortly"
 
@@ -33,6 +34,13 @@ class Gate:
     def is_open(self, method: Method) -> bool:
         """Return whether the RPC is served without a signature."""
         return self._has_open_routes and method.permission is permissions.route
+
+    def identify(self, call: Call) -> bool:
+        """Authenticate the call's connection, if the call has a valid signature. This logs nothing."""
+        found = identify(self._control, Signature.of(call.headers), call.connection.peer[0])
+        if isinstance(found, Principal):
+            call.connection.connection.authenticated_as(found.user)
+        return isinstance(found, Principal)
 
     def recognize(self, rpc: Rpc) -> None:
         """Set the principal of an open call if its signature is valid, so that it gets that user's shares."""

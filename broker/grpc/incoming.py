@@ -56,8 +56,8 @@ def check_values(messages: Sequence[pb.Message]) -> None:
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
-def is_compressed(messages: Sequence[pb.Message]) -> bool:
-    return _GZIP in [message.system_properties.body_encoding for message in messages[:GRPC_SEND_MESSAGES]]
+def compressed_bodies(messages: Sequence[pb.Message]) -> list[bytes]:
+    return [each.body for each in messages[:GRPC_SEND_MESSAGES] if each.system_properties.body_encoding == _GZIP]
 
 
 def read_send(

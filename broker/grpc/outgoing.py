@@ -5,11 +5,12 @@ from __future__ import annotations
 from hashlib import md5
 from typing import Any, Final
 
+from broker.steps import Steps
 from broker.storage.records import Record, decode_record, time_of
 from quorate._limits import LARGE_POP_BYTES, MESSAGE_BYTES
 from quorate.grpc import messages as pb
 from quorate.remoting.errors import BodyError
-from quorate.remoting.inflate import inflate_body
+from quorate.remoting.inflate import inflate_body, inflated_pieces
 from quorate.remoting.message import (
     PROPERTY_KEYS,
     PROPERTY_ORIGIN_MESSAGE_ID,
@@ -33,6 +34,7 @@ INFLATED_BYTES_MAX: Final = MESSAGE_BYTES
 """A body that would be larger after decompression is delivered compressed. Stock producers send none so large."""
 TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
 """The end of the year 9999. Clients throw on later timestamps, and a remoting producer may store any number."""
+_INFLATED_AT_ONCE_BYTES: Final = 256 * 1024
 _DEAD_LETTERS: Final = b"%DLQ%"
 _IDENTITY: Final = pb.Encoding.IDENTITY.value
 _MD5: Final = pb.DigestType.MD5.value
@@ -42,8 +44,11 @@ _INT32_MAX: Final = 2**31 - 1
 
 
 def message_of(record: Record, topic: str, namespace: str = "") -> pb.Message:
-    """Return a stored message as a `pb.Message` of `topic`, without a receipt handle."""
-    return pb.ReceiveMessageResponse.FromString(MessageEncoder(topic, namespace).encode(record)).message
+    """Return a stored message as a `pb.Message` of `topic`, without a receipt handle. A large body stays compressed."""
+    encoder = MessageEncoder(topic, namespace)
+    if len(record.body) > _INFLATED_AT_ONCE_BYTES:
+        encoder.bodies[record.physical_offset] = record.body, pb.Encoding.GZIP
+    return pb.ReceiveMessageResponse.FromString(encoder.encode(record)).message
 
 
 class MessageEncoder:
@@ -63,6 +68,7 @@ class MessageEncoder:
         "_store_ms",
         "_system",
         "_topic",
+        "bodies",
         "is_compressed",
         "tag",
     )
@@ -70,6 +76,8 @@ class MessageEncoder:
     def __init__(self, topic: str, namespace: str = "") -> None:
         self._topic = topic
         self._namespace = namespace
+        self.bodies: dict[int, tuple[bytes, int]] = {}
+        """What to deliver for compressed records instead of `_body_of`, by log position."""
         self._shared: tuple[Any, ...] = ()
         self._born_ms: int | None = None
         self._store_ms: int | None = None
@@ -77,6 +85,22 @@ class MessageEncoder:
         """The tag of the last encoded message."""
         self.is_compressed = False
         """Whether its body could not be decompressed, which may have taken as long as the largest body takes."""
+
+    def inflate(self, records: list[bytes]) -> Steps[None]:
+        """Decompress bodies in steps, before they are encoded, until they would fill a response."""
+        left = INFLATED_BYTES_MAX
+        for record in map(decode_record, records):
+            pieces = []
+            try:
+                for piece in inflated_pieces(record.body, record.sys_flag, INFLATED_BYTES_MAX):
+                    pieces.append(piece)
+                    yield None
+            except BodyError:
+                self.bodies[record.physical_offset] = record.body, pb.Encoding.GZIP
+                return
+            self.bodies[record.physical_offset] = b"".join(pieces), _IDENTITY
+            if (left := left - sum(map(len, pieces))) <= 0:
+                return
 
     def encode(self, record: Record, receipt_handle: str = "", redeliveries: int = 0) -> bytes:
         """Return an encoded `pb.ReceiveMessageResponse` that holds the message.
@@ -86,7 +110,9 @@ class MessageEncoder:
         properties = string_to_properties(record.properties.decode(errors="replace"))
         message_id = properties.pop(PROPERTY_UNIQ_KEY, None) or _offset_id(record, properties)
         keys = properties.pop(PROPERTY_KEYS, None)
-        body, encoding = _body_of(record) if record.sys_flag & SYSFLAG_COMPRESSED else (record.body, _IDENTITY)
+        body, encoding = record.body, _IDENTITY
+        if record.sys_flag & SYSFLAG_COMPRESSED:
+            body, encoding = self.bodies.pop(record.physical_offset, None) or _body_of(record)
         self.is_compressed = encoding != _IDENTITY
         attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, RECONSUME_TIMES_MAX)
         shared = properties, record.born_host, record.store_host, record.queue_id, attempt, encoding, keys is None
@@ -145,7 +171,8 @@ def compressed_among(records: list[bytes]) -> list[bytes]:
 
 def may_be_large(compressed: list[bytes]) -> bool:
     """Return False if the bodies of these records decompress to at most `LARGE_POP_BYTES` together."""
-    left = LARGE_POP_BYTES
+    if sum(map(len, compressed)) > (left := LARGE_POP_BYTES):
+        return True
     try:
         for record in map(decode_record, compressed):
             left -= len(inflate_body(record.body, record.sys_flag, max(left, 1)))

@@ -14,14 +14,16 @@ from broker.grpc.outgoing import INFLATED_BYTES_MAX, MessageEncoder, compressed_
 from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
-from broker.pop.lease_service import lease_path
+from broker.pop.lease_service import Withheld, lease_path
+from broker.pop.memory import Respond
 from broker.pop.service import MESSAGES_MAX, Popped, PopRequest
-from broker.service import Failure, ignore_result
+from broker.service import Done, Failure, failure_in, ignore_result
 from broker.shares import user_of
 from broker.state.pop_leases import Receiver
 from broker.state.topics import is_forbidden_to_send
+from broker.steps import Steps
 from broker.storage.records import decode_record
-from quorate._limits import WAITING_FILTER_CHARS
+from quorate._limits import LARGE_POP_BYTES, WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.settings import LARGE_RECEIVE_BATCH
@@ -154,12 +156,33 @@ class ReceiveHandler:
             wait_s = min(INFLATE_WAIT_MS, pop.invisible_ms / 10) / 1000
             until = min(self._clock.monotonic() + wait_s, rpc.deadline - DEADLINE_MARGIN_MS / 1000)
             is_large = partial(may_be_large, compressed)
+            if large := [data for data in compressed if len(data) > LARGE_POP_BYTES]:
+                reply = partial(self._inflate_first, rpc, encoder.inflate(large), reply)
             self._memory.inflate(user_of(rpc.principal), sum(map(len, records)), is_large, until, reply)
         else:
             reply(True)
 
+    def _inflate_first(self, rpc: Rpc, steps: Steps[None], reply: Respond, has_room: bool) -> int:
+        if not has_room:
+            return reply(False)
+
+        def inflated(_failure: Failure | None) -> None:
+            self._memory.inflating.add(user, -1)
+            rpc.resume(partial(reply, True))
+
+        self._memory.inflating.add(user := user_of(rpc.principal), 1)
+        self._state.steps.start(rpc, steps, inflated, 0)
+        return INFLATED_BYTES_MAX
+
     def _reply(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, has_room: bool) -> int:
-        if messages := self._encode(rpc, pop, encoder, popped, RESPONSE_BYTES if has_room else 0):
+        messages, withheld = self._encode(rpc, pop, encoder, popped, RESPONSE_BYTES if has_room else 0)
+        if withheld and pop.receiver is not None:
+            # Once the client has acknowledged a message, nothing would end the lease on those that it has never seen.
+            self._leases.withhold(popped, withheld, partial(rpc.resume, self._respond, rpc, pop, encoder))
+            return sum(map(len, messages))
+        for receipt, dispose in withheld.items():
+            dispose(receipt, ignore_result)
+        if messages:
             sent = pb.ReceiveMessageResponse()
             set_time(sent.delivery_timestamp, self._clock.wall_ms())
             rpc.reply(OK_RESPONSE, *messages, sent)
@@ -167,9 +190,12 @@ class ReceiveHandler:
             rpc.reply(NO_MESSAGE)
         return sum(map(len, messages))
 
-    def _encode(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, room: int) -> list[bytes]:
-        """Encode one response for each popped message that the client gets, and dispose of the other messages."""
+    def _encode(
+        self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, room: int
+    ) -> tuple[list[bytes], Withheld]:
+        """Encode one response for each popped message that the client gets. Also return what to do with the others."""
         responses: list[bytes] = []
+        withheld: Withheld = {}
         hashes = tag_hashes(pop.expression) if pop.expression_type == TAG else None
         tags = frozenset(split_tags(pop.expression) if hashes else ())
         group = self._state.groups.find(pop.group) if pop.is_ordered else None
@@ -180,21 +206,26 @@ class ReceiveHandler:
                 times = redeliveries.get(offset, 0)
                 if bytes_left <= 0:
                     # The client has gone, or decompression has no more room. This does not count as an attempt.
-                    receipt = Receipt(key, offset, pop.is_ordered)
-                    self._acks.change_invisible_time(rpc, receipt, 0, ignore_result, suspend=True)
+                    withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._release, rpc)
                     continue
                 if group is not None and times > group.retry_max_times:
-                    self._dead_letters.move(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
+                    withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._dead_letters.move, rpc)
                     continue
                 response = encoder.encode(decode_record(data), f"{prefix}{offset}", times)
                 is_collision = hashes and encoder.tag not in tags and java_hash(encoder.tag) & 0xFFFFFFFF in hashes
                 if is_collision and key.topic == pop.topic and not times:
                     # The queue's index has only the tag's hash, and gRPC clients do not compare the text.
-                    self._acks.ack(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
+                    withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._acks.ack, rpc)
                     continue
                 responses.append(response)
                 bytes_left -= len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
-        return responses
+        return responses, withheld
+
+    def _release(self, rpc: Rpc, receipt: Receipt, done: Done) -> None:
+        if self._acks.is_in_flight(receipt):
+            self._acks.change_invisible_time(rpc, receipt, 0, lambda got: done(failure_in(got)), suspend=True)
+        else:
+            done(None)
 
 
 def _validate(

@@ -10,24 +10,26 @@ them together. Every other send goes to the send service, after the gathered one
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from broker.grpc.incoming import InvalidMessage, check_values, is_compressed, read_send
+from broker.grpc.incoming import InvalidMessage, check_values, compressed_bodies, read_send
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, FastSends, Responses
 from broker.service import NOT_LEADER, ErrorCode, Failure
 from broker.shares import user_of
 from broker.token_buckets import Rate
-from quorate._limits import GRPC_DECOMPRESSED_BYTES
+from quorate._limits import GRPC_DECOMPRESSED_BYTES, MESSAGE_BYTES
 from quorate._native import hot
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field, varint
 from quorate.remoting.codes import SYSTEM_TOPIC_TEMPLATE
+from quorate.remoting.errors import BodyError
+from quorate.remoting.inflate import inflated_pieces
 from quorate.remoting.message import java_hash
 from quorate.remoting.message_types import FIFO, NORMAL, TRANSACTION
 
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
 _Gathered = tuple["Rpc", "SendRequest", list[str]]
 """A send that waits for the end of the socket read: its call, its request and its message id."""
 _PLAIN_TYPES: Final = frozenset({NORMAL, FIFO})
+_USUAL_BYTES_PER_S: Final = 256 * 1024 * 1024
+"""A body that is slower than this to decompress counts as that much larger."""
 
 
 class SendHandler:
@@ -53,14 +57,18 @@ class SendHandler:
         self._routes = routes
         self._fast = None if hot is None else FastSends(broker.state, broker.loop, broker.sends)
         self._gathered: list[_Gathered] = []
+        self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
         self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
-        read = self._read_for_user if user_of(rpc.principal) else self._read
         try:
-            request, ids, group = read(rpc, call.messages)
+            if user := user_of(rpc.principal):
+                check_values(call.messages)
+                if bodies := compressed_bodies(call.messages):
+                    self._charge_decompression(user, bodies)
+            request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))
             return
@@ -71,24 +79,21 @@ class SendHandler:
         elif is_usable_topic(rpc, request.topic, self._config):
             self._routes.fetch(rpc, request.topic, lambda found: self._place(rpc, call, request, ids, group, found))
 
-    def _read(self, rpc: Rpc, messages: Sequence[pb.Message]) -> tuple[SendRequest, list[str], str]:
-        return read_send(messages, self._config.max_message_bytes, rpc.name_of)
-
-    def _read_for_user(self, rpc: Rpc, messages: Sequence[pb.Message]) -> tuple[SendRequest, list[str], str]:
-        """Like `_read`, within the limits that keep a small call from delaying other users. Raises InvalidMessage."""
-        check_values(messages)
-        if not is_compressed(messages):
-            return self._read(rpc, messages)
-        user, now, nbytes = user_of(rpc.principal), self._state.env.clock.monotonic(), self._config.max_message_bytes
-        if not self._decompressed.allowance(user, now):
-            text = f"a user's compressed sends may expand to {GRPC_DECOMPRESSED_BYTES} bytes a second: send more slowly"
+    def _charge_decompression(self, user: str, bodies: list[bytes]) -> None:
+        """Decompress gzip bodies on trial, and raise InvalidMessage if that would delay other users."""
+        monotonic, bytes_max = self._monotonic, self._config.max_message_bytes
+        began, nbytes = monotonic(), 0
+        until = began + max(bytes_max, MESSAGE_BYTES) / GRPC_DECOMPRESSED_BYTES
+        if is_allowed := self._decompressed.allowance(user, began) > 0:
+            with suppress(BodyError):  # the conversion reports it
+                for piece in (piece for body in bodies for piece in inflated_pieces(body, 0, bytes_max)):
+                    nbytes, is_allowed = nbytes + len(piece), monotonic() < until
+                    if nbytes > bytes_max or not is_allowed:
+                        break
+            self._decompressed.take(user, max(nbytes, int((monotonic() - began) * _USUAL_BYTES_PER_S)), began)
+        if not is_allowed:
+            text = "decompressing this user's sends takes too long: send more slowly, or without compression"
             raise InvalidMessage(pb.Code.TOO_MANY_REQUESTS, text)
-        try:
-            found = self._read(rpc, messages)
-            nbytes = len(found[0].body)
-        finally:
-            self._decompressed.take(user, nbytes, now)
-        return found
 
     def _place(
         self,

@@ -70,8 +70,11 @@ class CallHandler(Protocol):
     def on_open(self, connection: GrpcConnection) -> None:
         """Prepare a new connection. A node that enforces access control clears `connection.is_authenticated` here."""
 
-    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
-        """Handle the new calls of one read, in order. The handler must reject methods that it does not know."""
+    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> list[Call] | None:
+        """Handle the new calls of one read, in order. The handler must reject methods that it does not know.
+
+        Return any calls that are left. The server passes them again once other clients have been served.
+        """
 
     def on_read_done(self) -> None:
         """Process, as one batch, whatever the preceding `on_calls` have collected."""
@@ -224,10 +227,21 @@ class GrpcConnection:
 
     @property
     def must_wait(self) -> bool:
-        """Whether so many bytes are unsent that the server must await `catch_up` before it reads again."""
-        return self.connection.outbox_bytes > 0 and self.connection.is_behind
+        """Whether the server must await `catch_up` before it reads again: calls are left, or much is unsent."""
+        return bool(self._ready) or (self.connection.outbox_bytes > 0 and self.connection.is_behind)
 
     async def catch_up(self) -> None:
+        slices, monotonic = self._server.slices, self._server.monotonic
+        while self._ready:
+            await slices.wait(self.connection.user)
+            if self.is_closed:
+                return
+            began, self.has_cancelled = monotonic(), True  # deadlines may have passed meanwhile
+            try:
+                self._dispatch()
+            finally:
+                self._server.on_read_done()
+            slices.spent += monotonic() - began
         await self.connection.wait_writable()
 
     def take(self, data: Buffer) -> bool:
@@ -240,13 +254,16 @@ class GrpcConnection:
             return False
         self.has_cancelled = False
         self.http2.receive(data)
+        return self._dispatch()
+
+    def _dispatch(self) -> bool:
         calls, self._ready = self._ready, []
         if self.has_cancelled:
             calls = [call for call in calls if not call.is_done]
         if calls:
-            self._server.handler.on_calls(self, calls)
+            self._ready = self._server.handler.on_calls(self, calls) or []
         streamed = self._streamed
-        if streamed:
+        if streamed and not self._ready:  # their call may be among those that are left
             self._streamed = []
             for call, message in streamed:
                 if message is None:
@@ -514,6 +531,8 @@ class GrpcServer:
         self.backlog = resources.backlog
         self.unauthenticated = resources.unauthenticated
         self.unfinished = resources.unfinished
+        self.slices = resources.slices
+        self.monotonic = resources.clock.monotonic
         self._clock = resources.clock
         self._boundaries = resources.boundaries
         self._connections: dict[GrpcConnection, None] = {}

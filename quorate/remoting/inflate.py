@@ -14,6 +14,8 @@ _ZLIB_OR_GZIP: Final = zlib.MAX_WBITS | 32
 """Remoting producers write the zlib format, and gRPC producers may write the gzip format under the same flag."""
 _NEEDS_EXTRA: Final = "the body is compressed: install 'quorate-mq[compression]' with `pip install` or `uv pip install`"
 PIECE_BYTES: Final = 64 * 1024
+_INPUT_BYTES: Final = 16 * 1024
+"""A body can be slow to decompress without yielding anything, so a piece also ends after this much of it."""
 _ZSTANDARD_INPUT_BYTES: Final = 64
 """Zstandard's streaming decoder has no limit on its output, but this much input gives at most about 2 MiB."""
 
@@ -52,7 +54,7 @@ def _zstandard_inflated(data: bytes, limit_bytes: int) -> bytes:
 
 
 def inflated_pieces(body: bytes, sys_flag: int, limit_bytes: int) -> Iterator[bytes]:
-    """Like `inflate_body`, but yield the result in small pieces. An error is raised only when it is reached."""
+    """Like `inflate_body`, but yield small pieces, even empty ones. An error comes when it is reached."""
     kind = sys_flag & SYSFLAG_COMPRESSION_MASK
     pieces = {SYSFLAG_ZSTD: _zstandard_pieces, SYSFLAG_LZ4: _lz4_pieces}.get(kind, _zlib_pieces)
     try:
@@ -68,9 +70,12 @@ def inflated_pieces(body: bytes, sys_flag: int, limit_bytes: int) -> Iterator[by
 
 def _zlib_pieces(data: bytes) -> Iterator[bytes]:
     inflater = zlib.decompressobj(_ZLIB_OR_GZIP)
-    while not inflater.eof and (piece := inflater.decompress(data, PIECE_BYTES)):
-        data = inflater.unconsumed_tail
-        yield piece
+    for at in range(0, len(data), _INPUT_BYTES):
+        rest, piece = data[at : at + _INPUT_BYTES], b""
+        while not inflater.eof and (rest or piece):
+            piece = inflater.decompress(rest, PIECE_BYTES)
+            rest = inflater.unconsumed_tail
+            yield piece
     _check_ended(inflater)
 
 
@@ -87,7 +92,8 @@ def _zstandard_pieces(data: bytes) -> Iterator[bytes]:
     inflater = zstandard.ZstdDecompressor().decompressobj()
     try:
         for at in range(0, len(data), _ZSTANDARD_INPUT_BYTES):
-            if not inflater.eof and (piece := inflater.decompress(data[at : at + _ZSTANDARD_INPUT_BYTES])):
+            piece = b"" if inflater.eof else inflater.decompress(data[at : at + _ZSTANDARD_INPUT_BYTES])
+            if piece or not at % _INPUT_BYTES:
                 yield piece
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from error

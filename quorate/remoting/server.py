@@ -50,6 +50,7 @@ class ServerResources:
     unfinished: Backlog
     """The same for authenticated connections."""
     boundaries: Boundaries
+    slices: TimeSlices
 
 
 class GrpcService(Protocol):
@@ -257,9 +258,8 @@ class _Server:
     async def _start_grpc(self) -> tuple[GrpcService, SharedReader | None]:
         """Load the gRPC server, and start the tasks that serve all gRPC connections."""
         assert self._load_grpc is not None
-        resources = ServerResources(
-            self._env.clock, self._log, self._limits, self.backlog, self._partial, self._unfinished, self._boundaries
-        )
+        budgets = self.backlog, self._partial, self._unfinished
+        resources = ServerResources(self._env.clock, self._log, self._limits, *budgets, self._boundaries, self.slices)
         server = await self._load_grpc(resources)
         self._boundaries.start_soon(self._nursery, server.run)
         return server, self._start_reader(server.on_read_done, None)

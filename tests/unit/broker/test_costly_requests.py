@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import zlib
 from pathlib import Path
 from unittest.mock import patch
 
@@ -25,12 +26,14 @@ from quorate.grpc.wire import field
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.message import SYSFLAG_COMPRESSED
 from quorate.remoting.time_slices import TimeSlices
+from tests.support.broker.node_rig import send_ext
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import G, Request, Secured, T, commit, create_topic, heartbeat, secured, send, user
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
-from tests.support.grpc.rig import grpc_rig, headers_of, status_in
+from tests.support.grpc.rig import grpc_rig, headers_of, send_request, status_in
 
 LINES_MAX = 400_000
 """About 100 ms."""
@@ -291,6 +294,36 @@ async def test_a_user_can_have_only_so_much_decompressed(tmp_path: Path) -> None
         assert await code("root") == "MESSAGE_BODY_TOO_LARGE"
         await trio.sleep(0.25)  # the allowance is renewed
         assert await code("topic-owner") == "MESSAGE_BODY_TOO_LARGE"
+
+
+async def test_a_body_that_is_slow_to_decompress_is_rejected_or_takes_steps(tmp_path: Path) -> None:
+    short = zlib.compress(b"x")
+    body = short[:2] + b"\0\0\0\xff\xff" * 200_000 + short[2:]  # empty blocks
+    system = pb.SystemProperties(message_id="A1", body_encoding=pb.Encoding.GZIP)
+    request = pb.SendMessageRequest(
+        messages=[pb.Message(topic=pb.Resource(name=T), body=body, system_properties=system)]
+    )
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        with patch.object((await rig.front()).handlers.sends, "_monotonic", slow_clock().monotonic):
+            assert status_in(await rig.call("SendMessage", request, who="root")).code == pb.Code.TOO_MANY_REQUESTS
+        await rig.admin(Code.SEND_MESSAGE_V2, {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED}, body)
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with patch("broker.grpc.outgoing.inflate_body", side_effect=AssertionError), lines_per_pass() as lines:
+            assert [each.body for each in await rig.receive(who="root")] == [b"x"]
+        assert len(lines) > 30
+
+
+async def test_the_calls_of_one_read_wait_for_the_turns_of_their_user(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, front = await rig.client(), await rig.front()
+        with (
+            patch.object(front, "_clock", slow_clock()),
+            patch.object(TimeSlices, "wait", autospec=True, side_effect=TimeSlices.wait) as wait,
+            at_most_per_pass(10, Gate, "authorize_send"),
+        ):
+            sends = [client.start("SendMessage", send_request(), headers=headers_of("root")) for _ in range(50)]
+            offsets = [(await each.responses())[0].entries[0].offset for each in sends]
+        assert len(offsets) == 50 and {call.args[1] for call in wait.call_args_list} == {"root"}
 
 
 async def test_a_rejected_list_is_no_change_in_the_audit_log(tmp_path: Path) -> None:

@@ -28,7 +28,9 @@ async def in_one_read(rig: GrpcRig, calls: list[tuple[str, Any, str]]) -> list[A
     def gather(connection: Any, some: list[Any]) -> None:
         arrived.extend(some)
         if len(arrived) == len(calls):
-            on_calls(connection, arrived)
+            left = arrived
+            while left:
+                left = on_calls(connection, left)
 
     with patch.object(front, "on_calls", gather):
         streams = [

@@ -174,7 +174,8 @@ async def test_a_message_is_retried_and_then_becomes_a_dead_letter(tmp_path: Pat
         for attempt in (1, 2):
             (got,) = await rig.receive()
             assert (got.topic.name, got.system_properties.delivery_attempt) == (T, attempt)
-            await rig.ok("ChangeInvisibleDuration", change_request(got, 1))
+            changed = await rig.ok("ChangeInvisibleDuration", change_request(got, 1))
+        got.system_properties.receipt_handle = changed.receipt_handle
         assert await rig.receive(wait_s=2) == []
         late = await rig.call("AckMessage", ack_request(got))
         assert status_in(late).code == pb.Code.INVALID_RECEIPT_HANDLE, "it is a dead letter now"

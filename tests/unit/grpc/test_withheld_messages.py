@@ -1,0 +1,107 @@
+"""A receive's response may omit popped messages. Neither they nor the others may then stay hidden under its lease."""
+
+import zlib
+
+import pytest
+import trio
+
+from quorate.grpc import messages as pb
+from quorate.remoting.codes import RequestCode
+from quorate.remoting.message import SYSFLAG_COMPRESSED
+from tests.support.broker.node_rig import send_ext
+from tests.support.broker.secured import T
+from tests.support.env import wait_until
+from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
+from tests.support.grpc.rig import ack_request, grpc_rig, messages_in, receive_request, send_request
+
+TOO_MANY = [b"%d" % number for number in range(6)]
+
+
+async def send_too_many_for_one_response(rig):
+    assert await push_receive(await consumer(rig, "c")) == []
+    ext = {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED}
+    for body in TOO_MANY:
+        await rig.admin(RequestCode.SEND_MESSAGE_V2, ext, zlib.compress(body + bytes(1_100_000)))
+
+
+async def finish_all(client, **options):
+    """Act as a push consumer for a minute, and return the beginning of each body."""
+    got, end = [], trio.current_time() + 60
+    while trio.current_time() < end:
+        await client.call("Heartbeat", HEARTBEAT)
+        for message in await push_receive(client, 10, attempt_id=str(trio.current_time()), **options):
+            got.append(message.body[:4].rstrip(b"\0"))
+            await client.call("AckMessage", ack_request(message))
+    return got
+
+
+@pytest.mark.parametrize("is_leader_lost", [False, True])
+async def test_a_lost_response_that_was_cut_is_repeated(tmp_path, is_leader_lost):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await send_too_many_for_one_response(rig)
+        first = await consumer(rig, "c")
+        assert 0 < len(await push_receive(first)) < len(TOO_MANY)
+        first.close()
+        if is_leader_lost:
+            await rig.cluster.kill(rig.leader)
+            await rig.find_leader()
+        assert sorted(await finish_all(await consumer(rig, "c"))) == TOO_MANY
+
+
+async def test_a_lost_response_with_a_colliding_tag_is_repeated(tmp_path):
+    wanted = pb.FilterExpression(type=pb.FilterType.TAG, expression="Aa")
+    async with grpc_rig(tmp_path) as rig:
+        assert await push_receive(await consumer(rig, "c")) == []
+        for tag in ("Aa", "BB", "Aa"):
+            await rig.ok("SendMessage", send_request(body=tag.encode(), tag=tag, message_group="one"))
+        first = await consumer(rig, "c")
+        assert len(await push_receive(first, filter_expression=wanted)) == 2
+        first.close()
+        assert await finish_all(await consumer(rig, "c"), filter_expression=wanted) == [b"Aa", b"Aa"]
+
+
+async def test_omitted_messages_arrive_although_a_transfer_has_rejected_their_release(tmp_path):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await send_too_many_for_one_response(rig)
+        client, broker = await consumer(rig, "c"), rig.broker()
+
+        async def transfer():
+            await wait_until(lambda: broker.state.tables.pop.opening, every=0.00002)
+            await broker.raft.transfer_and_wait(rig.follower)
+
+        rig.nursery.start_soon(transfer)
+        assert sorted(await finish_all(client)) == TOO_MANY
+
+
+async def test_an_ordered_queue_continues_after_a_dead_letter_could_not_be_stored(tmp_path):
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=True, retryMaxTimes=0)
+        await send_bodies(rig, b"bad")
+        crashing = await consumer(rig, "crashing")
+        assert [bodies(await push_receive(crashing)) for _ in range(2)] == [[b"bad"], []]
+        await send_bodies(rig, b"next")
+        crashing.close()
+        await trio.sleep(40)
+        await rig.admin(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=4")
+        client = await consumer(rig, "c")
+        (response,) = await client.call("ReceiveMessage", receive_request(auto_renew=True))
+        assert response.status.code not in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND)
+        await rig.admin(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=6")
+        await send_bodies(rig, b"last")
+        assert await finish_all(client) == [b"next", b"last"]
+
+
+@pytest.mark.parametrize("invisible_s", [10, 30])
+async def test_a_repeated_response_begins_the_invisible_time_again(tmp_path, invisible_s):
+    async def receive(client, wait_s):
+        request = receive_request(wait_s=wait_s, batch_size=1, invisible_duration=pb.Duration(seconds=invisible_s))
+        return bodies(messages_in(await client.call("ReceiveMessage", request, timeout=wait_s + 3)))
+
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"1")
+        first, second = await consumer(rig, "a"), await consumer(rig, "b")
+        assert await receive(first, 20) == [b"1"]
+        await trio.sleep(23)  # the response is lost, and the client times out
+        assert await receive(first, 20) == [b"1"]
+        assert await receive(second, min(20, invisible_s - 2)) == []
