@@ -289,12 +289,12 @@ class Front:
             rpc.caller.principal = rpc.principal
             method.handler(rpc, request)
 
-    def run(self, rpc: Rpc, handler: Callable[..., None], *arguments: Any) -> None:
+    def run(self, rpc: Rpc, handler: Callable[..., object], *arguments: Any) -> None:
         """Call a handler, and end the call with an error if the handler raises one."""
         rpc.caller.principal = rpc.principal  # one connection may carry the calls of several users
         self._contain(rpc, handler, *arguments)
 
-    def _contain(self, rpc: Rpc, step: Callable[..., None], *arguments: Any) -> None:
+    def _contain(self, rpc: Rpc, step: Callable[..., object], *arguments: Any) -> None:
         """Run one step of a call inside the call's failure boundary."""
         try:
             step(*arguments)

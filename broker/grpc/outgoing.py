@@ -112,7 +112,8 @@ class MessageEncoder:
         keys = properties.pop(PROPERTY_KEYS, None)
         body, encoding = record.body, _IDENTITY
         if record.sys_flag & SYSFLAG_COMPRESSED:
-            body, encoding = self.bodies.pop(record.physical_offset, None) or _body_of(record)
+            known = self.bodies.pop(record.physical_offset, None)
+            body, encoding = known or _body_of(record)
         self.is_compressed = encoding != _IDENTITY
         attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, RECONSUME_TIMES_MAX)
         shared = properties, record.born_host, record.store_host, record.queue_id, attempt, encoding, keys is None

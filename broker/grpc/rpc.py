@@ -69,7 +69,7 @@ class Dispatcher(Protocol):
 
     def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None: ...
 
-    def run(self, rpc: Rpc, handler: Callable[..., None], *arguments: Any) -> None: ...
+    def run(self, rpc: Rpc, handler: Callable[..., object], *arguments: Any) -> None: ...
 
 
 class Rpc(ABC):
@@ -207,7 +207,7 @@ class Rpc(ABC):
         """Call `then` once a quorum has confirmed that this node leads. Otherwise the call is forwarded or fails."""
         self._front.confirm_leader(self, then)
 
-    def resume(self, handler: Callable[..., None], *arguments: Any) -> None:
+    def resume(self, handler: Callable[..., object], *arguments: Any) -> None:
         """Continue the call's work after its handler has returned. An exception ends the call with an error."""
         self._front.run(self, handler, *arguments)
 
