@@ -136,7 +136,7 @@ GRPC_SEND_MESSAGES: Final = 4_096
 GRPC_SEND_VALUES: Final = 16_384
 """The keys and user properties of all messages of one gRPC send, if access control is on."""
 GRPC_DECOMPRESSED_BYTES: Final = 64 * 1024 * 1024
-"""What one user's gzip bodies may expand to in a second, and a quarter of it at once, if access control is on."""
+"""What one user's gzip bodies may expand to in a second, if access control is on. Slow ones count as larger."""
 BATCH_VALUES: Final = 262_144
 """The properties and keys of all messages of a batch, if access control is on."""
 SLOW_BATCH_MESSAGES: Final = 2_048

@@ -32,9 +32,10 @@ from quorate.remoting.names import local_name
 
 INFLATED_BYTES_MAX: Final = MESSAGE_BYTES
 """A body that would be larger after decompression is delivered compressed. Stock producers send none so large."""
+INFLATED_AT_ONCE_BYTES: Final = 256 * 1024
+"""A compressed body of this size takes at most about 30 ms to decompress. A larger one needs steps."""
 TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
 """The end of the year 9999. Clients throw on later timestamps, and a remoting producer may store any number."""
-_INFLATED_AT_ONCE_BYTES: Final = 256 * 1024
 _DEAD_LETTERS: Final = b"%DLQ%"
 _IDENTITY: Final = pb.Encoding.IDENTITY.value
 _MD5: Final = pb.DigestType.MD5.value
@@ -46,7 +47,7 @@ _INT32_MAX: Final = 2**31 - 1
 def message_of(record: Record, topic: str, namespace: str = "") -> pb.Message:
     """Return a stored message as a `pb.Message` of `topic`, without a receipt handle. A large body stays compressed."""
     encoder = MessageEncoder(topic, namespace)
-    if len(record.body) > _INFLATED_AT_ONCE_BYTES:
+    if len(record.body) > INFLATED_AT_ONCE_BYTES:
         encoder.bodies[record.physical_offset] = record.body, pb.Encoding.GZIP
     return pb.ReceiveMessageResponse.FromString(encoder.encode(record)).message
 

@@ -10,7 +10,14 @@ from broker.consume.pop_waits import ANY_QUEUE, Waiting
 from broker.consume.subscriptions import for_grpc, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
-from broker.grpc.outgoing import INFLATED_BYTES_MAX, MessageEncoder, compressed_among, may_be_large, set_time
+from broker.grpc.outgoing import (
+    INFLATED_AT_ONCE_BYTES,
+    INFLATED_BYTES_MAX,
+    MessageEncoder,
+    compressed_among,
+    may_be_large,
+    set_time,
+)
 from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
@@ -23,7 +30,7 @@ from broker.state.pop_leases import Receiver
 from broker.state.topics import is_forbidden_to_send
 from broker.steps import Steps
 from broker.storage.records import decode_record
-from quorate._limits import LARGE_POP_BYTES, WAITING_FILTER_CHARS
+from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.settings import LARGE_RECEIVE_BATCH
@@ -156,7 +163,7 @@ class ReceiveHandler:
             wait_s = min(INFLATE_WAIT_MS, pop.invisible_ms / 10) / 1000
             until = min(self._clock.monotonic() + wait_s, rpc.deadline - DEADLINE_MARGIN_MS / 1000)
             is_large = partial(may_be_large, compressed)
-            if large := [data for data in compressed if len(data) > LARGE_POP_BYTES]:
+            if large := [data for data in compressed if len(data) > INFLATED_AT_ONCE_BYTES]:
                 reply = partial(self._inflate_first, rpc, encoder.inflate(large), reply)
             self._memory.inflate(user_of(rpc.principal), sum(map(len, records)), is_large, until, reply)
         else:
@@ -167,10 +174,10 @@ class ReceiveHandler:
             return reply(False)
 
         def inflated(_failure: Failure | None) -> None:
-            self._memory.inflating.add(user, -1)
+            self._memory.inflating.add(user, -INFLATED_BYTES_MAX)
             rpc.resume(partial(reply, True))
 
-        self._memory.inflating.add(user := user_of(rpc.principal), 1)
+        self._memory.inflating.add(user := user_of(rpc.principal), INFLATED_BYTES_MAX)
         self._state.steps.start(rpc, steps, inflated, 0)
         return INFLATED_BYTES_MAX
 

@@ -207,6 +207,9 @@ class AckService:
         if failure is not None:
             done(failure)
         elif is_ordered:
+            leases = self._state.tables.pop_leases
+            if invisible_ms and (lease := leases.of_batch(key)) is not None and not leases.is_confirmed(lease):
+                self._batcher.log((), (), ignore_result, operations=[("pop_lease_confirmed", *key)])
             self._renew_ordered(receipt, logged_ms, done)
         else:
             own = key._replace(start=offset, pop_ms=given_ms or self._batcher.pop_ms([(key[:3], offset)]))
@@ -277,10 +280,11 @@ class AckService:
         self._batcher.log((), (), logged, operations=[later])
 
     def bits_in_flight(self, key: BatchKey, *, is_ordered: bool) -> int:
+        """Return a bitmap of the batch's messages that are neither finished nor released."""
         if not is_ordered:
             return self._batcher.in_flight(key)
         window = self._state.tables.pop_order.get(key[:3])
-        offsets = (message.offset for message in window.messages) if window is not None else ()
+        offsets = (each.offset for each in window.messages if each.invisible_ms != RELEASED_MS) if window else ()
         return bits_of(key.start, (at for at in offsets if self.is_in_flight(Receipt(key, at, True))))
 
     def offsets_in_flight(self, key: BatchKey, bits: int, *, is_ordered: bool) -> list[int]:

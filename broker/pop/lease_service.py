@@ -9,7 +9,8 @@ arrives over the same connections, at the same leader, and does not follow a tim
 gets the same messages again. If none comes, the lease ends and costs no attempt.
 
 A push consumer whose cache is full also asks late, or not at all for a while. Its attempt id or its heartbeats
-distinguish that pause from a timeout.
+distinguish that pause from a timeout. A simple consumer asks when and where it likes, so it gets a response again only
+after an error or a change of leader. Otherwise its messages become visible at the time that it chose.
 """
 
 from __future__ import annotations
@@ -52,8 +53,7 @@ NODE_WAIT_S: Final = 30.0
 TIMED_OUT_S: Final = (-0.25, 2.0)
 """The interval around a request's deadline in which a client that has timed out sends its next request.
 
-A frozen node delays that request for any time, so a push consumer's later request needs other evidence. Other consumers
-ask again when they like, and their messages become visible at a time that they chose.
+A frozen node delays that request for any time, so a later request needs other evidence.
 """
 RESENDS_MAX: Final = 3
 """A client that cannot decode a response repeats its attempt id forever. Its messages are then redelivered instead."""
@@ -170,9 +170,16 @@ class LeaseService:
 
     def _has_arrived(self, request: PopRequest, lease: Lease, traits: Traits) -> bool:
         """Return whether the request shows that the client has received the response with the lease's messages."""
-        if lease.deadline is None or lease.term != self._state.term or lease.path != request.path:
+        if (
+            lease.deadline is None
+            or lease.term != self._state.term
+            or lease.is_undelivered
+            or _is_retry(request, lease)
+        ):
             return False
-        if lease.is_undelivered or _is_retry(request, lease):
+        if not lease.auto_renew:
+            return True  # a simple consumer may have several threads and connections, so its requests show no loss
+        if lease.path != request.path:
             return False
         late_s = (now := self._clock.monotonic()) - lease.deadline
         may_be_cut = traits.keeps_cut_response and TIMED_OUT_S[0] < late_s < TIMED_OUT_S[1]
@@ -180,7 +187,7 @@ class LeaseService:
             return True
         # One heartbeat can pass a link that is down in the other direction, and a delayed one comes with the request.
         has_paused = len(lease.heartbeats) == 2 and lease.heartbeats[1] < now - IN_TRANSIT_S
-        return has_paused or late_s <= TIMED_OUT_S[0] or (late_s >= TIMED_OUT_S[1] and not lease.auto_renew)
+        return has_paused or late_s <= TIMED_OUT_S[0]
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""

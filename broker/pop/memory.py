@@ -42,7 +42,7 @@ class ResponseMemory:
         self._inflated = Shares()
         """The bytes that were decompressed so recently that `unsent` may not show them."""
         self.inflating = Shares()
-        """The responses that are being decompressed in steps. A user's others wait for that."""
+        """The largest possible size of the responses that are being decompressed in steps."""
         self._resumed: WaitKey | None = None
         self._has_waiting = WakeUp()
 
@@ -65,7 +65,7 @@ class ResponseMemory:
         self._has_waiting.notify()
 
     def _may_inflate(self, user: str) -> bool:
-        return user not in self.inflating.by_user and self._has_room(user, True, self._inflated)
+        return self.inflating.by_user.get(user, 0) < USER_POP_BYTES and self._has_room(user, True, self._inflated)
 
     def _has_room(self, user: str, is_large: bool, building: Shares) -> bool:
         since = self._state.env.clock.monotonic() - STALLED_S

@@ -184,11 +184,15 @@ class RigConnection(MemoryConnection):
     def __init__(self, peer: tuple[str, int] = ("127.0.0.1", 50001)) -> None:
         super().__init__(peer)
         self.pauses = 0
+        self.is_authenticated = True
         self.closed_reason: str | None = None
         self.pushed: list[Command] = []
         self.answers_to_broker: dict[int, Command | Exception] = {}
         self._reader = FrameReader()
         self._got: list[Command] = []
+
+    def authenticated_as(self, _user: str) -> None:
+        self.is_authenticated = True
 
     def pause(self, _seconds: float) -> None:
         self.pauses += 1

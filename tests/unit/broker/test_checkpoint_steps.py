@@ -106,8 +106,8 @@ async def test_pops_and_modes_are_saved_and_deleted_without_a_copy(tmp_path: Pat
     before, begun = list(saved.snapshot()), []
     tables.pop.for_each = lambda *_: None
     assert allocated_by(lambda: begun.append(saved.snapshot())) < ROWS
-    delete = saved.operations()["topic_del"].apply
-    assert allocated_by(lambda: [delete(1, topic, 0) for topic in ("other", "orders", "T")]) < 2 * ROWS
+    delete, run = saved.operations()["topic_del"], [(topic, 0) for topic in ("other", "orders", "T")]
+    assert allocated_by(lambda: (delete.apply_run(1, run), [delete.apply(1, *each) for each in run])) < 2 * ROWS
     assert not saved.shares.total and not list(saved.snapshot()) and list(begun[0]) == before
 
 

@@ -1,17 +1,19 @@
 """A receive's response may omit popped messages. Neither they nor the others may then stay hidden under its lease."""
 
 import zlib
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from broker.pop.memory import ResponseMemory
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.message import SYSFLAG_COMPRESSED
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import T
 from tests.support.env import wait_until
-from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
+from tests.support.grpc.consumers import HEARTBEAT, bodies, change_request, consumer, push_receive, send_bodies
 from tests.support.grpc.rig import ack_request, grpc_rig, messages_in, receive_request, send_request
 
 TOO_MANY = [b"%d" % number for number in range(6)]
@@ -91,17 +93,48 @@ async def test_an_ordered_queue_continues_after_a_dead_letter_could_not_be_store
         assert await finish_all(client) == [b"next", b"last"]
 
 
-@pytest.mark.parametrize("invisible_s", [10, 30])
-async def test_a_repeated_response_begins_the_invisible_time_again(tmp_path, invisible_s):
-    async def receive(client, wait_s):
-        request = receive_request(wait_s=wait_s, batch_size=1, invisible_duration=pb.Duration(seconds=invisible_s))
-        return bodies(messages_in(await client.call("ReceiveMessage", request, timeout=wait_s + 3)))
+async def receive_simply(client, wait_s=5, invisible_s=300):
+    request = receive_request(wait_s=wait_s, batch_size=1, invisible_duration=pb.Duration(seconds=invisible_s))
+    return messages_in(await client.call("ReceiveMessage", request, timeout=wait_s + 3))
 
-    async with grpc_rig(tmp_path) as rig:
+
+@pytest.mark.parametrize("then", ["another connection", "the former deadline", "a postponement and a failover"])
+async def test_a_simple_consumer_does_not_get_its_ordered_message_again(tmp_path, then):
+    async with grpc_rig(tmp_path, 3) as rig:
         await rig.create_group(consumeMessageOrderly=True)
         await send_bodies(rig, b"1")
-        first, second = await consumer(rig, "a"), await consumer(rig, "b")
-        assert await receive(first, 20) == [b"1"]
-        await trio.sleep(23)  # the response is lost, and the client times out
-        assert await receive(first, 20) == [b"1"]
-        assert await receive(second, min(20, invisible_s - 2)) == []
+        client = await consumer(rig, "a")
+        (message,) = await receive_simply(client)
+        if then == "the former deadline":
+            await trio.sleep(8)
+        elif then == "another connection":
+            client = await consumer(rig, "a")
+        else:
+            await client.call("ChangeInvisibleDuration", change_request(message, 600))
+            await rig.cluster.kill(rig.leader)
+            await rig.find_leader()
+            client = await consumer(rig, "a")
+        assert await receive_simply(client) == []
+
+
+async def test_a_repeated_response_begins_the_invisible_time_again(tmp_path):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"1")
+        assert bodies(await receive_simply(await consumer(rig, "a"), invisible_s=20)) == [b"1"]
+        await rig.cluster.kill(rig.leader)
+        await rig.find_leader()
+        await trio.sleep(10)
+        assert bodies(await receive_simply(await consumer(rig, "a"), invisible_s=20)) == [b"1"]
+        assert await receive_simply(await consumer(rig, "b"), 18) == []
+
+
+async def test_an_ordered_message_that_a_response_has_omitted_is_not_part_of_its_repeat(tmp_path):
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_too_many_for_one_response(rig)
+        client = await consumer(rig, "c")
+        with patch.object(ResponseMemory, "_may_inflate", return_value=False):
+            assert await push_receive(client, 10, attempt_id="kept") == []
+        assert await push_receive(client, 10, attempt_id="kept") != []
+        assert await push_receive(client, 10, attempt_id="next") == []
