@@ -187,6 +187,8 @@ class Producer:
         self.health = GroupHealth(client)
         self.create_topic: Callable[[str], Awaitable[None]] | None = None
         """If set, this creates a topic that a send finds missing, and brokers do not create it with their defaults."""
+        self.wait_for_buffered: Callable[[str], Awaitable[None]] | None = None
+        """Waits for a topic's buffered messages that have a queue, so that a later one does not overtake them."""
         self.has_sent = False
         """Whether heartbeats should register this client as a producer."""
         self.transaction_groups: set[str] = set()
@@ -260,6 +262,8 @@ class Producer:
         RocketMQ's UNIQ_KEY (message id) and WAIT properties are added to the message.
         """
         message = message_of(message)
+        if queue is not None and self.wait_for_buffered is not None:
+            await self.wait_for_buffered(message.topic)
         if (hooks := self.hooks_for(message)) is None:
             return await self.send_until(message, None, queue, selector, timeout)
         with hooks as sending:
@@ -314,6 +318,8 @@ class Producer:
             if not WAITING_PROPERTIES.isdisjoint(message.properties):
                 raise InvalidArgument("a batch cannot be delayed")
             _check_properties(message.properties)
+        if queue is not None and self.wait_for_buffered is not None:
+            await self.wait_for_buffered(topic)
         container = Message(topic=topic, body=b"", properties={})
         if self._client.hooks is None:
             return await self.send_until(container, batch, queue, None, timeout)

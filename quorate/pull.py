@@ -337,13 +337,18 @@ async def update_offset(
     return "previously reset" not in (response.remark or "")  # the code is SUCCESS, as with RocketMQ
 
 
-async def search_offset(client: Connected, queue: MessageQueue, timestamp_ms: int, *, timeout: float = 3.0) -> int:
-    """Return the offset of the first message in `queue` that was stored at or after `timestamp_ms`."""
+async def search_offset(
+    client: Connected, queue: MessageQueue, timestamp_ms: int, *, timeout: float = 3.0, now_ms: int | None = None
+) -> int:
+    """Return the offset of the first message in `queue` that was stored at or after `timestamp_ms`.
+
+    If that was read from this host's clock, pass the present time as `now_ms`, in case the clock is ahead.
+    """
     response = await client.call_group(
         queue.broker_name,
         queue.topic,
         RequestCode.SEARCH_OFFSET_BY_TIMESTAMP,
-        {"timestamp": timestamp_ms, **_queue_fields(queue)},
+        {"timestamp": timestamp_ms, **_queue_fields(queue)} | ({} if now_ms is None else {"sentAt": now_ms}),
         timeout=timeout,
     )
     return optional(response.ext, "offset", int, 0)

@@ -216,6 +216,8 @@ class QueryProcessor:
     def search_offset(self, request: Command, conn: Client) -> None:
         topic, queue_id = self._queue_of(request)
         timestamp = require(request.ext, "timestamp", int)
+        if "sentAt" in request.ext:  # the client's clock may be ahead
+            timestamp -= max(0, require(request.ext, "sentAt", int) - self._broker.env.clock.wall_ms())
         boundary = request.ext.get("boundaryType") or LOWER
         done = respond_with(self._broker.loop, request, conn, partial(_offset_response, request))
         self._broker.offsets.search(conn, topic, queue_id, timestamp, boundary, done)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import trio
@@ -31,6 +32,7 @@ class Demand:
         self._finished = self._finished_before = 0
         self._window_start = 0.0
         self._was_missed = False
+        self._missed_at = -math.inf
         self._idle = trio.lowlevel.ParkingLot()
 
     def count(self) -> int:
@@ -57,8 +59,12 @@ class Demand:
 
         The next POP request then asks for a message even if no task is waiting at that moment.
         """
-        self._was_missed = True
+        self._was_missed, self._missed_at = True, self._clock.monotonic()
         self.grows()
+
+    def has_asked_since(self, moment: float) -> bool:
+        """Return whether a task is waiting for a message, or has given up waiting since a monotonic time."""
+        return bool(self._receivers) or self._missed_at > moment
 
     def grows(self) -> None:
         """Signal that the consumer may need more messages. This wakes the tasks that are waiting to send a POP

@@ -72,7 +72,7 @@ def _in_context(context: Context, steps: Coroutine[Any, Any, T]) -> Generator[An
             resume, value = steps.throw, error
 
 
-def _check_has_run(result: object) -> None:
+def check_has_run(result: object) -> None:
     """Raise InvalidArgument if a handler has returned its work instead of doing it."""
     if isinstance(result, CoroutineType):
         result.close()
@@ -220,7 +220,7 @@ class Handlers(Generic[M]):
                 raise ticket.key_error
             try:
                 if (result := await self._handler(argument)) is not None:
-                    _check_has_run(result)
+                    check_has_run(result)
             except _foreign_cancellations() as error:
                 raise RuntimeError(STRAY_CANCELLATION) from error
         except Exception as error:

@@ -241,7 +241,8 @@ class Member(ABC):
             if queue in self._queues_at_joining.get(queue.topic, ()):
                 self._ends[queue] = await max_offset(self._client, queue)
             else:  # a new queue, whose messages may have arrived after this member joined
-                self._ends[queue] = await search_offset(self._client, queue, self._started_ms - CLOCKS_DIFFER_MS)
+                since_ms, now_ms = self._started_ms - CLOCKS_DIFFER_MS, self._clock.wall_ms()
+                self._ends[queue] = await search_offset(self._client, queue, since_ms, now_ms=now_ms)
         return self._ends[queue]
 
     async def _lock(self, queues: list[MessageQueue]) -> dict[MessageQueue, float]:

@@ -214,10 +214,11 @@ async def acknowledge(client: Connected, group: str, topic: str, done: Iterable[
 class Lease:
     """A popped message, with the time until which it is hidden from other consumers."""
 
-    __slots__ = ("changed", "ends_at", "is_acknowledged", "is_doubtful", "is_settled", "popped")
+    __slots__ = ("changed", "ends_at", "is_acknowledged", "is_doubtful", "is_settled", "popped", "popped_at")
 
-    def __init__(self, popped: PoppedMessage, ends_at: tuple[float, float]) -> None:
+    def __init__(self, popped: PoppedMessage, ends_at: tuple[float, float], popped_at: float = 0.0) -> None:
         self.popped = popped
+        self.popped_at = popped_at
         self.ends_at = ends_at
         """When the message becomes visible to other consumers again, as (monotonic, wall-clock) seconds.
 

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
 
 RENEW_CHECK_S: Final = 1.0
+EXCESS_S: Final = 5.0
+"""How long a busy member keeps a message that it has not started."""
 DETACHED_S: Final = 2.0
 """How long after the end of its idle connections a broker may release an owner's messages, even confirmed ones."""
 CHANGES_MAX: Final = 32
@@ -396,7 +398,7 @@ class PopMember(Member):
         ends_at = self._deadline(self._invisible_s - (poller.waited_s if self.orderly else 0.0))
         by_queue: dict[MessageQueue, list[Lease]] = {}
         for popped in found:
-            by_queue.setdefault(popped.queue, []).append(Lease(popped, ends_at))
+            by_queue.setdefault(popped.queue, []).append(Lease(popped, ends_at, self._clock.monotonic()))
         for queue, leases in by_queue.items():
             priorities = (parse_priority(each.popped.message.properties.get(PROPERTY_PRIORITY)) or 0 for each in leases)
             key = poller.topic, queue, 0 if self.orderly else max(priorities)
@@ -524,6 +526,7 @@ class PopMember(Member):
         while True:
             await self._clock.sleep(min(RENEW_CHECK_S, self.owner.held_s / 2))
             self.detect_pause()
+            self._release_excess()
             soon = self._deadline(self._invisible_s / 2)
             self._batches = {key: each for key, each in self._batches.items() if each.leases or each.in_flight}
             for batch in self._batches.values():
@@ -535,6 +538,17 @@ class PopMember(Member):
                 self.owner.confirm_soon()
             for broker_name in self.owner.take_due():
                 nursery.start_soon(self._confirm, broker_name)
+
+    def _release_excess(self) -> None:
+        """Give other members the unordered messages that have waited behind this member's running calls."""
+        tickets = self._dispatcher.tickets.copy()
+        started = [ticket.started_at for ticket in tickets if ticket.started_at is not None]
+        has_keys = any(ticket.key is not None for ticket in tickets)  # `run_handler` keeps those in order
+        if self.orderly or has_keys or not started or self.demand.has_asked_since(max(started)):
+            return
+        for batch in self._batches.values():
+            if any(lease.popped_at < self._clock.monotonic() - EXCESS_S for lease in batch.unseen):
+                batch.release(batch.withhold())
 
     async def _confirm(self, broker_name: str) -> None:
         """Tell a Raft group which of its messages this member has, and forget those that it no longer owns."""

@@ -117,11 +117,12 @@ class SendBuffer:
         self.client = client
         self._clock = client.clock
         self.producer = producer
+        producer.wait_for_buffered = self._wait_for_ordered
         self.on_completed: Callable[[Sequence[BufferedMessage], int, int], object]
         """Callback for finished sends, called with (messages, total bytes, count). It frees their space in the
         buffer."""
         self.collect: Callable[[], object] = lambda: None
-        """Callback that runs as the buffer closes, to accept messages still queued by other threads."""
+        """Callback that accepts the messages that other threads have queued."""
         self._is_hurried = False
         self.is_closed = False
         self._lanes: dict[Hashable, _Lane] = {}
@@ -405,6 +406,11 @@ class SendBuffer:
         error = self._failure()
         if error is not None:
             raise error
+
+    async def _wait_for_ordered(self, topic: str) -> None:
+        self.collect()
+        if topic in self._undecided or any(lane.topic == topic and lane.queue for lane in self._lanes.values()):
+            await self._all_settled()
 
     async def _all_settled(self) -> None:
         """Wait until every message that is buffered now has been stored or has failed."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from quorate._consume.handlers import awaitable
+from quorate._consume.handlers import awaitable, check_has_run
 from quorate._produce.receipt import SendReceipt
 from quorate._session.arguments import Body, Text, text_of
 from quorate._session.compression import inflate_if_whole
@@ -125,10 +125,11 @@ class Transactions:
     async def _call_listener(self, listener: Listener, message: MessageExt) -> object:
         async with self._listener_slots:
             try:
-                return await listener(message)
+                check_has_run(outcome := await listener(message))
             except Exception:  # raised by user code; the broker repeats the check-back
                 self.client.log.exception("a transaction listener failed", message_id=message.message_id)
                 return None
+            return outcome
 
     async def end(
         self, broker_name: str, message: MessageExt | SendReceipt, fields: Mapping[str, str], *, is_committed: bool
@@ -240,6 +241,8 @@ class TransactionProducer:
                 with shutdown.step():  # the error may be about to end the program
                     await self._end(receipt, is_committed=False)
                 raise
+            if order_key is not None and not transaction.is_rolled_back and producer.wait_for_buffered is not None:
+                await producer.wait_for_buffered(message.topic)
             await self._end(receipt, is_committed=not transaction.is_rolled_back)
         finally:
             transactions.open_ids -= Counter([receipt.message_id])

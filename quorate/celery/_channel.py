@@ -208,7 +208,7 @@ class Channel(virtual.Channel):
         if not exchange:
             self._put(routing_key, message)
             return
-        transport, is_task = self.connection, "task" in message["headers"]
+        transport, is_task = self.connection, self._is_task(message)
         if is_task:
             self._bind_task_queues(exchange, message["properties"].get("reply_to"))
         is_fanout = self.typeof(exchange).type == "fanout"
@@ -236,6 +236,13 @@ class Channel(virtual.Channel):
                     _tag_of(routing_key),
                     priority,
                 )
+
+    def _is_task(self, message: Envelope) -> bool:
+        """Protocol 1 has the task's name in the body. Of Celery's messages, only tasks have these two properties."""
+        properties = message["properties"]
+        if "task" in message["headers"] or not {"correlation_id", "reply_to"} <= properties.keys():
+            return "task" in message["headers"]
+        return any(app.conf.task_protocol == 1 for app in self._applications(properties["reply_to"]))
 
     def _is_for_reports(self, exchange: str) -> bool:
         """Return whether an exchange carries Celery's events, or the workers' replies to commands."""

@@ -458,3 +458,13 @@ def test_a_group_whose_results_nobody_reads_is_sent_whole_with_the_rpc_backend(u
         finally:
             app.backend.result_consumer.stop()
             pools.reset()
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_task_of_either_protocol_reaches_its_queue_through_an_exchange(url, connection, protocol):
+    feeds = Queue("feeds", Exchange("jobs", "topic"), routing_key="feed.#")
+    with Celery(broker=url, set_as_current=False) as app:
+        app.conf.update(task_protocol=protocol, task_queues=[Queue("celery"), feeds])
+        app.send_task("run", exchange="jobs", routing_key="feed.import")
+    pools.reset()
+    assert size(connection, feeds) == 1

@@ -1,0 +1,92 @@
+"""Messages that wait in a client are not overtaken, and are not kept from other workers."""
+
+import pytest
+import trio
+from attrs import evolve
+
+import quorate
+from tests.support.client.jobs import finish_all
+from tests.support.client.whole_cluster import whole_cluster
+
+QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
+
+
+@pytest.mark.parametrize("last", ["transaction", "send", "batch"])
+async def test_buffered_messages_are_not_overtaken(tmp_path, last):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        for _ in range(3_000):
+            await mq.send_soon("jobs", "early", **({"order_key": 7} if last == "transaction" else {"queue": QUEUE}))
+        if last == "transaction":
+            async with mq.transaction_producer("shop", bool).transaction("jobs", "last", order_key=7):
+                pass
+        else:
+            await (
+                mq.send("jobs", "last", queue=QUEUE) if last == "send" else mq.send_batch("jobs", ["last"], queue=QUEUE)
+            )
+        await mq.flush()
+        assert (await mq.pull_consumer("g").pull(QUEUE, 3_000)).messages[0].body == b"last"
+
+
+@pytest.mark.parametrize("topic", ["jobs", "other"])
+async def test_a_busy_pop_worker_gives_back_what_it_cannot_start(tmp_path, topic):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _cluster), trio.open_nursery() as nursery:
+        handled = []
+
+        async def handle(message):
+            handled.append((message.body, message.reconsume_times))
+            await trio.sleep(600 if message.body == b"long" else 0.01)
+
+        async def work():
+            async with (
+                quorate.connect(namesrv, env=mq.env) as own,
+                own.subscribe(["jobs", "other"], group="g", start="earliest", pop=True) as inbox,
+            ):
+                await inbox.run_handler(handle)
+
+        await mq.admin.create_topic("other", queues=1)
+        for body in ["quick"] * 5 + ["long"] + ["short"] * (topic == "jobs"):
+            await mq.send("jobs", body, order_key=1)
+        nursery.start_soon(work)
+        await trio.sleep(2)
+        if topic == "other":
+            await mq.send(topic, "short")
+        nursery.start_soon(work)
+        await trio.sleep(10)
+        assert handled[-2:] == [(b"long", 0), (b"short", 0)]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("options", [{}, {"broadcast": True}, {"pop": True}], ids=str)
+async def test_a_worker_whose_clock_is_ahead_gets_the_first_message_of_a_new_topic(tmp_path, options):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _cluster):
+
+        class Ahead:
+            def __getattr__(self, name):
+                return getattr(mq.env.clock, name)
+
+            def wall_ms(self):
+                return mq.env.clock.wall_ms() + 60_000
+
+        async with (
+            quorate.connect(namesrv, env=evolve(mq.env, clock=Ahead())) as own,
+            own.subscribe("jobs", group="g", **options) as inbox,
+        ):
+            await mq.send("jobs", "first")
+            assert (await inbox.receive(25)).body == b"first"
+
+
+async def test_a_listener_that_returns_its_work_decides_nothing(tmp_path):
+    async def was_stored(_message):
+        return True
+
+    async def listener(message):
+        return was_stored(message)
+
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        with trio.CancelScope() as scope:
+            async with mq.transaction_producer("shop", listener).transaction("jobs", "x", max_duration=1):
+                scope.cancel()
+                await trio.lowlevel.checkpoint()
+        await trio.sleep(90)
+        assert await finish_all(mq, "g", start="first") == []
