@@ -39,7 +39,12 @@ def start_chosen_per_queue(patch: Any) -> None:
 
 def late_receive_confirms(patch: Any) -> None:
     """Injected bug: A receive that a frozen node has delayed counts as evidence that the previous response arrived."""
-    reword(patch, LeaseService, "_has_arrived", (" and not lease.auto_renew", ""))
+    reword(
+        patch,
+        LeaseService,
+        "_has_arrived",
+        ("return has_paused or", "return late_s >= TIMED_OUT_S[1] or has_paused or"),
+    )
     patch.setattr(lease_service, "EVIDENCE_WAIT_S", math.inf)
     # A follower that resumes usually notices the loss itself, depending on which of its connections it reads first.
     patch.setattr(Backlog, "_note_loss", lambda _self: None)
