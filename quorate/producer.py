@@ -187,8 +187,8 @@ class Producer:
         self.health = GroupHealth(client)
         self.create_topic: Callable[[str], Awaitable[None]] | None = None
         """If set, this creates a topic that a send finds missing, and brokers do not create it with their defaults."""
-        self.wait_for_buffered: Callable[[str], Awaitable[None]] | None = None
-        """Waits for a topic's buffered messages that have a queue, so that a later one does not overtake them."""
+        self.wait_for_buffered: Callable[[str, str], Awaitable[None]] | None = None
+        """Waits for the buffered messages that go to a topic's queues in one Raft group, so as not to overtake them."""
         self.has_sent = False
         """Whether heartbeats should register this client as a producer."""
         self.transaction_groups: set[str] = set()
@@ -263,7 +263,7 @@ class Producer:
         """
         message = message_of(message)
         if queue is not None and self.wait_for_buffered is not None:
-            await self.wait_for_buffered(message.topic)
+            await self.wait_for_buffered(message.topic, queue.broker_name)
         if (hooks := self.hooks_for(message)) is None:
             return await self.send_until(message, None, queue, selector, timeout)
         with hooks as sending:
@@ -319,7 +319,7 @@ class Producer:
                 raise InvalidArgument("a batch cannot be delayed")
             _check_properties(message.properties)
         if queue is not None and self.wait_for_buffered is not None:
-            await self.wait_for_buffered(topic)
+            await self.wait_for_buffered(topic, queue.broker_name)
         container = Message(topic=topic, body=b"", properties={})
         if self._client.hooks is None:
             return await self.send_until(container, batch, queue, None, timeout)

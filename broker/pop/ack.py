@@ -280,11 +280,11 @@ class AckService:
         self._batcher.log((), (), logged, operations=[later])
 
     def bits_in_flight(self, key: BatchKey, *, is_ordered: bool) -> int:
-        """Return a bitmap of the batch's messages that are neither finished nor released."""
+        """Return a bitmap of the batch's messages that are not finished, released, or left from a former pop."""
         if not is_ordered:
             return self._batcher.in_flight(key)
         window = self._state.tables.pop_order.get(key[:3])
-        offsets = (each.offset for each in window.messages if each.invisible_ms != RELEASED_MS) if window else ()
+        offsets = (each.offset for each in window.messages if each.invisible_ms > 0) if window else ()
         return bits_of(key.start, (at for at in offsets if self.is_in_flight(Receipt(key, at, True))))
 
     def offsets_in_flight(self, key: BatchKey, bits: int, *, is_ordered: bool) -> list[int]:

@@ -109,7 +109,7 @@ class LeaseService:
         done = partial(self._responded, request.receiver, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
-            if lease.is_confirming:
+            if lease.is_confirming or lease.is_withholding:
                 continue
             if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
@@ -160,11 +160,17 @@ class LeaseService:
 
         def disposed(failure: Failure | None) -> None:
             failures.append(failure)
-            if failure is not None and lease is not None:
-                lease.is_undelivered = True
-            if len(failures) == len(withheld):
-                done(next(filter(None, failures), evolve(popped, batches=kept)))
+            if len(failures) < len(withheld):
+                return
+            if lease is not None:
+                lease.is_withholding = False
+                if any(failures):  # the client is not to blame, so no message loses an attempt
+                    lease.is_undelivered, lease.resends = True, 0
+                    self._give_back(lease)
+            done(next(filter(None, failures), evolve(popped, batches=kept)))
 
+        if lease is not None:
+            lease.is_withholding = True
         for receipt, dispose in withheld.items():
             dispose(receipt, disposed)
 
@@ -191,8 +197,7 @@ class LeaseService:
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""
-        batches, acks = lease.batches.items(), self._acks
-        in_flight = sum(len(acks.offsets_in_flight(key, bits, is_ordered=lease.is_ordered)) for key, bits in batches)
+        in_flight = sum((bits & lease.batches[key]).bit_count() for key, bits in self._in_flight(lease))
         return in_flight == lease.count and not lease.is_released
 
     def _in_flight(self, lease: Lease) -> list[tuple[BatchKey, int]]:

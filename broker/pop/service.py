@@ -215,6 +215,8 @@ class PopService:
         """The monotonic time of each group's last pop."""
         self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
         """By (group, work queue), when each filter was last used, oldest first. The empty one matches everything."""
+        self._may_have_popped: set[str] = set()
+        """The groups that have popped from a work queue, or that existed before this node began to lead."""
         self._took_over_at = -math.inf
         """When this node began to lead a Raft group that had consumer groups."""
         state.on_leading.append(self._began_leading)
@@ -226,6 +228,7 @@ class PopService:
         self._popped_at = {group: at for group, at in self._popped_at.items() if at >= moment}
         recent = ((key, {each: at for each, at in row.items() if at >= moment}) for key, row in self._filters.items())
         self._filters = {key: row for key, row in recent if row}
+        self._may_have_popped = self._state.groups.committed.keys() & self._may_have_popped
         return list(self._popped_at)
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
@@ -373,6 +376,7 @@ class PopService:
         self._tasks.note_pop(*key)
         if (recent := self._filters.get(key)) is None:
             recent = self._filters[key] = self._former_filters(*key)
+        self._may_have_popped.add(request.group)
         recent.pop(used := tuple(*own), None)
         recent[used] = self._clock.monotonic()
         if len(recent.keys() - {()}) > FILTERS_AT_ONCE:  # the forgotten one may match any task
@@ -386,12 +390,14 @@ class PopService:
     def _former_filters(self, group: str, topic: str) -> dict[tuple[str, ...], float]:
         """Return the filters with which a group's members may have popped under another leader."""
         logged, now = self._state.tables.task_readers.filter_of(group, topic), self._clock.monotonic()
-        since = now if len(logged) > 1 else self._took_over_at
+        # The log has no filter either if one member lacks a filter.
+        since = now if len(logged) != 1 and group in self._may_have_popped else self._took_over_at
         return dict.fromkeys(map(tuple, logged or [[]]), since) if now < since + POPPING_S else {}
 
     def _began_leading(self) -> None:
         self._filters.clear()
-        self._took_over_at = self._clock.monotonic() if self._state.offsets.groups.at(0, 1) else -math.inf
+        self._may_have_popped = set(self._state.offsets.groups.at())
+        self._took_over_at = self._clock.monotonic() if self._may_have_popped else -math.inf
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
         """Select up to `messages_max` messages from the topic's queues and the group's retry topics.

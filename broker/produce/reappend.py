@@ -24,7 +24,7 @@ from broker.storage.records import (
     properties_start,
 )
 from quorate._native import hot
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
+from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC, HALF_TOPIC, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.message_codec import RECONSUME_TIMES_MAX, encode_record, record_size
 
 if TYPE_CHECKING:
@@ -126,11 +126,17 @@ def is_cancelled(state: BrokerState, waiting: Record) -> bool:
 
 def is_findable(state: BrokerState, data: bytes | memoryview) -> bool:
     """Return whether a query may return a stored message, which no floor, purge or deletion hides."""
-    record = decode_record(data)
-    if record.topic.decode(errors="replace") in (SCHEDULE_TOPIC, TIMER_TOPIC):
+    record, tables, transactions = decode_record(data), state.tables, state.transactions
+    name, position = record.topic.decode(errors="replace"), record.physical_offset
+    if name in (SCHEDULE_TOPIC, TIMER_TOPIC):
         is_removed = is_fenced(state, record)
+    elif name in (HALF_TOPIC, CHECK_MAX_TIME_TOPIC):
+        topic = find_property(record.properties, b"REAL_TOPIC\x01") or b""
+        is_open = name != HALF_TOPIC or transactions.is_open(transactions.transaction_of(record.queue_offset))
+        is_purged = is_fenced(state, record) or tables.purged_before.is_fenced(topic, b"", record.store_timestamp)
+        is_removed = tables.fences.is_fenced(topic, b"", position) if is_open else is_purged
     else:
-        is_removed = state.tables.fences.is_fenced(record.topic, b"", record.physical_offset)
+        is_removed = tables.fences.is_fenced(record.topic, b"", position)
     return not is_removed and not state.is_hidden(record)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
-from broker.service import OUTCOME_UNKNOWN, Done, Failure, failure_of
+from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, FLOORS_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
+from broker.service import Done, Failure, failure_of, ignore_result
 from broker.state.floors import floor_operation
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import holds_pull_retries, is_shared, pop_readers_of
@@ -23,10 +23,6 @@ if TYPE_CHECKING:
 
 TOPICS_PER_ENTRY: Final = 64
 """Each deleted topic costs every member file operations and scans of some tables."""
-_ROUNDS_MAX: Final = 3
-"""Running consumers may create retry topics again while they are deleted."""
-_Deletion = tuple[list[tuple[Any, ...]], list[str]]
-"""Log operations, and the topics to delete after them."""
 
 
 def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: bool = False) -> None:
@@ -34,18 +30,13 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
 
     It stays if `why_kept` has a reason. With `has_returned`, its group counts as deleted even if it exists.
     """
-    plan = partial(_topic_deletion, state, name, has_returned)
-    state.steps.start(None, _delete(state, plan, partial(state.topics.get_pending, name)), done, 0)
-
-
-def _topic_deletion(state: BrokerState, name: str, has_returned: bool) -> _Deletion:
     topics = [] if why_kept(state, name, has_returned=has_returned) else [name, *pop_retry_topics_of(state, name)]
     if (group := owner_of(name)) is not None and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = {*_kept_topics(group, _work_queues_left(state, group)), *state.holds.claimed(group)}
         topics += [topic for topic in others if topic not in kept]
-    return remaining_holds(state, name, None) if name in topics else [], topics
+    _delete(state, remaining_holds(state, name, None) if name in topics else [], topics, done)
 
 
 def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | None) -> list[tuple[Any, ...]]:
@@ -75,7 +66,7 @@ def why_kept(state: BrokerState, topic: str, *, has_returned: bool = False) -> s
     if _has_pop_retries(state, topic):
         return f"{topic} holds unfinished POP retries of an earlier release: purge it first"
     is_held = topic in state.holds or topic in state.holds.claimed(group) or state.holds.owner_of_letters(topic)
-    may_have_more = _may_have_retries(state, group, topic) and not state.tables.purges.get_pending(topic)
+    may_have_more = _may_have_retries(state, group, topic) and (state.tables.purges.get_pending(topic) or 0) <= 0
     if (is_held or topic in state.holds.pending_needs().topics) and (may_have_more or _has_messages(state, topic)):
         return f"{topic} holds a deleted group's unfinished messages: purge it first"
     return None
@@ -111,11 +102,6 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     unfinished messages of a work queue (`broker.state.departures`) or that it claims (`broker.state.claims`). Its
     dead-letter topic is always kept.
     """
-    plan = partial(_group_deletion, state, name, clean)
-    state.steps.start(None, _delete(state, plan, partial(state.groups.get_pending, name)), done, 0)
-
-
-def _group_deletion(state: BrokerState, name: str, clean: bool) -> _Deletion:
     work_queues = _work_queues_left(state, name)
     kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
@@ -130,8 +116,9 @@ def _group_deletion(state: BrokerState, name: str, clean: bool) -> _Deletion:
         ops[:0] = [("tasks_begin", each) for each in upgraded if not state.tables.task_readers.has_begun(each)]
     for topic in (retry_topic(name), dlq_topic(name)) if state.groups.get_pending(name) else ():
         is_held = topic in state.holds.claimed(name) or topic in state.holds
-        if is_held and _may_have_retries(state, name, topic) and state.tables.purges.get_pending(topic):
-            ops.insert(0, ("topic_purge", topic, 0))  # only a later purge gives the retries up
+        purged_at = state.tables.purges.get_pending(topic) or 0
+        if is_held and _may_have_retries(state, name, topic) and purged_at > 0:
+            ops.insert(0, ("topic_purge", topic, -purged_at))  # only a later purge gives the retries up
     if (shared := retry_topic(name)) not in kept and _has_pop_retries(state, shared):
         kept.add(shared)
         if holds_pull_retries(state.tables, shared) and (clean or not state.offsets.topics_of(name)):
@@ -139,7 +126,7 @@ def _group_deletion(state: BrokerState, name: str, clean: bool) -> _Deletion:
             ends = {each: state.holds.pending_end(shared, each) for each in state.queues.queues_of(shared)}
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    return ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
+    _delete(state, ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)], done)
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -207,34 +194,35 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
     ]
 
 
-def _delete(state: BrokerState, plan: Callable[[], _Deletion], config: Callable[[], object]) -> Steps[Failure | None]:
-    """Log a deletion. If it has too many topics for one entry, all but the first go beforehand, in parts.
+def _delete(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:
+    """Log `ops` and the deletion of `topics`. If those are many, the entry only purges the last, which go later."""
+    count = len(topics) if state.raft.older_members(FLOORS_SINCE) else TOPICS_PER_ENTRY
+    later = [topic for topic in topics[count:] if not state.topics.is_being_deleted(topic)]
+    for topic in filter(partial(_has_messages, state), later):
+        queues = state.queues.pending.get(topic.encode(), {})
+        ops.append(floor_operation(topic, {at: queue.next_offset for at, queue in queues.items()}, is_purge=True))
 
-    It is given up if the `config` of the topic or group changes meanwhile, as when a repeated request has deleted it.
-    """
-    term, original = state.term, config()
+    def logged(failure: Failure | None) -> None:
+        if later and failure is None:
+            state.steps.start(None, _delete_if_empty(state, later), ignore_result, 0)
+        done(failure)
 
-    def is_outdated() -> bool:
-        return state.term != term or config() is not original
-
-    for _ in range(_ROUNDS_MAX):
-        ops, topics = plan()
-        if len(topics) <= TOPICS_PER_ENTRY:
-            failure: Failure | None = yield partial(_propose, state, ops, topics)
-            return failure
-        for part, pause in in_parts(topics[1:], TOPICS_PER_ENTRY // 4):
-            while state.is_ready_leader and any(map(state.topics.is_being_deleted, state.topics.pending_keys())):
-                yield state.proposer.after_in_flight
-                yield from pause
-            if is_outdated() or (yield partial(_propose, state, [], part)) is not None:
-                return OUTCOME_UNKNOWN
-            yield from pause
-        if is_outdated():
-            break
-    return OUTCOME_UNKNOWN
+    _propose(state, ops, topics[:count], logged)
 
 
-def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: Sequence[str], done: Done) -> None:
+def _delete_if_empty(state: BrokerState, topics: list[str]) -> Steps[None]:
+    """Delete purged topics a few at a time, unless they are in use again. A change of leader leaves the rest empty."""
+    for part, _pause in in_parts(topics, TOPICS_PER_ENTRY // 4):
+        yield None
+        while state.is_ready_leader and any(map(state.topics.is_being_deleted, state.topics.pending_keys())):
+            yield state.proposer.after_in_flight
+            yield None
+        empty = [topic for topic in part if state.topics.get_pending(topic) and not _has_messages(state, topic)]
+        if empty and (yield partial(_propose, state, [], empty)) is not None:
+            return
+
+
+def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:
     existing = [topic for topic in dict.fromkeys(topics) if state.topics.get_pending(topic) is not None]
     if not state.raft.older_members(UNSEEN_RESETS_SINCE):
         ops += [("topic_reset", topic) for topic in existing]

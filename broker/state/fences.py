@@ -6,6 +6,7 @@ may be deleted and recreated meanwhile. A message stored before the fence is the
 A fence is logged as a separate operation, so that `topic_del` entries in older logs replay unchanged.
 
 A second such table records purges. They drop the same messages, except for the half messages of open transactions.
+There, a position is negated once the consumer group that owns the topic has been deleted.
 A third has store times instead of positions: those before which topics were purged.
 """
 
@@ -56,8 +57,8 @@ class TopicFences(PendingTable[str, int]):
         origin = find_property(properties, b"RETRY_TOPIC\x01") if topic.startswith(_RETRY_PREFIX) else None
         name = topic.decode(errors="replace")
         source = self._origin_of(owner_of(name) or "", origin.decode(errors="replace")) if origin else ""
-        return position < (self.get_pending(name) or 0) or (
-            position < (self.get_pending(source) or 0) and not self._is_exempt(owner_of(name) or "", source)
+        return position < abs(self.get_pending(name) or 0) or (
+            position < abs(self.get_pending(source) or 0) and not self._is_exempt(owner_of(name) or "", source)
         )
 
     def operations(self) -> dict[str, Operation]:

@@ -55,7 +55,9 @@ class CancelledMessages:
         """On the leader, drop cancelled messages. Raises OSError."""
         self._is_unreadable = False
         state, clock = self._state, self._state.env.clock
-        fence = max(chain(state.tables.fences.committed.values(), state.tables.purges.committed.values()), default=0)
+        fence = max(
+            chain(state.tables.fences.committed.values(), map(abs, state.tables.purges.committed.values()), [0])
+        )
         until_s = clock.monotonic() + _SKIPPING_S
         levels = [partial(self._skip_level, level, fence) for level in range(1, MAX_LEVEL + 1)]
         for skip in (partial(self._skip_timers, fence), *levels):

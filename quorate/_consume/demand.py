@@ -32,7 +32,7 @@ class Demand:
         self._finished = self._finished_before = 0
         self._window_start = 0.0
         self._was_missed = False
-        self._missed_at = -math.inf
+        self._missed_at = self.finished_at = -math.inf
         self._idle = trio.lowlevel.ParkingLot()
 
     def count(self) -> int:
@@ -52,6 +52,7 @@ class Demand:
     def finished(self) -> None:
         """Record that user code has finished handling a message."""
         self._finished += 1
+        self.finished_at = self._clock.monotonic()
         self.grows()
 
     def missed(self) -> None:

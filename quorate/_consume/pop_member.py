@@ -540,14 +540,18 @@ class PopMember(Member):
                 nursery.start_soon(self._confirm, broker_name)
 
     def _release_excess(self) -> None:
-        """Give other members the unordered messages that have waited behind this member's running calls."""
+        """Give other members the messages that have waited while this member was busy with others."""
         tickets = self._dispatcher.tickets.copy()
-        started = [ticket.started_at for ticket in tickets if ticket.started_at is not None]
-        has_keys = any(ticket.key is not None for ticket in tickets)  # `run_handler` keeps those in order
-        if self.orderly or has_keys or not started or self.demand.has_asked_since(max(started)):
+        started = {ticket.source: ticket.started_at for ticket in tickets if ticket.started_at is not None}
+        # A program that asks now and then, without waiting, would never find a message.
+        is_asking = self.demand.has_asked_since(max([self.demand.finished_at, *started.values()]) + EXCESS_S)
+        if is_asking or any(ticket.key is not None for ticket in tickets):  # `run_handler` keeps keys in order
             return
         for batch in self._batches.values():
-            if any(lease.popped_at < self._clock.monotonic() - EXCESS_S for lease in batch.unseen):
+            unseen = batch.unseen
+            if self.orderly and (batch in started or any(lease.popped.message.reconsume_times for lease in unseen)):
+                continue  # only this member may continue the queue, or knows its attempts
+            if any(lease.popped_at < self._clock.monotonic() - EXCESS_S for lease in unseen):
                 batch.release(batch.withhold())
 
     async def _confirm(self, broker_name: str) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager, nullcontext
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -60,6 +61,7 @@ class _Lane:
         "batch_messages",
         "is_starting",
         "key",
+        "last",
         "max_in_flight",
         "nbytes",
         "progress",
@@ -77,6 +79,8 @@ class _Lane:
         self.max_in_flight = max_in_flight
         self.batch_messages = size
         self.waiting: deque[BufferedMessage] = deque()
+        self.last: BufferedMessage | None = None
+        """The message that has joined last."""
         self.nbytes = 0
         self.workers = 0
         self.is_starting = False
@@ -135,6 +139,7 @@ class SendBuffer:
         flushes."""
         self._unseen: list[BufferedMessage] = []
         """Failed messages that `flush` may have to report, because no caller has read their error yet."""
+        self._settling = trio.lowlevel.ParkingLot()
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
@@ -191,6 +196,7 @@ class SendBuffer:
                 lane = _Lane(key, topic, queue, REQUESTS_PER_TOPIC if queue is None else 1, BATCH_MESSAGES)
             self._lanes[key] = lane
         lane.waiting.append(pending)
+        lane.last = pending
         lane.nbytes += pending.nbytes
         if not lane.is_starting and lane.workers < lane.max_in_flight:
             self._start_worker(lane)
@@ -381,6 +387,8 @@ class SendBuffer:
                     self._flush_group = _FlushGroup()
         if not isinstance(outcome, Stored):
             self._remember(entries)
+        if self._settling:
+            self._settling.unpark_all()
         self.on_completed(entries, nbytes, len(entries))
 
     def _remember(self, failed: Sequence[BufferedMessage]) -> None:
@@ -407,10 +415,13 @@ class SendBuffer:
         if error is not None:
             raise error
 
-    async def _wait_for_ordered(self, topic: str) -> None:
+    async def _wait_for_ordered(self, topic: str, broker_name: str) -> None:
         self.collect()
-        if topic in self._undecided or any(lane.topic == topic and lane.queue for lane in self._lanes.values()):
-            await self._all_settled()
+        lanes = (lane for lane in self._lanes.values() if lane.topic == topic and lane.queue == lane.key)
+        last = [lane.last for lane in lanes if lane.queue is not None and lane.queue.broker_name == broker_name]
+        last += [pending for _until, pending in islice(reversed(self._undecided.get(topic, deque())), 1)]
+        while any(pending is not None and pending.outcome is None for pending in last):
+            await self._settling.park()
 
     async def _all_settled(self) -> None:
         """Wait until every message that is buffered now has been stored or has failed."""

@@ -11,7 +11,9 @@ import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from inspect import isawaitable
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -73,6 +75,8 @@ class Transactions:
         self._listeners: dict[str, Listener] = {}
         self.open_ids: Counter[str] = Counter()
         """Ids of the messages whose `transaction` block is still running."""
+        self.commits: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
+        """Keeps the commits of each (topic, order key) in order."""
         self._checking: set[str] = set()
         """Ids of the messages with a check-back in progress."""
         self._listener_slots = trio.Semaphore(LISTENERS_AT_ONCE)
@@ -129,7 +133,7 @@ class Transactions:
             except Exception:  # raised by user code; the broker repeats the check-back
                 self.client.log.exception("a transaction listener failed", message_id=message.message_id)
                 return None
-            return outcome
+            return None if isawaitable(outcome) else outcome  # a future is true whatever its result
 
     async def end(
         self, broker_name: str, message: MessageExt | SendReceipt, fields: Mapping[str, str], *, is_committed: bool
@@ -241,9 +245,13 @@ class TransactionProducer:
                 with shutdown.step():  # the error may be about to end the program
                     await self._end(receipt, is_committed=False)
                 raise
-            if order_key is not None and not transaction.is_rolled_back and producer.wait_for_buffered is not None:
-                await producer.wait_for_buffered(message.topic)
-            await self._end(receipt, is_committed=not transaction.is_rolled_back)
+            if order_key is None or transaction.is_rolled_back:
+                await self._end(receipt, is_committed=not transaction.is_rolled_back)
+                return
+            async with transactions.commits.setdefault((message.topic, text_of("a key", order_key)), trio.Lock()):
+                if producer.wait_for_buffered is not None:
+                    await producer.wait_for_buffered(message.topic, receipt.broker_name)
+                await self._end(receipt, is_committed=True)
         finally:
             transactions.open_ids -= Counter([receipt.message_id])
 

@@ -254,11 +254,15 @@ async def test_many_retry_topics_are_deleted_in_parts(tmp_path: Path, is_topic: 
         state = rig.broker().state
         state.proposer.propose_ops([("topic_put", TopicConfig(topic_name=name)) for name in names], ignore_result)
         await wait_until(lambda: names <= state.topics.committed.keys())
+        for name in names:
+            state.proposer.append(name.encode(), 0, 0, 0, 0, bytes(8), 0, b"retry", b"")
         uncommitted = []
         state.topics.on_outdated.append(lambda _name: uncommitted.append(len(list(state.topics.pending_keys()))))
         await rig.ok("root", deletion if is_topic else Request(Code.DELETE_SUBSCRIPTIONGROUP, CLEAN))
-        assert max(uncommitted) <= TOPICS_PER_ENTRY and names.isdisjoint(state.topics.committed)
         assert (state.topics.get(T) if is_topic else state.groups.get(G)) is None
+        assert not any(low < high for low, high in (state.queues.offsets_of(name, 0) for name in names))
+        await wait_until(lambda: names.isdisjoint(state.topics.committed))
+        assert max(uncommitted) <= TOPICS_PER_ENTRY
 
 
 async def test_the_rights_on_a_retry_topic_do_not_depend_on_the_number_of_its_readers(tmp_path: Path) -> None:

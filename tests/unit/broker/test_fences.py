@@ -11,7 +11,8 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.compaction import read_all
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.transactions import COMMIT, end, send_half, stored
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.jobs import WORK, declare, finish_all, send_retry
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
 
 def recreate(rig: ProcessorRig, topic: str) -> None:
@@ -68,3 +69,29 @@ async def test_a_purge_is_remembered_for_as_long_as_its_topic_exists(tmp_path, m
         assert cluster.nodes["n0"].state.tables.purges.committed.keys() & {"orders", "t0"} == {"orders"}
         await trio.sleep(410)
         assert await read_all(mq, "orders") == []
+
+
+@pytest.mark.parametrize("removal", ["deletion", "purge", "purge by time"])
+async def test_queries_do_not_find_the_half_message_of_a_removed_commit(tmp_path, removal):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        async with mq.transaction_producer("shop", bool).transaction("orders", "x") as transaction:
+            pass
+        await trio.sleep(2)
+        assert await mq.admin.view(transaction.receipt.offset_message_id) is not None
+        if removal == "deletion":
+            await mq.admin.delete_topic("orders")
+        else:
+            await mq.admin.purge_topic("orders", before=None if removal == "purge" else mq.env.clock.wall_ms())
+        assert await mq.admin.view(transaction.receipt.offset_message_id) is None
+
+
+async def test_the_deletion_of_a_group_does_not_undo_the_purge_of_its_retries(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), second_raft_group(tmp_path, namesrv):
+        await trio.sleep(15)
+        await declare(mq, 0, WORK, "g")
+        await trio.sleep(30)
+        await send_retry(mq, cluster, level=5)
+        await mq.admin.purge_topic("%RETRY%g")
+        await mq.admin.delete_group("g")
+        await trio.sleep(120)
+        assert await finish_all(mq, "new") == []

@@ -93,3 +93,13 @@ async def test_a_retry_stays_with_its_ordered_pop(tmp_path):
                 nursery.start_soon(work)
                 nursery.start_soon(work)
         assert calls == [b"0", b"0", b"1", b"1"]
+
+
+async def test_a_member_without_a_filter_keeps_its_tasks_after_a_minute_without_pops(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        assert [await take(mq, cluster, tags) for tags in ("*", "mail")] == [[], []]
+        await send_tagged(mq, "video", "mail")
+        await trio.sleep(100)
+        got = [each.message.body for tags in ("mail", "*") for each in await take(mq, cluster, tags)]
+        assert got == [b"video", b"mail"]

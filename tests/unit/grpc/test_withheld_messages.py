@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from broker.pop.lease_service import RESENDS_MAX
 from broker.pop.memory import ResponseMemory
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode
@@ -86,8 +87,9 @@ async def test_an_ordered_queue_continues_after_a_dead_letter_could_not_be_store
         await trio.sleep(40)
         await rig.admin(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=4")
         client = await consumer(rig, "c")
-        (response,) = await client.call("ReceiveMessage", receive_request(auto_renew=True))
-        assert response.status.code not in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND)
+        for _ in range(2 * RESENDS_MAX):
+            (response,) = await client.call("ReceiveMessage", receive_request(auto_renew=True, wait_s=5))
+            assert response.status.code not in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND)
         await rig.admin(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=6")
         await send_bodies(rig, b"last")
         assert await finish_all(client) == [b"next", b"last"]
@@ -138,3 +140,23 @@ async def test_an_ordered_message_that_a_response_has_omitted_is_not_part_of_its
             assert await push_receive(client, 10, attempt_id="kept") == []
         assert await push_receive(client, 10, attempt_id="kept") != []
         assert await push_receive(client, 10, attempt_id="next") == []
+
+
+@pytest.mark.parametrize(("then", "repeated"), [("a smaller receive", [b"1"]), ("the first is given back", [])])
+async def test_a_repeated_ordered_response_is_the_former_one_or_none(tmp_path, then, repeated):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"1", b"2", b"3")
+        client = await consumer(rig, "a")
+        request = receive_request(invisible_duration=pb.Duration(seconds=20))
+        first, _second, _third = messages_in(await client.call("ReceiveMessage", request))
+        if then == "a smaller receive":
+            await trio.sleep(21)
+            assert bodies(await receive_simply(client)) == [b"1"]
+        else:
+            release = change_request(first, 0)
+            release.suspend = True
+            await client.call("ChangeInvisibleDuration", release)
+        await rig.cluster.kill(rig.leader)
+        await rig.find_leader()
+        assert bodies(await receive_simply(await consumer(rig, "a"))) == repeated

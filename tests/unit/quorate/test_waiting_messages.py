@@ -90,3 +90,61 @@ async def test_a_listener_that_returns_its_work_decides_nothing(tmp_path):
                 await trio.lowlevel.checkpoint()
         await trio.sleep(90)
         assert await finish_all(mq, "g", start="first") == []
+
+
+async def test_commits_of_one_key_keep_their_order_and_wait_for_no_other_raft_group(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        shop, began = mq.transaction_producer("shop", bool), trio.current_time()
+        unreachable = await mq.send_soon("jobs", "x", queue=quorate.MessageQueue("jobs", "broker-b", 0), timeout=20)
+
+        async def commit(body, may_end):
+            async with shop.transaction("jobs", body, order_key=7):
+                await may_end.wait()
+
+        ends = {b"%d" % number: trio.Event() for number in range(10)}
+        async with trio.open_nursery() as nursery:
+            for row in ends.items():
+                nursery.start_soon(commit, *row)
+            await trio.sleep(1)
+            await mq.send_soon("jobs", "early", order_key=7)
+            for may_end in ends.values():
+                may_end.set()
+                await trio.lowlevel.checkpoint()
+                await trio.lowlevel.checkpoint()
+        assert trio.current_time() < began + 3
+        assert [each.body for each in (await mq.pull_consumer("g").pull(QUEUE, 0)).messages] == [b"early", *ends]
+        with pytest.raises(quorate.QuorateError):
+            await unreachable
+
+
+@pytest.mark.parametrize("way", ["gathering", "acknowledging first", "orderly"])
+async def test_any_busy_pop_worker_gives_a_waiting_message_back(tmp_path, way):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _cluster), quorate.connect(namesrv, env=mq.env) as other:
+        for topic in ("jobs", "other"):
+            await mq.admin.create_topic(topic, queues=1)
+        options = {"group": "g", "start": "earliest", "pop": True, "orderly": way == "orderly"}
+        async with mq.subscribe(["jobs", "other"], **options) as busy:
+            await mq.send("jobs", "long")
+            message = await busy.receive(10)
+            if way == "acknowledging first":
+                await message.ack()
+            assert await busy.receive(0.5) is None
+            await mq.send("other", "short")
+            async with other.subscribe(["jobs", "other"], **options) as idle:
+                assert (await idle.receive(10)).body == b"short"
+
+
+async def test_a_job_that_was_given_back_keeps_its_priority(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=3, message_type="priority")
+        for body, priority in [("quick", 2)] * 8 + [("long", 2)] * 6 + [("long", 0)] * 20:
+            await mq.send("jobs", body, priority=priority)
+        got = []
+        async with mq.subscribe("jobs", group="g", start="earliest", pop=True) as inbox:
+            while len(got) < 14:
+                message = await inbox.receive(30)
+                got.append(message.priority)
+                await trio.sleep(10 if message.body == b"long" else 0.01)
+                await message.ack()
+        assert got == [2] * 14
