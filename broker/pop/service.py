@@ -64,7 +64,7 @@ from quorate._limits import (
 )
 from quorate.access.control import Principal
 from quorate.remoting.bodies import TopicConfig
-from quorate.remoting.codes import PERM_READ, RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import PERM_READ, RETRY_TOPIC_PREFIX, SQL92
 from quorate.remoting.names import validate_group, validate_size, validate_topic
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
@@ -90,6 +90,8 @@ MESSAGES_REMOVED: Final = Failure(ErrorCode.MESSAGE_NOT_FOUND, "MESSAGE_WAS_REMO
 """The failure for a pop whose messages were selected, and then deleted before they were read."""
 TOO_MANY_POLLS: Final = Failure(ErrorCode.TOO_MANY_POLLS, "too many pops of this group wait already")
 _DISK_BUSY: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many requests wait for the disk")
+_EVERYTHING: Final = SQL92, "TRUE"
+"""Stands for a member without a filter among the filters of a group."""
 _POP_RETRIES: Final = MessageFilter(sql92=filter_of("RETRY_TOPIC IS NULL"))
 """A filter that accepts only POP retries.
 
@@ -214,9 +216,7 @@ class PopService:
         self._popped_at: dict[str, float] = {}
         """The monotonic time of each group's last pop."""
         self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
-        """By (group, work queue), when each filter was last used, oldest first. The empty one matches everything."""
-        self._may_have_popped: set[str] = set()
-        """The groups that have popped from a work queue, or that existed before this node began to lead."""
+        """By (group, work queue), when each filter was last used, oldest first."""
         self._took_over_at = -math.inf
         """When this node began to lead a Raft group that had consumer groups."""
         state.on_leading.append(self._began_leading)
@@ -228,7 +228,6 @@ class PopService:
         self._popped_at = {group: at for group, at in self._popped_at.items() if at >= moment}
         recent = ((key, {each: at for each, at in row.items() if at >= moment}) for key, row in self._filters.items())
         self._filters = {key: row for key, row in recent if row}
-        self._may_have_popped = self._state.groups.committed.keys() & self._may_have_popped
         return list(self._popped_at)
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
@@ -376,12 +375,11 @@ class PopService:
         self._tasks.note_pop(*key)
         if (recent := self._filters.get(key)) is None:
             recent = self._filters[key] = self._former_filters(*key)
-        self._may_have_popped.add(request.group)
-        recent.pop(used := tuple(*own), None)
+        recent.pop(used := tuple(*own) or _EVERYTHING, None)
         recent[used] = self._clock.monotonic()
-        if len(recent.keys() - {()}) > FILTERS_AT_ONCE:  # the forgotten one may match any task
-            recent[()] = max(recent.pop(next(filter(None, recent))), recent.get((), 0.0))
-        filters = [] if () in recent else sorted(map(list, recent))
+        if len(others := [each for each in recent if each != _EVERYTHING]) > FILTERS_AT_ONCE:
+            recent[_EVERYTHING] = max(recent.pop(others[0]), recent.get(_EVERYTHING, 0.0))  # it may match any task
+        filters = sorted(map(list, recent)) if others else []
         if filters != own or pop.wanted.own:
             pop.wanted = MessageFilter(sql92=AnyFilter(filters), own=AnyFilter(own))
         self._tasks.note_filter(*key, filters)
@@ -390,14 +388,12 @@ class PopService:
     def _former_filters(self, group: str, topic: str) -> dict[tuple[str, ...], float]:
         """Return the filters with which a group's members may have popped under another leader."""
         logged, now = self._state.tables.task_readers.filter_of(group, topic), self._clock.monotonic()
-        # The log has no filter either if one member lacks a filter.
-        since = now if len(logged) != 1 and group in self._may_have_popped else self._took_over_at
-        return dict.fromkeys(map(tuple, logged or [[]]), since) if now < since + POPPING_S else {}
+        since = now if len(logged) > 1 else self._took_over_at
+        return dict.fromkeys([*map(tuple, logged)] or [_EVERYTHING], since) if now < since + POPPING_S else {}
 
     def _began_leading(self) -> None:
         self._filters.clear()
-        self._may_have_popped = set(self._state.offsets.groups.at())
-        self._took_over_at = self._clock.monotonic() if self._may_have_popped else -math.inf
+        self._took_over_at = self._clock.monotonic() if self._state.offsets.groups.at(0, 1) else -math.inf
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
         """Select up to `messages_max` messages from the topic's queues and the group's retry topics.

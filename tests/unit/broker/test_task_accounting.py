@@ -6,6 +6,7 @@ import trio
 import quorate
 from broker.cluster.subscriptions import POLL_S
 from broker.consume.task_audit import INTERVAL_S, SUCCESSOR_WAIT_MS
+from broker.pop.service import POPPING_S
 from broker.retention.expired import SCAN_INTERVAL_S
 from quorate._admin.drain import DrainAdmin
 from quorate._consume.pop import pop as stock_pop
@@ -122,6 +123,7 @@ async def test_only_the_tasks_that_every_group_has_skipped_are_counted_on_all_me
         await cluster.kill(leader := await cluster.leader())
         await cluster.leader()
         await cluster.start(leader)
+        await trio.sleep(POPPING_S)  # until then, a member without a filter may have popped under the former leader
         assert await finish_all(mq, "video", filter="video", **kind) == [b"video"] * 2
         assert await expired(mq) == {"mail": 2, "video": 2}
         for node in cluster.nodes.values():
@@ -134,6 +136,7 @@ async def test_a_skipped_task_waits_for_a_deleted_groups_successor_and_is_then_c
         await declare(mq, 0, WORK, "g", "slow")
         await send_tagged(mq, "video", "mail")
         assert await finish_all(mq, "g", filter="mail", pop=True) == [b"mail"]
+        await trio.sleep(POPPING_S)  # so that the group has one filter at a time
         await send_tagged(mq, "video")
         assert await finish_all(mq, "g", pop=True) == [b"video"]
         await mq.admin.delete_group("slow")
