@@ -262,7 +262,7 @@ class Producer:
         RocketMQ's UNIQ_KEY (message id) and WAIT properties are added to the message.
         """
         message = message_of(message)
-        if queue is not None and self.wait_for_buffered is not None:
+        if isinstance(queue, MessageQueue) and self.wait_for_buffered is not None:
             await self.wait_for_buffered(message.topic, queue.broker_name)
         if (hooks := self.hooks_for(message)) is None:
             return await self.send_until(message, None, queue, selector, timeout)
@@ -318,7 +318,7 @@ class Producer:
             if not WAITING_PROPERTIES.isdisjoint(message.properties):
                 raise InvalidArgument("a batch cannot be delayed")
             _check_properties(message.properties)
-        if queue is not None and self.wait_for_buffered is not None:
+        if isinstance(queue, MessageQueue) and self.wait_for_buffered is not None:
             await self.wait_for_buffered(topic, queue.broker_name)
         container = Message(topic=topic, body=b"", properties={})
         if self._client.hooks is None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -106,16 +105,9 @@ class RetryMigration:
                     name for name in retry_topics_of(state.tables, group.name, topic) if name not in group.subscriptions
                 ]
                 queues = [queue for name in names for queue in self._backlogs(group.name, name)]
-                is_wanted = queues and not self._has_busy_worker(group.name, [topic, *names])
-                if is_wanted and group.has_subscriber(topic, retry_topic(group.name)):
+                if queues and group.has_subscriber(topic, retry_topic(group.name)):
                     is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
                     yield from ((queue, STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S) for queue in queues)
-
-    def _has_busy_worker(self, group: str, topics: list[str]) -> bool:
-        """Return whether a live POP consumer owns a message, and will pop again. A move would cost the priorities."""
-        tables = self._state.tables
-        keys = (key for topic in topics for key, _batch in islice(tables.pop.of_topic(group, topic), 1))
-        return any(lease is not None and lease.owner is not None for lease in map(tables.pop_leases.of_batch, keys))
 
     def _unread_by_pops(self, popping: list[str]) -> Iterator[tuple[QueueKey, float]]:
         """Yield each pull retry queue with messages whose group only pops."""

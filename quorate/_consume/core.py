@@ -306,6 +306,8 @@ class Dispatcher:
     ) -> None:
         """`on_ready` is called when `reserve` may succeed. `on_pause(lane, time)` asks for a `wake` at that time."""
         self.is_ordered = is_ordered
+        self.has_ordered_handler = False
+        """Whether `run_handler` keeps messages in an order of its own, for which they must stay in this consumer."""
         self.tickets: dict[Ticket, bool] = {}
         """The tickets in flight, oldest first."""
         self.ready: deque[Lane] = deque()

@@ -256,6 +256,7 @@ class Lanes(Generic[M]):
 
     def admit(self, ticket: Ticket) -> bool:
         """Return True if no other message with a ticket's key is being handled. Otherwise queue it behind that one."""
+        ticket.source.dispatcher.has_ordered_handler = True
         try:
             raw, adapter, key_of = ticket.raw, self._adapter, self._key_of
             ticket.key = key = (

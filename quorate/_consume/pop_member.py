@@ -545,12 +545,14 @@ class PopMember(Member):
         started = {ticket.source: ticket.started_at for ticket in tickets if ticket.started_at is not None}
         # A program that asks now and then, without waiting, would never find a message.
         is_asking = self.demand.has_asked_since(max([self.demand.finished_at, *started.values()]) + EXCESS_S)
-        if is_asking or any(ticket.key is not None for ticket in tickets):  # `run_handler` keeps keys in order
+        if is_asking or self._dispatcher.has_ordered_handler:
             return
         for batch in self._batches.values():
             unseen = batch.unseen
             if self.orderly and (batch in started or any(lease.popped.message.reconsume_times for lease in unseen)):
                 continue  # only this member may continue the queue, or knows its attempts
+            if any(PROPERTY_PRIORITY in lease.popped.message.properties for lease in unseen):
+                continue  # it might return through a retry topic without priorities
             if any(lease.popped_at < self._clock.monotonic() - EXCESS_S for lease in unseen):
                 batch.release(batch.withhold())
 

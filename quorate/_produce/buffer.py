@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager, nullcontext
-from itertools import islice
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -140,6 +140,8 @@ class SendBuffer:
         self._unseen: list[BufferedMessage] = []
         """Failed messages that `flush` may have to report, because no caller has read their error yet."""
         self._settling = trio.lowlevel.ParkingLot()
+        self._waiting_callers: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
+        """Keeps the callers of `_wait_for_ordered` in order."""
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
@@ -419,9 +421,12 @@ class SendBuffer:
         self.collect()
         lanes = (lane for lane in self._lanes.values() if lane.topic == topic and lane.queue == lane.key)
         last = [lane.last for lane in lanes if lane.queue is not None and lane.queue.broker_name == broker_name]
-        last += [pending for _until, pending in islice(reversed(self._undecided.get(topic, deque())), 1)]
-        while any(pending is not None and pending.outcome is None for pending in last):
-            await self._settling.park()
+        last += [pending for _until, pending in self._undecided.get(topic, ())]
+        if last or (topic, broker_name) in self._waiting_callers:
+            async with self._waiting_callers.setdefault((topic, broker_name), trio.Lock()):
+                for pending in last:
+                    while pending is not None and pending.outcome is None:
+                        await self._settling.park()
 
     async def _all_settled(self) -> None:
         """Wait until every message that is buffered now has been stored or has failed."""

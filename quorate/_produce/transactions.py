@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Final
-from weakref import WeakValueDictionary
 
 import trio
 
@@ -75,8 +74,6 @@ class Transactions:
         self._listeners: dict[str, Listener] = {}
         self.open_ids: Counter[str] = Counter()
         """Ids of the messages whose `transaction` block is still running."""
-        self.commits: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
-        """Keeps the commits of each (topic, order key) in order."""
         self._checking: set[str] = set()
         """Ids of the messages with a check-back in progress."""
         self._listener_slots = trio.Semaphore(LISTENERS_AT_ONCE)
@@ -245,13 +242,9 @@ class TransactionProducer:
                 with shutdown.step():  # the error may be about to end the program
                     await self._end(receipt, is_committed=False)
                 raise
-            if order_key is None or transaction.is_rolled_back:
-                await self._end(receipt, is_committed=not transaction.is_rolled_back)
-                return
-            async with transactions.commits.setdefault((message.topic, text_of("a key", order_key)), trio.Lock()):
-                if producer.wait_for_buffered is not None:
-                    await producer.wait_for_buffered(message.topic, receipt.broker_name)
-                await self._end(receipt, is_committed=True)
+            if order_key is not None and not transaction.is_rolled_back and producer.wait_for_buffered is not None:
+                await producer.wait_for_buffered(message.topic, receipt.broker_name)
+            await self._end(receipt, is_committed=not transaction.is_rolled_back)
         finally:
             transactions.open_ids -= Counter([receipt.message_id])
 

@@ -1,5 +1,7 @@
 """Messages that wait in a client are not overtaken, and are not kept from other workers."""
 
+import os
+
 import pytest
 import trio
 from attrs import evolve
@@ -135,7 +137,7 @@ async def test_any_busy_pop_worker_gives_a_waiting_message_back(tmp_path, way):
                 assert (await idle.receive(10)).body == b"short"
 
 
-async def test_a_job_that_was_given_back_keeps_its_priority(tmp_path):
+async def test_a_busy_worker_keeps_the_order_of_priorities(tmp_path):
     async with whole_cluster(tmp_path) as (mq, _, _cluster):
         await mq.admin.create_topic("jobs", queues=3, message_type="priority")
         for body, priority in [("quick", 2)] * 8 + [("long", 2)] * 6 + [("long", 0)] * 20:
@@ -148,3 +150,41 @@ async def test_a_job_that_was_given_back_keeps_its_priority(tmp_path):
                 await trio.sleep(10 if message.body == b"long" else 0.01)
                 await message.ack()
         assert got == [2] * 14
+
+
+async def test_sends_that_wait_for_buffered_messages_keep_their_order(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _cluster), quorate.connect(namesrv, env=mq.env) as fresh:
+        await mq.admin.create_topic("jobs", queues=2)
+        for _ in range(100):
+            await fresh.send_soon("jobs", os.urandom(20_000), selector=lambda queues, _message: queues[0])
+        await fresh.send_soon("jobs", "elsewhere", selector=lambda queues, _message: queues[1])
+        offsets = {}
+
+        async def send(number):
+            offsets[number] = (await fresh.send("jobs", "x", queue=QUEUE)).queue_offset
+
+        async with trio.open_nursery() as nursery:
+            for number in range(10):
+                nursery.start_soon(send, number)
+                await trio.lowlevel.checkpoint()
+                await trio.lowlevel.checkpoint()
+        assert offsets == {number: 100 + number for number in range(10)}
+
+
+async def test_a_busy_worker_keeps_the_order_of_its_handler(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        for body in ["quick"] * 8 + ["long"]:
+            await mq.send("jobs", body)
+        for number in range(20):
+            await mq.send("jobs", str(number), order_key=7)
+        got = []
+
+        async def handle(message):
+            got.append(message.body)
+            await trio.sleep(20 if message.body == b"long" else 0.01)
+
+        async with mq.subscribe("jobs", group="g", start="earliest", pop=True) as inbox:
+            with trio.move_on_after(40):
+                await inbox.run_handler(handle, order_by="key")
+        assert got[9:] == [b"%d" % number for number in range(20)]
