@@ -165,6 +165,7 @@ class ReceiveHandler:
             is_large = partial(may_be_large, compressed)
             if large := [data for data in compressed if len(data) > INFLATED_AT_ONCE_BYTES]:
                 reply = partial(self._inflate_first, rpc, encoder.inflate(large), reply)
+            self._leases.note_responding(result, True)
             self._memory.inflate(user_of(rpc.principal), sum(map(len, records)), is_large, until, reply)
         else:
             reply(True)
@@ -182,6 +183,7 @@ class ReceiveHandler:
         return INFLATED_BYTES_MAX
 
     def _reply(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, has_room: bool) -> int:
+        self._leases.note_responding(popped, False)
         messages, withheld = self._encode(rpc, pop, encoder, popped, RESPONSE_BYTES if has_room else 0)
         if withheld and pop.receiver is not None:
             # Once the client has acknowledged a message, nothing would end the lease on those that it has never seen.

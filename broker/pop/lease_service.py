@@ -109,7 +109,7 @@ class LeaseService:
         done = partial(self._responded, request.receiver, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
-            if lease.is_confirming or lease.is_withholding:
+            if lease.is_confirming or lease.is_responding:
                 continue
             if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
@@ -122,10 +122,24 @@ class LeaseService:
                 self._confirm(lease)
         if lost is None:
             self._pops.receive(caller, request, done)
-        elif not self._jobs.start(
-            partial(self._resend, caller, request, lost, done), done, caller.peer_text, user=user_of(caller.principal)
-        ):
-            done(TOO_MANY_READS)
+            return
+        lost.is_responding = True  # a concurrent request must not get the messages too
+
+        def resent(result: Popped | Failure | None) -> None:
+            lost.is_responding = False
+            if result is None:
+                self._pops.receive(caller, request, done)
+            else:
+                done(result)
+
+        job = partial(self._resend, caller, request, lost, resent)
+        if not self._jobs.start(job, resent, caller.peer_text, user=user_of(caller.principal)):
+            resent(TOO_MANY_READS)
+
+    def note_responding(self, popped: Popped, is_responding: bool) -> None:
+        """Note whether a response is waiting in this node. Until it has been sent, it cannot have been lost."""
+        if popped.batches and (lease := self._leases.of_batch(popped.batches[0].key)) is not None:
+            lease.is_responding = is_responding
 
     def _confirm(self, lease: Lease) -> None:
         def logged(_failure: Failure | None) -> None:
@@ -163,14 +177,14 @@ class LeaseService:
             if len(failures) < len(withheld):
                 return
             if lease is not None:
-                lease.is_withholding = False
+                lease.is_responding = False
                 if any(failures):  # the client is not to blame, so no message loses an attempt
                     lease.is_undelivered, lease.resends = True, 0
                     self._give_back(lease)
             done(next(filter(None, failures), evolve(popped, batches=kept)))
 
         if lease is not None:
-            lease.is_withholding = True
+            lease.is_responding = True
         for receipt, dispose in withheld.items():
             dispose(receipt, disposed)
 
@@ -205,8 +219,8 @@ class LeaseService:
         rows = [(key, self._acks.bits_in_flight(key, is_ordered=lease.is_ordered)) for key in lease.batches]
         return [row for row in rows if row[1]]
 
-    async def _resend(self, caller: Caller, request: PopRequest, lease: Lease, done: Callback[Popped]) -> None:
-        """Send the lease's messages again with the same receipts, or pop others if the client has them after all."""
+    async def _resend(self, caller: Caller, request: PopRequest, lease: Lease, done: Callback[Popped | None]) -> None:
+        """Send the lease's messages again with the same receipts, or call `done(None)` if the pop needs others."""
         principal = caller.principal
         if not _is_retry(request, lease):
             await self._clock.sleep(ACK_WAIT_S)
@@ -223,14 +237,14 @@ class LeaseService:
         if (failure := self._access.recheck_consume(principal, request.group, [request.topic])) is not None:
             done(failure)
         elif not (batches and self._is_untouched(lease)):
-            self._pops.receive(caller, request, done)
+            done(None)
         elif lease.is_ordered != request.is_ordered:
             # The group's setting has changed. The response would have receipts of the wrong kind, which finish nothing.
             self._give_back(lease)
-            self._pops.receive(caller, request, done)
+            done(None)
         elif lease.resends >= RESENDS_MAX or not is_readable:
             self._release(lease)  # redelivery copes with messages that cannot be read
-            self._pops.receive(caller, request, done)
+            done(None)
         else:
             lease.is_undelivered = False
             lease.resends += 1

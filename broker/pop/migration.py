@@ -168,6 +168,7 @@ class RetryMigration:
             or state.groups.get_pending(group) is not settings
             or (lacks_retry_topic and settings is not None and settings.retry_queue_nums > 0)
             or state.groups.is_being_deleted(group)
+            or state.topics.is_being_deleted(normal_topic(group, topic))
         ):
             return False
         needed: dict[str, TopicConfig] = {}

@@ -229,7 +229,11 @@ class PopReviver:
     def _is_purged(self, redelivery: _Redelivery) -> bool:
         origin = normal_topic(redelivery.key.group, redelivery.key.topic)
         is_purging = self._state.tables.purges.is_pending  # once the purge is committed, the message is unreadable
-        return is_purging(origin) or self._state.is_hidden(redelivery.message.record)
+        return (
+            is_purging(origin)
+            or self._state.topics.is_being_deleted(origin)
+            or self._state.is_hidden(redelivery.message.record)
+        )
 
     def _addressed(self, redelivery: _Redelivery, needed: dict[str, TopicConfig]) -> Reappend:
         """Choose the queue of a copy. Topics that must be created or enlarged for it are put into `needed`."""

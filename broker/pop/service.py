@@ -217,6 +217,8 @@ class PopService:
         """The monotonic time of each group's last pop."""
         self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
         """By (group, work queue), when each filter was last used, oldest first."""
+        self._unused_filters: dict[tuple[str, str], set[tuple[str, ...]]] = {}
+        """The filters that were taken from the log, and that no pop has had since. They are not taken from it again."""
         self._took_over_at = -math.inf
         """When this node began to lead a Raft group that had consumer groups."""
         state.on_leading.append(self._began_leading)
@@ -377,6 +379,7 @@ class PopService:
             recent = self._filters[key] = self._former_filters(*key)
         recent.pop(used := tuple(*own) or _EVERYTHING, None)
         recent[used] = self._clock.monotonic()
+        self._unused_filters.get(key, set()).discard(used)
         if len(others := [each for each in recent if each != _EVERYTHING]) > FILTERS_AT_ONCE:
             recent[_EVERYTHING] = max(recent.pop(others[0]), recent.get(_EVERYTHING, 0.0))  # it may match any task
         filters = sorted(map(list, recent)) if others else []
@@ -388,11 +391,16 @@ class PopService:
     def _former_filters(self, group: str, topic: str) -> dict[tuple[str, ...], float]:
         """Return the filters with which a group's members may have popped under another leader."""
         logged, now = self._state.tables.task_readers.filter_of(group, topic), self._clock.monotonic()
-        since = now if len(logged) > 1 else self._took_over_at
-        return dict.fromkeys([*map(tuple, logged)] or [_EVERYTHING], since) if now < since + POPPING_S else {}
+        unused = self._unused_filters.pop((group, topic), ())
+        former = [each for each in map(tuple, logged) if each not in unused]
+        if len(logged) > 1:
+            self._unused_filters[group, topic] = set(former)
+            return dict.fromkeys(former, now)
+        is_new_leader = now < self._took_over_at + POPPING_S
+        return dict.fromkeys(former or [_EVERYTHING], self._took_over_at) if is_new_leader else {}
 
     def _began_leading(self) -> None:
-        self._filters.clear()
+        self._filters, self._unused_filters = {}, {}
         self._took_over_at = self._clock.monotonic() if self._state.offsets.groups.at(0, 1) else -math.inf
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:

@@ -86,8 +86,8 @@ class Lease:
     """The monotonic time until which this leader waits for a first sign of life of the client. Not replicated."""
     is_confirming: bool = False
     """Whether this node is logging that the response has arrived. This is not replicated."""
-    is_withholding: bool = False
-    """Whether the response waits until the omission of some messages is committed. This is not replicated."""
+    is_responding: bool = False
+    """Whether this node is still preparing a response with the messages. This is not replicated."""
     acks_may_wait: bool = False
     """Whether the client does not await the responses to its acknowledgements. This is not replicated."""
     resends: int = 0

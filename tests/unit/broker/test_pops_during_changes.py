@@ -103,3 +103,15 @@ async def test_a_member_without_a_filter_keeps_its_tasks_after_a_minute_without_
         await trio.sleep(100)
         got = [each.message.body for tags in ("mail", "*") for each in await take(mq, cluster, tags)]
         assert got == [b"video", b"mail"]
+
+
+async def test_a_former_filter_does_not_block_a_periodic_worker_for_ever(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "g")
+        assert [await take(mq, cluster, tags) for tags in ("*", "mail")] == [[], []]
+        await send_tagged(mq, "video", "mail")
+        counts = []
+        for _ in range(2):
+            await trio.sleep(100)
+            counts.append(len(await take(mq, cluster, "mail")))
+        assert counts == [0, 1]

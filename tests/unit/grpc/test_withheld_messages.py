@@ -160,3 +160,21 @@ async def test_a_repeated_ordered_response_is_the_former_one_or_none(tmp_path, t
         await rig.cluster.kill(rig.leader)
         await rig.find_leader()
         assert bodies(await receive_simply(await consumer(rig, "a"))) == repeated
+
+
+async def test_only_one_of_several_concurrent_receives_gets_a_response_again(tmp_path):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"1", b"2")
+        assert bodies(await receive_simply(await consumer(rig, "a"))) == [b"1"]
+        await rig.cluster.kill(rig.leader)
+        await rig.find_leader()
+        client, got = await consumer(rig, "a"), []
+
+        async def receive():
+            got.extend(bodies(await receive_simply(client)))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(receive)
+        assert got == [b"1"]
