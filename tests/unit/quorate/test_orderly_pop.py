@@ -281,6 +281,11 @@ async def test_a_reset_queue_waits_for_its_running_call_but_not_for_the_next_pop
     assert seen.overlaps == 0
 
 
+@pytest.fixture
+def keeps_waiting_messages(monkeypatch):
+    monkeypatch.setattr("quorate._consume.pop_member.EXCESS_S", float("inf"))
+
+
 async def finish_one_and_keep_the_rest(inbox):
     demand = inbox._membership.demand
     demand.per_receiver = 32  # as after a run of fast calls
@@ -290,6 +295,7 @@ async def finish_one_and_keep_the_rest(inbox):
 
 
 @pytest.mark.parametrize("uses_both", [False, True], ids=["one Raft group", "two Raft groups"])
+@pytest.mark.usefixtures("keeps_waiting_messages")
 async def test_an_orderly_pop_worker_notices_that_it_is_detached_from_one_raft_group(tmp_path, uses_both):
     seen = Seen()
     async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
@@ -318,6 +324,7 @@ async def test_an_orderly_pop_worker_notices_that_it_is_detached_from_one_raft_g
     assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
 
 
+@pytest.mark.usefixtures("keeps_waiting_messages")
 async def test_an_orderly_pop_worker_starts_nothing_after_more_than_its_max_pause(tmp_path):
     seen, mode = Seen(), MODE | {"invisible_time": 300, "max_pause": 5}
     async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as client:
@@ -332,6 +339,7 @@ async def test_an_orderly_pop_worker_starts_nothing_after_more_than_its_max_paus
     assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
 
 
+@pytest.mark.usefixtures("keeps_waiting_messages")
 async def test_an_orderly_pop_worker_starts_nothing_after_its_machine_was_suspended(tmp_path):
     seen, mode = Seen(), MODE | {"invisible_time": 300, "max_pause": 5}
     env, suspended_s = make_env(tmp_path), 0.0
@@ -355,6 +363,7 @@ async def test_an_orderly_pop_worker_starts_nothing_after_its_machine_was_suspen
     assert beside is None, f"{beside.body} started while another worker handled {seen.calls}"
 
 
+@pytest.mark.usefixtures("keeps_waiting_messages")
 async def test_an_orderly_pop_worker_does_not_rely_on_a_node_that_is_cut_off_with_it(tmp_path):
     seen = Seen()
     async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
