@@ -46,7 +46,7 @@ class Body(msgspec.Struct, kw_only=True, rename="camel"):
     """
 
 
-class _RawList(Body, forbid_unknown_fields=True):
+class _RawList(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
     topic_config_list: list[msgspec.Raw] = []
     group_config_list: list[msgspec.Raw] = []
 
