@@ -294,8 +294,9 @@ class AssignedQueue(MessageSource):
         is_outdated, self._request, self._is_changed = not self._is_current, None, True
         if is_refused and self.writer is not None:
             self.suspend()
-        # A window is worth waiting for while the lock lasts, because the next member then repeats nothing.
-        self._has_tried_last = self._is_last and (not is_outdated if self.writer is None else self.is_suspended)
+        # The last commit is worth waiting for while the lock lasts, because the next member then repeats nothing.
+        is_worth_waiting = self.is_exclusive and not self.is_suspended and not is_refused
+        self._has_tried_last = self._is_last and not is_worth_waiting and not (is_outdated and self.writer is None)
         return is_outdated
 
     def _restore(self, window: Window, writer: str | None, now: float) -> None:

@@ -1,13 +1,14 @@
 """Queues move between members quickly, and no message overtakes another meanwhile."""
 
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from quorate._consume.rebalancing import LOCK_RENEW_S
-from quorate.errors import Unavailable
-from quorate.remoting.codes import RequestCode
+from quorate.errors import RequestRefused, Unavailable
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import ConnectFailed
 from quorate.remoting.message import MessageQueue
 from tests.support import virtual
@@ -153,3 +154,39 @@ async def test_a_lock_request_that_a_release_has_overtaken_keeps_no_lock(tmp_pat
             member.rebalance_soon()
             assert first in await member._lock([MessageQueue("events", first.broker_name, 1)])
             assert cluster.nodes["n0"].state.locks.holder("g", first) is None
+
+
+@pytest.mark.parametrize("outcome", ["stalls once", "stalls for ever", "is refused"])
+async def test_an_orderly_queue_waits_for_its_last_commit_while_its_lock_lasts(tmp_path, outcome):
+    seen, wanted, failed = Seen(), [True], []
+    yielding = ORDERLY | {"strategy": lambda _id, queues, _members: list(queues) if wanted else []}
+    taking = ORDERLY | {"strategy": lambda _id, queues, _members: list(queues)}
+
+    async def handle(messages):
+        for message in messages:
+            await seen.handle(message)
+
+    async def flaky(name, topic, code, *arguments, **options):
+        is_last_commit = code == RequestCode.UPDATE_CONSUMER_OFFSET and topic == "events"
+        if is_last_commit and outcome == "is refused":
+            raise RequestRefused(ResponseCode.NO_PERMISSION, "no permission", name)
+        if (outcome == "stalls for ever") if failed else is_last_commit:
+            failed.append(code)
+            await trio.sleep(options.get("timeout", 3.0))
+            raise Unavailable("the request was never written", maybe_done=True)
+        return await call_group(name, topic, code, *arguments, **options)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 3)
+        async with worker(namesrv, handle, yielding, max_messages=4, max_wait=0.001) as (client, inbox):
+            await wait_until(lambda: seen.count == 3)
+            call_group, client._instance.call_group = client._instance.call_group, flaky
+            if outcome == "stalls for ever":  # only the list of members still arrives, as from another Raft group
+                inbox._subscription.member._members = AsyncMock(return_value=[client.client_id])
+            wanted.clear()
+            async with worker(namesrv, handle, taking, max_messages=4, max_wait=0.001) as (_, successor):
+                await wait_until(lambda: queues_of(successor), limit=70 if outcome == "stalls for ever" else 5)
+                assert not inbox._subscription.member._assignments.keys() & queues_of(successor)
+                await send_events(mq, "a", 1, first=3)
+                await wait_until(lambda: seen.count == 4)
+    seen.check(4, may_repeat=outcome != "stalls once")
