@@ -6,7 +6,6 @@ table. A pull whose data is not in memory waits for a background reader.
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import Enum, IntEnum, auto
@@ -46,10 +45,9 @@ from broker.state.task_readers import Filters
 from broker.stats import BrokerStats
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, UNIT_BYTES, Ranges, bytes_of_messages, ranges_of
-from dledger.store.log_reader import RECHECKED_SECONDS
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, SQL92
+from quorate.remoting.codes import PERM_READ, SQL92
 from quorate.runtime.boundaries import Boundary
 from quorate.runtime.env import Buffer
 
@@ -208,10 +206,6 @@ class PullService:
         self._access = access
         self._host = host
         self._monotonic = state.env.clock.monotonic
-        self._sampled_at, self._sampled_end = -math.inf, 0
-        """A monotonic time, and the end of the log at that time."""
-        self._fresh_from = 0
-        """The log from this position on was written in the last `RECHECKED_SECONDS`."""
         self._memory_reach = state.env.ids.memory_bytes * 2 // 5
         self._cold: dict[str, deque[tuple[_Pull, Callable[[], Awaitable[PullResult | Failure]]]]] = {}
         """The pulls that wait for the disk, by user. The first user has the next turn."""
@@ -327,24 +321,16 @@ class PullService:
         self._resume(_Pull(caller, request, done, zero_copy, principal), request.offset)
 
     def verifier(self, request: PullRequest) -> Callable[[bytes], bool]:
-        """Return the check for the ConsumeQueue entries of the messages that a valid pull finds in memory.
-
-        It costs about as much as sending them. So an unfiltered pull of an ordinary topic trusts those just written.
-        """
+        """Return the check for the ConsumeQueue entries of the messages that a valid pull finds in memory."""
         is_strict = (
             request.has_unknown_tags
             or tag_hashes(request.expression) is not None
-            or request.topic in self._state.holds
-            or request.topic.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
+            or not self._state.holds.is_ordinary(request.topic)
         )
         return self._are_intact if is_strict else self._are_fresh_or_intact
 
     def _are_fresh_or_intact(self, units: bytes) -> bool:
-        if (age_s := self._monotonic() - self._sampled_at) >= RECHECKED_SECONDS / 3:
-            end = self._raft.end_position
-            self._fresh_from = self._sampled_end if age_s < RECHECKED_SECONDS * 2 / 3 else end
-            self._sampled_at, self._sampled_end = self._monotonic(), end
-        return int.from_bytes(units[:8]) >= self._fresh_from or self._are_intact(units)
+        return self._state.reader.is_fresh(int.from_bytes(units[:8])) or self._are_intact(units)
 
     def _are_intact(self, units: bytes) -> bool:
         """Verify the messages of the ConsumeQueue entries `units`, which should be in the page cache."""

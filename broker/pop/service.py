@@ -544,7 +544,7 @@ class PopService:
         # Damage ends this node's leadership, so messages that it has taken by then might lose an attempt.
         raft, committed = self._state.raft, self._state.raft.committed_position
         hot = [each for each in selections if (position := each.messages[0][1]) < committed and raft.is_hot(position)]
-        if hot and not self._is_intact(hot):
+        if hot and not self._is_intact(pop, hot):
             pop.done(LOG_UNAVAILABLE)
             return
         self._rates.charge(request.group, sum([len(selection.messages) for selection in selections]))
@@ -638,7 +638,7 @@ class PopService:
 
         self.memory.reserved.add(pop.user, -pop.nbytes)
         data = self._read_cached(selections, pop.nbytes)
-        if all(map(all, data)) and self._is_intact(selections):
+        if all(map(all, data)) and self._is_intact(pop, selections):
             self._deliver(pop, selections, data, pop_ms)
         elif self._jobs.start(read_cold, pop.done, pop.caller.peer_text, user=pop.user):
             self.memory.reserved.add(pop.user, pop.nbytes)
@@ -652,9 +652,16 @@ class PopService:
         self._acks.withhold(key, batch.bits)
         self._acks.release(key, batch.bits, ignore_result, is_ordered=pop.request.is_ordered)
 
-    def _is_intact(self, selections: list[Selection]) -> bool:
+    def _is_intact(self, pop: _Pop, selections: list[Selection]) -> bool:
+        state, is_filtered = self._state, pop.wanted.codes is not None or pop.wanted.sql92 is not None
+        positions = [
+            message[1]
+            for each in selections
+            if is_filtered or not (state.holds.is_ordinary(each.topic) and state.reader.is_fresh(each.messages[0][1]))
+            for message in each.messages
+        ]
         # In the order of the log, one read verifies the entries of all queues.
-        return self._state.raft.is_intact(sorted([message[1] for each in selections for message in each.messages]))
+        return not positions or state.raft.is_intact(sorted(positions))
 
     def _read_cached(self, selections: list[Selection], nbytes: int) -> list[list[bytes | None]]:
         """Return the stored records of each selection, with None for each one that is not in memory."""
@@ -678,7 +685,7 @@ class PopService:
                 records.append(await raft.read_cold(position, size))
                 if is_damaged := records[-1] is None and self._state.reader.is_damaged(position):
                     break
-            if is_damaged or not self._is_intact([selection]):
+            if is_damaged or not self._is_intact(pop, [selection]):
                 self._give_back(pop, selection, pop_ms)
                 records, failure = [None] * len(selection.messages), LOG_UNAVAILABLE
             data.append(records)

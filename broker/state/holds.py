@@ -130,6 +130,10 @@ class Holds:
     def __contains__(self, topic: str) -> bool:
         return topic in self.topics
 
+    def is_ordinary(self, topic: str) -> bool:
+        """Return whether a topic is neither held, nor one for retries or dead letters."""
+        return topic not in self.topics and not topic.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
+
     def is_work_queue(self, topic: str) -> bool:
         return self.topics.get(topic, False)
 

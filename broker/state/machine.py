@@ -82,7 +82,7 @@ class BrokerState:
         self.failures, self.turns, self.steps = loop.failures, loop.turns, loop.steps
         self._callback_boundary = loop.callback_boundary
         self.raft = raft = make_group(self)
-        self.reader = MessageReader(raft)
+        self.reader = MessageReader(raft, env.clock.monotonic)
         self.store_host = host_to_bytes(*config.advertised)
         self.queues = QueueTable(
             env.files,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Sequence
 from itertools import compress
@@ -22,6 +23,7 @@ from broker.storage.records import (
     store_timestamp_of,
 )
 from broker.storage.store_times import NotCached
+from dledger.store.log_reader import RECHECKED_SECONDS
 from dledger.store.verify import CHUNK_BYTES
 
 if TYPE_CHECKING:
@@ -40,9 +42,24 @@ class MessageReader:
     Its entry is verified too, because copying or dropping a corrupt record would spread the damage to all members.
     """
 
-    def __init__(self, raft: RaftGroup) -> None:
+    def __init__(self, raft: RaftGroup, monotonic: Callable[[], float]) -> None:
         self._raft = raft
+        self._monotonic = monotonic
         self._unpaused_bytes = 0
+        self._sampled_at, self._sampled_end = -math.inf, 0
+        """A monotonic time, and the end of the log at that time."""
+        self._fresh_from = 0
+
+    def is_fresh(self, position: int) -> bool:
+        """Return whether the log from this position on is known to have been written in the last `RECHECKED_SECONDS`.
+
+        An unfiltered delivery from an ordinary topic trusts such entries, because the check costs as much as sending.
+        """
+        if (age_s := self._monotonic() - self._sampled_at) >= RECHECKED_SECONDS / 3:
+            end = self._raft.end_position
+            self._fresh_from = self._sampled_end if age_s < RECHECKED_SECONDS * 2 / 3 else end
+            self._sampled_at, self._sampled_end = self._monotonic(), end
+        return position >= self._fresh_from
 
     def read_message(self, physical_offset: int) -> memoryview | None:
         """Return the message record at a log position, or None if no record begins there or it is not in memory."""

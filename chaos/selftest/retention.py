@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.consume.pull import PullService
 from broker.consume.task_reads import TaskReads
 from broker.pop.service import PopService
 from broker.retention.expired import ExpiredMessages
@@ -67,8 +66,8 @@ def grpc_skips_damage(patch: Any) -> None:
 
 
 def pull_trusts_page_cache(patch: Any) -> None:
-    """Injected bug: An unfiltered pull of an ordinary topic verifies no message that is in memory."""
-    patch.setattr(PullService, "_are_fresh_or_intact", lambda *_: True)
+    """Injected bug: An unfiltered pull or pop of an ordinary topic verifies no message that is in memory."""
+    patch.setattr(MessageReader, "is_fresh", lambda *_: True)
 
 
 def former_filter_skips_tasks(patch: Any) -> None:
