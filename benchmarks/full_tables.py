@@ -22,12 +22,15 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 import trio
+from h2.connection import H2Connection
+from h2.events import DataReceived
 
 from benchmarks.harness import kernel, wire
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
 from dledger.config import GroupConfig
 from quorate import _limits
+from quorate.grpc import messages as pb
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig, to_plain
 from quorate.remoting.codes import HALF_TOPIC, TIMER_TOPIC
 from quorate.remoting.codes import RequestCode as Code
@@ -307,12 +310,42 @@ def fan_out(broker: Broker) -> None:
         list(readers.map(expect_successes, connections))
 
 
+def send_grpc_batch(broker: Broker) -> None:
+    """Send as many messages in one gRPC call as it may have, with as many keys and properties."""
+    call: Any = pb.SendMessageRequest()
+    for number in range(_limits.GRPC_SEND_MESSAGES):
+        system = {"message_id": f"{number:034X}", "tag": "tag", "keys": [f"key-{number}"]}
+        values = {f"name-{at}": str(number) for at in range(_limits.GRPC_SEND_VALUES // _limits.GRPC_SEND_MESSAGES - 1)}
+        call.messages.add(topic={"name": "large"}, system_properties=system, user_properties=values, body=bytes(700))
+    unsent = memoryview(bytes(1) + call.ByteSize().to_bytes(4) + call.SerializeToString())
+    connection, http2, response = broker.connect(), H2Connection(), b""
+    http2.initiate_connection()
+    headers = {":method": "POST", ":scheme": "http", ":authority": "broker", "content-type": "application/grpc"}
+    path = "/apache.rocketmq.v2.MessagingService/SendMessage"
+    http2.send_headers(1, [(":path", path), *headers.items(), ("x-mq-client-id", "producer")])
+    while len(response) < 5 + int.from_bytes(response[1:5]):
+        while size := min(len(unsent), http2.local_flow_control_window(1), http2.max_outbound_frame_size):
+            http2.send_data(1, bytes(unsent[:size]), end_stream=size == len(unsent))
+            unsent = unsent[size:]
+        connection.sendall(http2.data_to_send())
+        if not (data := connection.recv(1 << 20)):
+            raise wire.WireError("the broker closed the connection")
+        for event in http2.receive_data(data):
+            if isinstance(event, DataReceived):
+                response += event.data
+                http2.acknowledge_received_data(event.flow_controlled_length, 1)
+    if (status := pb.SendMessageResponse.FromString(response[5:]).status).code != pb.Code.OK:
+        raise wire.WireError(f"the broker rejected the gRPC batch: {status.message}")
+
+
 def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     """Make the costly requests, and yield the name of each."""
     yield EXPIRY
     yield "checkpoint"
     fan_out(broker)
     yield "4 MiB to 200 groups"
+    send_grpc_batch(broker)
+    yield "largest gRPC batch"
     owned = [["orders", 0, list(range(rows["pops"] // 4))]]
     confirmation = {
         "owner": "0" * 32,

@@ -69,8 +69,7 @@ def read_send(
     """
     if len(messages) != 1:
         return _read_batch(messages, body_bytes_max, name_of)
-    request, message_id, group = _read_message(messages[0], body_bytes_max, name_of)
-    return request, [message_id], group
+    return _read_first(messages[0], body_bytes_max, name_of)
 
 
 def _read_batch(
@@ -80,18 +79,18 @@ def _read_batch(
     if not 0 < len(messages) <= GRPC_SEND_MESSAGES:
         text = f"a call must have 1 to {GRPC_SEND_MESSAGES} messages, not {len(messages)}"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
-    batch, first_id, batch_group = _read_message(messages[0], body_bytes_max, name_of)
+    batch, ids, batch_group = _read_first(messages[0], body_bytes_max, name_of)
     if batch.message_type in (DELAY, TRANSACTION):
         text = f"a batch for topic {batch.topic:.127} has delayed or transactional messages: send them one at a time"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
-    ids, body = [first_id], bytearray(encode_batch_item(0, batch.body, batch.properties))
+    body = bytearray(encode_batch_item(0, batch.body, batch.properties))
     for message in messages[1:]:
-        request, message_id, group = _read_message(message, body_bytes_max, name_of)
-        if (request.topic, request.message_type, group) != (batch.topic, batch.message_type, batch_group):
+        message_id, item, properties, message_type, group = _read_message(message, body_bytes_max)
+        if (name_of(message.topic), message_type, group) != (batch.topic, batch.message_type, batch_group):
             text = "the messages of a batch must have the same topic, type and message group: send them separately"
             raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
         ids.append(message_id)
-        body += encode_batch_item(0, request.body, request.properties)
+        body += encode_batch_item(0, item, properties)
         if len(body) > body_bytes_max:
             text = f"the batch is larger than {body_bytes_max} bytes: send fewer messages in one call"
             raise InvalidMessage(pb.Code.MESSAGE_BODY_TOO_LARGE, text)
@@ -99,8 +98,22 @@ def _read_batch(
     return batch, ids, batch_group
 
 
-def _read_message(message: pb.Message, body_bytes_max: int, name_of: NameOf) -> tuple[SendRequest, str, str]:
-    """Convert one message. Returns (the request, the message id, the FIFO message group or "")."""
+def _read_first(message: pb.Message, body_bytes_max: int, name_of: NameOf) -> tuple[SendRequest, list[str], str]:
+    """Convert the first message of a call, as if it were the only one. See `read_send`."""
+    message_id, body, properties, message_type, group = _read_message(message, body_bytes_max)
+    request = SendRequest(name_of(message.topic), body, properties)
+    request.born_timestamp = _milliseconds(message.system_properties.born_timestamp)
+    request.message_type = message_type
+    request.never_reuses_ids = True
+    if message_type == TRANSACTION:
+        # gRPC producers have no group. As in RocketMQ, any producer of the topic may be asked for the outcome.
+        request.producer_group = request.topic
+        request.sys_flag = SYS_TRANSACTION_PREPARED
+    return request, [message_id], group
+
+
+def _read_message(message: pb.Message, body_bytes_max: int) -> tuple[str, bytes, bytes, str, str]:
+    """Return a message's id, body, encoded properties, type, and FIFO message group or ""."""
     system = message.system_properties
     message_id = system.message_id
     if not message_id.isalnum() or len(message_id) > GRPC_MESSAGE_ID_CHARS:
@@ -120,15 +133,7 @@ def _read_message(message: pb.Message, body_bytes_max: int, name_of: NameOf) -> 
     if len(properties) > GRPC_PROPERTIES_BYTES:
         text = f"the properties of message {message_id} exceed {GRPC_PROPERTIES_BYTES} bytes: move data into the body"
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
-    request = SendRequest(name_of(message.topic), body, properties)
-    request.born_timestamp = _milliseconds(system.born_timestamp)
-    request.message_type = message_type
-    request.never_reuses_ids = True
-    if message_type == TRANSACTION:
-        # gRPC producers have no group. As in RocketMQ, any producer of the topic may be asked for the outcome.
-        request.producer_group = request.topic
-        request.sys_flag = SYS_TRANSACTION_PREPARED
-    return request, message_id, group
+    return message_id, body, properties, message_type, group
 
 
 def _check_message_id(message_id: str) -> None:

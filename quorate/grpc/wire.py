@@ -37,16 +37,22 @@ def exceeds_metadata_limit(method: str, request: bytes) -> bool:
     if method != "SendMessage":
         return True
     at = message_end = counted = 0
-    while at < len(request) and counted <= GRPC_METADATA_BYTES:
+    end = len(request)
+    while at < end and counted <= GRPC_METADATA_BYTES:
         is_in_message = at < message_end
-        tag, at = _read_varint(request, at)
-        size, at = _read_varint(request, at)
+        if at + 3 > end or (tag := request[at]) >= 0x80 or request[at + 1] & request[at + 2] >= 0x80:
+            tag, at = _read_varint(request, at)
+            size, at = _read_varint(request, at)
+        elif (size := request[at + 1]) < 0x80:  # nearly every field has a size of one or two bytes
+            at += 2
+        else:
+            size, at = size & 0x7F | request[at + 2] << 7, at + 3
         if tag & 7 != 2 or (is_in_message and at + size > message_end):
             return True  # both kinds of message have only length-delimited fields
         if not is_in_message and tag == _MESSAGE_TAG:
             message_end, size = at + size, 0
         at += size
-        counted += _FIELD_BYTES_MIN if is_in_message and tag == _BODY_TAG else max(size, _FIELD_BYTES_MIN)
+        counted += _FIELD_BYTES_MIN if size < _FIELD_BYTES_MIN or (is_in_message and tag == _BODY_TAG) else size
     return counted > GRPC_METADATA_BYTES
 
 

@@ -114,6 +114,14 @@ def test_only_the_metadata_of_a_grpc_request_counts_towards_its_limit():
         assert exceeds_metadata_limit("SendMessage", hostile)
 
 
+@pytest.mark.parametrize("size", [32, 127, 128, 16_383, 16_384])
+def test_the_metadata_of_a_grpc_send_is_measured_exactly(size):
+    count, rest = divmod(_limits.GRPC_METADATA_BYTES - 3 * 32, size)
+    fields = field(2, bytes(size)) * count + field(4, bytes(2 << 20))
+    assert not exceeds_metadata_limit("SendMessage", field(1, fields + field(1, bytes(32 + rest))))
+    assert exceeds_metadata_limit("SendMessage", field(1, fields + field(1, bytes(33 + rest))))
+
+
 async def test_a_grpc_request_with_millions_of_entries_is_not_parsed(tmp_path):
     async with grpc_rig(tmp_path) as rig:
         stream = (await rig.client()).start("SendMessage", pb.SendMessageRequest(messages=[{}] * 600_000))
