@@ -205,6 +205,11 @@ class AssignedQueue(MessageSource):
         self.is_exclusive, self.locked_until = True, 0.0
         self.suspend()
 
+    def doubt_lock(self) -> None:
+        """Start nothing until the broker has confirmed the lock, if there is one. Opening a window does that anyway."""
+        if self.writer is None and self.locked_until < math.inf:
+            self.suspend()
+
     def may_have_lost_lock(self, now: float) -> bool:
         """Return whether to ask the broker about that. With a window, the next commit shows any replacement."""
         was_locked = self.locked_until > 0 and not self._has_lost_lock

@@ -208,6 +208,8 @@ class QueuePuller:
             if result.next_offset != offset:
                 client.log.warning("offset moved", queue=str(queue), old=offset, new=result.next_offset)
             state.jump(result.next_offset, is_reset=offset >= result.min_offset)
+            if result.reset_id != reset_id:  # as after a deletion of the topic, which also ends its locks
+                state.doubt_lock()
             state.set_reset_id(result.reset_id)
         elif not is_probe:
             # Larger pulls are cheaper per message while there is a backlog. RocketMQ's brokers return at most 32.
