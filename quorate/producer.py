@@ -187,8 +187,8 @@ class Producer:
         self.health = GroupHealth(client)
         self.create_topic: Callable[[str], Awaitable[None]] | None = None
         """If set, this creates a topic that a send finds missing, and brokers do not create it with their defaults."""
-        self.wait_for_buffered: Callable[[str, str], Awaitable[None]] | None = None
-        """Waits for the buffered messages that go to a topic's queues in one Raft group, so as not to overtake them."""
+        self.wait_for_buffered: Callable[[str, MessageQueue, float], Awaitable[float]] | None = None
+        """Waits for a queue's buffered messages, so as not to overtake them, and returns the rest of the timeout."""
         self.has_sent = False
         """Whether heartbeats should register this client as a producer."""
         self.transaction_groups: set[str] = set()
@@ -262,13 +262,23 @@ class Producer:
         RocketMQ's UNIQ_KEY (message id) and WAIT properties are added to the message.
         """
         message = message_of(message)
-        if isinstance(queue, MessageQueue) and self.wait_for_buffered is not None:
-            await self.wait_for_buffered(message.topic, queue.broker_name)
         if (hooks := self.hooks_for(message)) is None:
-            return await self.send_until(message, None, queue, selector, timeout)
+            return await self._send_in_turn(message, None, queue, selector, timeout)
         with hooks as sending:
-            sending.receipt = receipt = await self.send_until(message, None, queue, selector, timeout)
+            sending.receipt = receipt = await self._send_in_turn(message, None, queue, selector, timeout)
         return receipt
+
+    async def _send_in_turn(
+        self,
+        message: Message,
+        batch: Sequence[Message] | None,
+        queue: MessageQueue | None,
+        selector: Selector | None,
+        timeout: float,
+    ) -> SendReceipt:
+        if isinstance(queue, MessageQueue) and self.wait_for_buffered is not None:
+            timeout = await self.wait_for_buffered(message.topic, queue, timeout)
+        return await self.send_until(message, batch, queue, selector, timeout)
 
     def hooks_for(self, message: Message) -> Interceptor[Sending] | None:
         """Return the user's hooks for sending `message`, if any. They do not count a redelivery as a send."""
@@ -318,13 +328,11 @@ class Producer:
             if not WAITING_PROPERTIES.isdisjoint(message.properties):
                 raise InvalidArgument("a batch cannot be delayed")
             _check_properties(message.properties)
-        if isinstance(queue, MessageQueue) and self.wait_for_buffered is not None:
-            await self.wait_for_buffered(topic, queue.broker_name)
         container = Message(topic=topic, body=b"", properties={})
         if self._client.hooks is None:
-            return await self.send_until(container, batch, queue, None, timeout)
+            return await self._send_in_turn(container, batch, queue, None, timeout)
         with self._client.hooks.sending(topic, batch) as sending:
-            sending.receipt = receipt = await self.send_until(container, batch, queue, None, timeout)
+            sending.receipt = receipt = await self._send_in_turn(container, batch, queue, None, timeout)
         return receipt
 
     async def send_validated(

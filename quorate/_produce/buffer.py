@@ -140,7 +140,7 @@ class SendBuffer:
         self._unseen: list[BufferedMessage] = []
         """Failed messages that `flush` may have to report, because no caller has read their error yet."""
         self._settling = trio.lowlevel.ParkingLot()
-        self._waiting_callers: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
+        self._waiting_callers: WeakValueDictionary[MessageQueue, trio.Lock] = WeakValueDictionary()
         """Keeps the callers of `_wait_for_ordered` in order."""
         self._nursery: trio.Nursery | None = None
 
@@ -417,16 +417,22 @@ class SendBuffer:
         if error is not None:
             raise error
 
-    async def _wait_for_ordered(self, topic: str, broker_name: str) -> None:
+    async def _wait_for_ordered(self, topic: str, queue: MessageQueue, timeout: float) -> float:
+        """Wait for the buffered messages that may go to `queue`. Return the rest of `timeout`, or raise SendFailed."""
         self.collect()
-        lanes = (lane for lane in self._lanes.values() if lane.topic == topic and lane.queue == lane.key)
-        last = [lane.last for lane in lanes if lane.queue is not None and lane.queue.broker_name == broker_name]
+        last = [lane.last] if (lane := self._lanes.get(queue)) is not None else []
         last += [pending for _until, pending in self._undecided.get(topic, ())]
-        if last or (topic, broker_name) in self._waiting_callers:
-            async with self._waiting_callers.setdefault((topic, broker_name), trio.Lock()):
+        if not last and queue not in self._waiting_callers:
+            return timeout
+        deadline = self._clock.monotonic() + timeout
+        with self._clock.move_on_at(deadline):
+            async with self._waiting_callers.setdefault(queue, trio.Lock()):
                 for pending in last:
                     while pending is not None and pending.outcome is None:
                         await self._settling.park()
+            return deadline - self._clock.monotonic()
+        problem = f"earlier messages for {queue} were still buffered after {timeout:g} s"
+        raise SendFailed(topic, [problem], maybe_stored=False, unique_key="")
 
     async def _all_settled(self) -> None:
         """Wait until every message that is buffered now has been stored or has failed."""

@@ -243,7 +243,8 @@ class TransactionProducer:
                     await self._end(receipt, is_committed=False)
                 raise
             if order_key is not None and not transaction.is_rolled_back and producer.wait_for_buffered is not None:
-                await producer.wait_for_buffered(message.topic, receipt.broker_name)
+                # The local transaction has succeeded, so only the earlier messages' own timeouts limit this.
+                await producer.wait_for_buffered(message.topic, receipt.queue, math.inf)
             await self._end(receipt, is_committed=not transaction.is_rolled_back)
         finally:
             transactions.open_ids -= Counter([receipt.message_id])

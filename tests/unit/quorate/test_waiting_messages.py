@@ -188,3 +188,43 @@ async def test_a_busy_worker_keeps_the_order_of_its_handler(tmp_path):
             with trio.move_on_after(40):
                 await inbox.run_handler(handle, order_by="key")
         assert got[9:] == [b"%d" % number for number in range(20)]
+
+
+@pytest.mark.parametrize("way", ["send", "batch"])
+@pytest.mark.parametrize("earlier_s", [2, 20])
+async def test_the_wait_for_buffered_messages_counts_toward_the_timeout(tmp_path, way, earlier_s):
+    unreachable = quorate.MessageQueue("jobs", "broker-b", 0)
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        earlier, began = await mq.send_soon("jobs", "x", queue=unreachable, timeout=earlier_s), trio.current_time()
+        send, body = (mq.send, "y") if way == "send" else (mq.send_batch, ["y"])
+        with pytest.raises(quorate.SendFailed) as raised:
+            await send("jobs", body, queue=unreachable, timeout=3)
+        assert trio.current_time() - began == pytest.approx(3, abs=0.01)
+        assert not raised.value.maybe_stored
+        with pytest.raises(quorate.SendFailed):
+            await earlier
+
+
+async def test_a_send_to_a_queue_looks_at_no_other_lane(tmp_path):
+    class Unlisted(dict):
+        __iter__ = keys = values = items = None
+
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=2)
+        await mq.send_soon("jobs", "first", queue=QUEUE)
+        mq.buffer._lanes = Unlisted(mq.buffer._lanes)
+        try:
+            assert (await mq.send("jobs", "second", queue=QUEUE)).queue_offset == 1
+        finally:
+            mq.buffer._lanes = dict(dict.items(mq.buffer._lanes))
+
+
+async def test_a_commit_waits_for_the_queue_of_its_key(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.admin.create_topic("jobs", queues=4)
+        async with mq.transaction_producer("shop", bool).transaction("jobs", "last", order_key=7):
+            earlier = [await mq.send_soon("jobs", "early", order_key=7) for _ in range(3_000)]
+        queue = (await earlier[-1]).queue
+        assert queue.queue_id, "half messages are in queue 0"
+        assert (await mq.pull_consumer("g").pull(queue, 3_000, suspend=1)).messages[0].body == b"last"
