@@ -121,7 +121,8 @@ class Front:
         if self._gate is not None:
             self._gate.begin_read()
         while unhandled:
-            if len(unhandled) < len(calls) and self._clock.monotonic() > began + HARD_LIMIT_S:
+            is_over = not connection.is_authenticated or self._clock.monotonic() > began + HARD_LIMIT_S
+            if is_over and len(unhandled) < len(calls):
                 break
             if not connection.is_authenticated and self._gate is not None and self._gate.identify(unhandled[0]):
                 break  # the server can now give the call its user's turn

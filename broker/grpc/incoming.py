@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from operator import call
 from typing import Final
 
 from broker.grpc.outgoing import TIMESTAMP_MAX_MS
@@ -24,12 +26,16 @@ from quorate._limits import (
 )
 from quorate.grpc import messages as pb
 from quorate.grpc.namespaces import NameOf, qualified_name
+from quorate.remoting.inflate import INPUT_BYTES
 from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY, SYSTEM_PROPERTIES
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.message_types import DELAY, FIFO, LITE, NORMAL, PRIORITY, TRANSACTION
 
 RECOVERY_S_MAX: Final = 3_600
 """The longest time for which a producer can postpone the first check-back of a transaction."""
+
+Meter = Callable[[Callable[[], bytes]], bytes]
+"""Runs one step of decompression and returns its output, or raises InvalidMessage."""
 
 _TRANSACTION_ID: Final = "__transactionId__"
 _GZIP_OR_ZLIB: Final = zlib.MAX_WBITS | 32
@@ -56,36 +62,32 @@ def check_values(messages: Sequence[pb.Message]) -> None:
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
-def compressed_bodies(messages: Sequence[pb.Message]) -> list[bytes]:
-    return [each.body for each in messages[:GRPC_SEND_MESSAGES] if each.system_properties.body_encoding == _GZIP]
-
-
 def read_send(
-    messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf = qualified_name
+    messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf = qualified_name, meter: Meter = call
 ) -> tuple[SendRequest, list[str], str]:
     """Convert the messages of one call. Raises InvalidMessage.
 
     Returns (the request without a queue id, the message ids, the FIFO message group or "").
     """
     if len(messages) != 1:
-        return _read_batch(messages, body_bytes_max, name_of)
-    return _read_first(messages[0], body_bytes_max, name_of)
+        return _read_batch(messages, body_bytes_max, name_of, meter)
+    return _read_first(messages[0], body_bytes_max, name_of, meter)
 
 
 def _read_batch(
-    messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf
+    messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf, meter: Meter
 ) -> tuple[SendRequest, list[str], str]:
     """Convert several messages into one batch, which is stored atomically in one queue. See `read_send`."""
     if not 0 < len(messages) <= GRPC_SEND_MESSAGES:
         text = f"a call must have 1 to {GRPC_SEND_MESSAGES} messages, not {len(messages)}"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
-    batch, ids, batch_group = _read_first(messages[0], body_bytes_max, name_of)
+    batch, ids, batch_group = _read_first(messages[0], body_bytes_max, name_of, meter)
     if batch.message_type in (DELAY, TRANSACTION):
         text = f"a batch for topic {batch.topic:.127} has delayed or transactional messages: send them one at a time"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
     body = bytearray(encode_batch_item(0, batch.body, batch.properties))
     for message in messages[1:]:
-        message_id, item, properties, message_type, group = _read_message(message, body_bytes_max)
+        message_id, item, properties, message_type, group = _read_message(message, body_bytes_max, meter)
         if (name_of(message.topic), message_type, group) != (batch.topic, batch.message_type, batch_group):
             text = "the messages of a batch must have the same topic, type and message group: send them separately"
             raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
@@ -98,9 +100,11 @@ def _read_batch(
     return batch, ids, batch_group
 
 
-def _read_first(message: pb.Message, body_bytes_max: int, name_of: NameOf) -> tuple[SendRequest, list[str], str]:
+def _read_first(
+    message: pb.Message, body_bytes_max: int, name_of: NameOf, meter: Meter
+) -> tuple[SendRequest, list[str], str]:
     """Convert the first message of a call, as if it were the only one. See `read_send`."""
-    message_id, body, properties, message_type, group = _read_message(message, body_bytes_max)
+    message_id, body, properties, message_type, group = _read_message(message, body_bytes_max, meter)
     request = SendRequest(name_of(message.topic), body, properties)
     request.born_timestamp = _milliseconds(message.system_properties.born_timestamp)
     request.message_type = message_type
@@ -112,7 +116,7 @@ def _read_first(message: pb.Message, body_bytes_max: int, name_of: NameOf) -> tu
     return request, [message_id], group
 
 
-def _read_message(message: pb.Message, body_bytes_max: int) -> tuple[str, bytes, bytes, str, str]:
+def _read_message(message: pb.Message, body_bytes_max: int, meter: Meter) -> tuple[str, bytes, bytes, str, str]:
     """Return a message's id, body, encoded properties, type, and FIFO message group or ""."""
     system = message.system_properties
     message_id = system.message_id
@@ -120,7 +124,7 @@ def _read_message(message: pb.Message, body_bytes_max: int) -> tuple[str, bytes,
         _check_message_id(message_id)
     body = message.body
     if system.body_encoding == _GZIP:
-        body = _decompressed(body, body_bytes_max)
+        body = _decompressed(body, body_bytes_max, meter)
     if not body:
         raise InvalidMessage(pb.Code.MESSAGE_BODY_EMPTY, f"the body of message {message_id} is empty")
     if len(body) > body_bytes_max:
@@ -143,16 +147,19 @@ def _check_message_id(message_id: str) -> None:
         raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_ID, text)
 
 
-def _decompressed(body: bytes, bytes_max: int) -> bytes:
+def _decompressed(body: bytes, bytes_max: int, meter: Meter) -> bytes:
     """Decompress a gzip or zlib body, stopping one byte past `bytes_max`. Remoting consumers cannot read gzip."""
-    inflater = zlib.decompressobj(_GZIP_OR_ZLIB)
+    inflater, plain = zlib.decompressobj(_GZIP_OR_ZLIB), bytearray()
     try:
-        plain = inflater.decompress(body, bytes_max + 1)
+        for at in range(0, len(body), INPUT_BYTES):
+            plain += meter(partial(inflater.decompress, body[at : at + INPUT_BYTES], bytes_max + 1 - len(plain)))
+            if len(plain) > bytes_max or inflater.unused_data:
+                break
     except zlib.error as error:
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, f"the body is not valid gzip or zlib data: {error}") from error
     if len(plain) <= bytes_max and (not inflater.eof or inflater.unused_data):
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, "the body is not exactly one gzip or zlib stream")
-    return plain
+    return bytes(plain)
 
 
 def _descriptive_properties(message: pb.Message, system: pb.SystemProperties) -> str:

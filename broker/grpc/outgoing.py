@@ -71,7 +71,6 @@ class MessageEncoder:
         "_topic",
         "bodies",
         "is_compressed",
-        "tag",
     )
 
     def __init__(self, topic: str, namespace: str = "") -> None:
@@ -82,10 +81,8 @@ class MessageEncoder:
         self._shared: tuple[Any, ...] = ()
         self._born_ms: int | None = None
         self._store_ms: int | None = None
-        self.tag = ""
-        """The tag of the last encoded message."""
         self.is_compressed = False
-        """Whether its body could not be decompressed, which may have taken as long as the largest body takes."""
+        """Whether the last body could not be decompressed, which may have taken as long as the largest body takes."""
 
     def inflate(self, records: list[bytes]) -> Steps[None]:
         """Decompress bodies in steps, before they are encoded, until they would fill a response."""
@@ -154,9 +151,8 @@ class MessageEncoder:
         system.store_host = bytes_to_host(record.store_host)
         system.queue_id = record.queue_id
         system.delivery_attempt = min(attempt, _INT32_MAX)
-        self.tag = properties.get(PROPERTY_TAGS, "")
-        if self.tag:
-            system.tag = self.tag
+        if tag := properties.get(PROPERTY_TAGS):
+            system.tag = tag
         if "TRACE_CONTEXT" in properties:
             system.trace_context = properties["TRACE_CONTEXT"]
         system.message_type = _fill_type(system, properties)

@@ -29,7 +29,7 @@ from broker.shares import user_of
 from broker.state.pop_leases import Receiver
 from broker.state.topics import is_forbidden_to_send
 from broker.steps import Steps
-from broker.storage.records import decode_record
+from broker.storage.records import Record, decode_record, find_property
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
@@ -212,22 +212,17 @@ class ReceiveHandler:
         for key, records, redeliveries in popped.batches:
             prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)
             for offset, data in records.items():
-                times = redeliveries.get(offset, 0)
-                if bytes_left <= 0:
+                record, times = decode_record(data), redeliveries.get(offset, 0)
+                if hashes and key.topic == pop.topic and not times and _only_hash_matches(record, tags, hashes):
+                    withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._acks.ack, rpc)
+                elif bytes_left <= 0:
                     # The client has gone, or decompression has no more room. This does not count as an attempt.
                     withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._release, rpc)
-                    continue
-                if group is not None and times > group.retry_max_times:
+                elif group is not None and times > group.retry_max_times:
                     withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._dead_letters.move, rpc)
-                    continue
-                response = encoder.encode(decode_record(data), f"{prefix}{offset}", times)
-                is_collision = hashes and encoder.tag not in tags and java_hash(encoder.tag) & 0xFFFFFFFF in hashes
-                if is_collision and key.topic == pop.topic and not times:
-                    # The queue's index has only the tag's hash, and gRPC clients do not compare the text.
-                    withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._acks.ack, rpc)
-                    continue
-                responses.append(response)
-                bytes_left -= len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
+                else:
+                    responses.append(response := encoder.encode(record, f"{prefix}{offset}", times))
+                    bytes_left -= len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
         return responses, withheld
 
     def _release(self, rpc: Rpc, receipt: Receipt, done: Done) -> None:
@@ -235,6 +230,12 @@ class ReceiveHandler:
             self._acks.change_invisible_time(rpc, receipt, 0, lambda got: done(failure_in(got)), suspend=True)
         else:
             done(None)
+
+
+def _only_hash_matches(record: Record, tags: frozenset[str], hashes: frozenset[int]) -> bool:
+    """The queue's index has only a tag's hash, and gRPC clients do not compare the text."""
+    tag = (find_property(record.properties, b"TAGS\x01") or b"").decode(errors="replace")
+    return tag not in tags and java_hash(tag) & 0xFFFFFFFF in hashes
 
 
 def _validate(

@@ -10,12 +10,12 @@ them together. Every other send goes to the send service, after the gathered one
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from broker.grpc.incoming import InvalidMessage, check_values, compressed_bodies, read_send
+from broker.grpc.incoming import InvalidMessage, check_values, read_send
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, FastSends, Responses
@@ -28,8 +28,6 @@ from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field, varint
 from quorate.remoting.codes import SYSTEM_TOPIC_TEMPLATE
-from quorate.remoting.errors import BodyError
-from quorate.remoting.inflate import inflated_pieces
 from quorate.remoting.message import java_hash
 from quorate.remoting.message_types import FIFO, NORMAL, TRANSACTION
 
@@ -43,6 +41,7 @@ _Gathered = tuple["Rpc", "SendRequest", list[str]]
 _PLAIN_TYPES: Final = frozenset({NORMAL, FIFO})
 _USUAL_BYTES_PER_S: Final = 256 * 1024 * 1024
 """A body that is slower than this to decompress counts as that much larger."""
+_INFLATING_MAX_S: Final = MESSAGE_BYTES / GRPC_DECOMPRESSED_BYTES
 
 
 class SendHandler:
@@ -60,15 +59,19 @@ class SendHandler:
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
         self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
+        self._inflating_s: float | None = None
+        """How long the current call has spent on decompression, if it has begun."""
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
         try:
             if user := user_of(rpc.principal):
                 check_values(call.messages)
-                if bodies := compressed_bodies(call.messages):
-                    self._charge_decompression(user, bodies)
-            request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
+                self._inflating_s = None
+                meter = partial(self._decompress_for, user)
+                request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of, meter)
+            else:
+                request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))
             return
@@ -79,21 +82,17 @@ class SendHandler:
         elif is_usable_topic(rpc, request.topic, self._config):
             self._routes.fetch(rpc, request.topic, lambda found: self._place(rpc, call, request, ids, group, found))
 
-    def _charge_decompression(self, user: str, bodies: list[bytes]) -> None:
-        """Decompress gzip bodies on trial, and raise InvalidMessage if that would delay other users."""
-        monotonic, bytes_max = self._monotonic, self._config.max_message_bytes
-        began, nbytes = monotonic(), 0
-        until = began + max(bytes_max, MESSAGE_BYTES) / GRPC_DECOMPRESSED_BYTES
-        if is_allowed := self._decompressed.allowance(user, began) > 0:
-            with suppress(BodyError):  # the conversion reports it
-                for piece in (piece for body in bodies for piece in inflated_pieces(body, 0, bytes_max)):
-                    nbytes, is_allowed = nbytes + len(piece), monotonic() < until
-                    if nbytes > bytes_max or not is_allowed:
-                        break
-            self._decompressed.take(user, max(nbytes, int((monotonic() - began) * _USUAL_BYTES_PER_S)), began)
-        if not is_allowed:
+    def _decompress_for(self, user: str, step: Callable[[], bytes]) -> bytes:
+        """Run one step of decompressing the current call, or raise InvalidMessage if that would delay other users."""
+        began, spent_s = self._monotonic(), self._inflating_s
+        if not (self._decompressed.allowance(user, began) if spent_s is None else spent_s < _INFLATING_MAX_S):
             text = "decompressing this user's sends takes too long: send more slowly, or without compression"
             raise InvalidMessage(pb.Code.TOO_MANY_REQUESTS, text)
+        piece = step()
+        took_s = self._monotonic() - began
+        self._inflating_s = (spent_s or 0.0) + took_s
+        self._decompressed.take(user, max(len(piece), int(took_s * _USUAL_BYTES_PER_S)), began)
+        return piece
 
     def _place(
         self,

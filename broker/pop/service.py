@@ -230,6 +230,8 @@ class PopService:
         self._popped_at = {group: at for group, at in self._popped_at.items() if at >= moment}
         recent = ((key, {each: at for each, at in row.items() if at >= moment}) for key, row in self._filters.items())
         self._filters = {key: row for key, row in recent if row}
+        logged = self._state.tables.task_readers.filter_of
+        self._unused_filters = {key: row for key, row in self._unused_filters.items() if logged(*key)}
         return list(self._popped_at)
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:

@@ -238,7 +238,7 @@ class SendBackService:
             state.raft.schedule_iteration()
 
         data = from_disk or (state.reader.read_message(position) if position >= 0 else None)
-        if data is not None:
+        if data is not None and not self._access.hides(principal, data):
             self._redeliver(principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):
             may_exist = state.reader.is_damaged(position)

@@ -105,10 +105,11 @@ class ClientCallProcessor:
         offset: int,
         record: bytes | memoryview | None,
     ) -> bytes | None:
-        if record is None or not is_findable(self._broker.state, record):
+        access = self._broker.access
+        if record is None or access.hides(principal, record) or not is_findable(self._broker.state, record):
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-        denied = self._broker.access.check_stored(principal, READ, decode_record(record), request.ext["consumerGroup"])
+        denied = access.check_stored(principal, READ, decode_record(record), request.ext["consumerGroup"])
         if denied is not None:
             return failure_response(request, denied, {})
         # The consumer could replay the administrator's signature under another request code.

@@ -93,10 +93,10 @@ class QueryProcessor:
         return self._view_response(request, *what, await self._state.reader.read_for_request(what[1]))
 
     def _view_response(self, request: Command, principal: Principal | None, offset: int, record: bytes | None) -> bytes:
-        if record is None or not is_findable(self._state, record):
+        access = self._broker.access
+        if record is None or access.hides(principal, record) or not is_findable(self._state, record):
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-        access = self._broker.access
         if access.is_on and (denied := access.check_stored(principal, READ, decode_record(record))) is not None:
             return failure_response(request, denied, {})
         return encode_response(request, ResponseCode.SUCCESS, body=record)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 TOPICS_PER_ENTRY: Final = 64
 """Each deleted topic costs every member file operations and scans of some tables."""
+PURGED_ROWS_PER_ENTRY: Final = 8_192
+_ROWS_PER_TOPIC: Final = 7
+"""What the purge of a topic costs besides one row for each of its queues."""
 
 
 def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: bool = False) -> None:
@@ -36,7 +39,8 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = {*_kept_topics(group, _work_queues_left(state, group)), *state.holds.claimed(group)}
         topics += [topic for topic in others if topic not in kept]
-    _delete(state, remaining_holds(state, name, None) if name in topics else [], topics, done)
+    again = partial(delete_topic, state, name, done, has_returned=has_returned)
+    _delete(state, remaining_holds(state, name, None) if name in topics else [], topics, done, again)
 
 
 def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | None) -> list[tuple[Any, ...]]:
@@ -126,7 +130,8 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
             ends = {each: state.holds.pending_end(shared, each) for each in state.queues.queues_of(shared)}
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    _delete(state, ops, [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)], done)
+    topics = [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
+    _delete(state, ops, topics, done, partial(delete_group, state, name, done, clean=clean))
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -194,13 +199,26 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
     ]
 
 
-def _delete(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:
-    """Log `ops` and the deletion of `topics`. If those are many, the entry only purges the last, which go later."""
+def _delete(
+    state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done, again: Callable[[], None]
+) -> None:
+    """Log `ops` and the deletion of `topics`. If those are many, the entry only purges the last, which go later.
+
+    If even the purges are too many for one entry, it has only some of them. `again` then repeats the whole request.
+    """
     count = len(topics) if state.raft.older_members(FLOORS_SINCE) else TOPICS_PER_ENTRY
     later = [topic for topic in topics[count:] if not state.topics.is_being_deleted(topic)]
+    purges: list[tuple[Any, ...]] = []
+    rows = 0
     for topic in filter(partial(_has_messages, state), later):
+        if rows >= PURGED_ROWS_PER_ENTRY:
+            steps = _log_and_pause(state, purges)
+            state.steps.start(None, steps, lambda failure: again() if failure is None else done(failure), 0)
+            return
         queues = state.queues.pending.get(topic.encode(), {})
-        ops.append(floor_operation(topic, {at: queue.next_offset for at, queue in queues.items()}, is_purge=True))
+        purges.append(floor_operation(topic, {at: queue.next_offset for at, queue in queues.items()}, is_purge=True))
+        rows += _ROWS_PER_TOPIC + len(queues)
+    ops += purges
 
     def logged(failure: Failure | None) -> None:
         if later and failure is None:
@@ -208,6 +226,12 @@ def _delete(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], d
         done(failure)
 
     _propose(state, ops, topics[:count], logged)
+
+
+def _log_and_pause(state: BrokerState, ops: list[tuple[Any, ...]]) -> Steps[Failure | None]:
+    failure: Failure | None = yield partial(state.proposer.propose_ops, ops)
+    yield None
+    return failure
 
 
 def _delete_if_empty(state: BrokerState, topics: list[str]) -> Steps[None]:

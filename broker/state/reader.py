@@ -25,6 +25,7 @@ from broker.storage.records import (
 from broker.storage.store_times import NotCached
 from dledger.store.log_reader import RECHECKED_SECONDS
 from dledger.store.verify import CHUNK_BYTES
+from dledger.transport.wire import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -203,11 +204,14 @@ class MessageReader:
 
 
 def _record_size(head: bytes | memoryview | None) -> int:
-    """Return the record size from a record's first 8 bytes, or 0 if `head` does not begin a record."""
+    """Return the record size from a record's first 8 bytes, or 0 if `head` does not begin a record.
+
+    A body can imitate those bytes, but no real record is larger than what the leader can send to a follower.
+    """
     if head is None:
         return 0
     size, magic = struct.unpack(">II", head)
-    return int(size) if magic in (MAGIC_V1, MAGIC_V2) and size >= HEAD_BYTES else 0
+    return int(size) if magic in (MAGIC_V1, MAGIC_V2) and HEAD_BYTES <= size <= MESSAGE_BYTES_MAX else 0
 
 
 def _is_record(data: bytes | memoryview, physical_offset: int) -> bool:

@@ -25,6 +25,7 @@ from broker.storage.records import Record, find_property, int_or_zero
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
 from broker.transactions.resolve import Decision, TransactionResolver
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC
+from quorate.remoting.message import SYSFLAG_COMPRESSED
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -247,10 +248,11 @@ class CheckBackScheduler:
             half = await self._half(transaction)
             if half is None:
                 continue
-            if nbytes and nbytes + half.size > STEP_BYTES:
+            size = max(half.size, STEP_BYTES) if half.sys_flag & SYSFLAG_COMPRESSED else half.size  # it may expand
+            if nbytes and nbytes + size > STEP_BYTES:
                 rest = transactions[at:]
                 break
-            nbytes += half.size
+            nbytes += size
             times = self._table.times_checked(transaction)
             with self._state.failures.item("check-back", transaction):
                 if not self._is_due(transaction, half):

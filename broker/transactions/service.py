@@ -147,7 +147,7 @@ class TransactionService:
     async def _resume(self, principal: Principal | None, position: int, done: Done) -> None:
         state, table = self._state, self._state.transactions
         data = await state.reader.read_for_request(position)
-        half = decode_record(data) if data is not None else None
+        half = None if data is None or self._access.hides(principal, data) else decode_record(data)
         if half is None or half.topic not in (HALF, _GIVEN_UP):
             done(Failure(ErrorCode.FAILED, f"there is no half message at {position}"))
         elif (denied := self._access.check_stored(principal, Action.UPDATE, half)) is not None:

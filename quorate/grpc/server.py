@@ -233,7 +233,7 @@ class GrpcConnection:
     async def catch_up(self) -> None:
         slices, monotonic = self._server.slices, self._server.monotonic
         while self._ready:
-            await slices.wait(self.connection.user)
+            await slices.wait(self.connection.turn)
             if self.is_closed:
                 return
             began, self.has_cancelled = monotonic(), True  # deadlines may have passed meanwhile

@@ -393,7 +393,7 @@ class Connection:
         log."""
         await self._stream.wait_writable()
         if self._slices is not None and self._slices.spent > HARD_LIMIT_S:
-            await self._slices.wait(self.user)
+            await self._slices.wait(self.turn)
         if self.closed_reason is not None:
             return
         if self._flush_stored():
@@ -423,6 +423,11 @@ class Connection:
     def authenticated_as(self, user: str) -> None:
         """Note that a request has passed authentication."""
         self.is_authenticated, self.user = True, user
+
+    @property
+    def turn(self) -> str:
+        """Whose turns the connection shares: its user's, or until it has authenticated, those of its peer's host."""
+        return self.user if self.is_authenticated else f" {self.peer[0]}"
 
     @property
     def has_time_slice(self) -> bool:

@@ -14,7 +14,7 @@ _ZLIB_OR_GZIP: Final = zlib.MAX_WBITS | 32
 """Remoting producers write the zlib format, and gRPC producers may write the gzip format under the same flag."""
 _NEEDS_EXTRA: Final = "the body is compressed: install 'quorate-mq[compression]' with `pip install` or `uv pip install`"
 PIECE_BYTES: Final = 64 * 1024
-_INPUT_BYTES: Final = 16 * 1024
+INPUT_BYTES: Final = 16 * 1024
 """A body can be slow to decompress without yielding anything, so a piece also ends after this much of it."""
 _ZSTANDARD_INPUT_BYTES: Final = 64
 """Zstandard's streaming decoder has no limit on its output, but this much input gives at most about 2 MiB."""
@@ -70,8 +70,8 @@ def inflated_pieces(body: bytes, sys_flag: int, limit_bytes: int) -> Iterator[by
 
 def _zlib_pieces(data: bytes) -> Iterator[bytes]:
     inflater = zlib.decompressobj(_ZLIB_OR_GZIP)
-    for at in range(0, len(data), _INPUT_BYTES):
-        rest, piece = data[at : at + _INPUT_BYTES], b""
+    for at in range(0, len(data), INPUT_BYTES):
+        rest, piece = data[at : at + INPUT_BYTES], b""
         while not inflater.eof and (rest or piece):
             piece = inflater.decompress(rest, PIECE_BYTES)
             rest = inflater.unconsumed_tail
@@ -93,7 +93,7 @@ def _zstandard_pieces(data: bytes) -> Iterator[bytes]:
     try:
         for at in range(0, len(data), _ZSTANDARD_INPUT_BYTES):
             piece = b"" if inflater.eof else inflater.decompress(data[at : at + _ZSTANDARD_INPUT_BYTES])
-            if piece or not at % _INPUT_BYTES:
+            if piece or not at % INPUT_BYTES:
                 yield piece
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from error

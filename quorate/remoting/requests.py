@@ -215,7 +215,7 @@ class Requests:
             if (pause_s := connection.paused_until - self._clock.monotonic()) > 0:
                 await self._clock.sleep(pause_s)
             if not slices.has_budget:
-                await slices.wait(connection.user)
+                await slices.wait(connection.turn)
             if connection.is_closed:
                 return
             began = self._clock.monotonic()

@@ -309,7 +309,7 @@ class _Server:
         slices = self.slices
         began = connection.last_activity = monotonic()
         if slices.spent > HARD_LIMIT_S:
-            await slices.wait(connection.user)
+            await slices.wait(connection.turn)
             began = monotonic()
         is_taken = True
         with self._boundaries.connection(connection.peer_text, connection.close):

@@ -62,11 +62,6 @@ class Receiver(Protocol):
 _Ready: TypeAlias = tuple[SocketStream, Receiver, Buffer | None]
 
 
-def _user_of(connection: Connection) -> str:
-    """Return whose turns a connection shares. Those that have yet to authenticate count as one user."""
-    return connection.user if connection.is_authenticated else " "
-
-
 class SharedReader:
     """Reads and dispatches the requests of many connections until they close. Start `run` as a task."""
 
@@ -181,7 +176,7 @@ class SharedReader:
         now = monotonic()
         while ready and slices.spent <= HARD_LIMIT_S:
             stream, requests, data = ready.pop()
-            user = _user_of(requests.connection)
+            user = requests.connection.turn
             if user and self._spent.get(user, 0) > HARD_LIMIT_S:
                 self._streams.remove(stream)
                 self._nursery.start_soon(self._serve_in_turn, stream, requests, None if data is None else bytes(data))
@@ -200,7 +195,7 @@ class SharedReader:
         self._slices.spent += self._clock.monotonic() - since
 
     async def _serve_in_turn(self, stream: SocketStream, requests: Receiver, data: bytes | None) -> None:
-        await self._slices.wait(_user_of(requests.connection))
+        await self._slices.wait(requests.connection.turn)
         if not requests.connection.is_closed:
             self.add(stream, requests)
             self._take(stream, requests, data, began := self._clock.monotonic())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import zlib
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -12,11 +13,15 @@ import trio
 from broker.produce.retries import MESSAGE_GONE
 from broker.service import LOG_UNAVAILABLE
 from broker.storage.key_index import index_key
+from broker.storage.records import MAGIC_V1
+from dledger.group import RaftGroup
 from dledger.store.verify import CHUNK_BYTES
-from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode, ResponseCode
+from dledger.transport.wire import MESSAGE_BYTES_MAX
+from quorate.remoting.codes import HALF_TOPIC, SCHEDULE_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import FrameReader
+from quorate.remoting.message import offset_msg_id
 from quorate.remoting.message_codec import decode_stored_many, encode_batch_item, encode_record
 from quorate.remoting.pop_info import PopInfo
 from tests.support.broker.access_examples import long_names
@@ -203,7 +208,7 @@ async def test_the_go_client_gives_up_a_message_that_retention_has_removed(tmp_p
         ext = {"topic": T, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "+reserve.bytes=1048576"}
         await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
         await wait_until(lambda: rig.broker().state.queues.min_offset(T, 0) > 1, limit=30, every=0.5)
-        assert await send_back_as_go(rig, position, at) == ResponseCode.NO_PERMISSION
+        assert await send_back_as_go(rig, position, at) == ResponseCode.SYSTEM_ERROR
 
 
 @pytest.mark.parametrize("is_hot", [True, False], ids=["hot", "cold"])
@@ -252,17 +257,34 @@ async def test_a_large_message_with_unverified_checksums_is_not_gone(tmp_path: P
 
 
 async def test_a_record_inside_a_body_is_not_a_message(tmp_path: Path) -> None:
-    """Such a record could begin in one message and end in a later one, and so include other topics' messages."""
+    """Such a record could end in another user's message. Whether it is well-formed then shows that message's bytes."""
 
-    def record(position: int) -> bytes:
-        return encode_record(0, 0, 0, position, 0, 0, bytes(8), 0, bytes(8), 0, 0, b"inner", T.encode(), b"")
+    def record(position: int, topic: str = T) -> bytes:
+        return encode_record(0, 0, 0, position, 0, 0, bytes(8), 0, bytes(8), 0, 0, b"inner", topic.encode(), b"")
+
+    async def responses(position: int) -> list[tuple[int, str]]:
+        named = {"msgId": offset_msg_id(bytes(8), position), "consumerGroup": G, "topic": T, "clientId": "online"}
+        codes = Code.CONSUME_MESSAGE_DIRECTLY, Code.RESUME_CHECK_HALF_MESSAGE
+        requests = [view(position), send_back(position), *(Request(code, named) for code in codes)]
+        got = [await rig.ask(who, request) for who in ("consumer", "manager") for request in requests]
+        return [(each.code, each.remark.replace(str(position), "")) for each in got]
 
     async with secured(tmp_path) as rig:
-        first, second = [position_of(await rig.ok("producer", send(body=record(0)))) for _ in range(2)]
-        position = 2 * second - first + (await rig.ok("root", view(first))).body.index(record(0))
-        await rig.ok("producer", send(body=record(position)))
-        assert rig.broker().state.reader.read_message(position) == record(position)
-        await rig.rejected("consumer", view(position))
+        for topic in T, HALF_TOPIC:
+            first, second = [position_of(await rig.ok("producer", send(body=record(0, topic)))) for _ in range(2)]
+            position = 2 * second - first + (await rig.ok("root", view(first))).body.index(record(0, topic))
+            await rig.ok("producer", send(body=record(position, topic)))
+            assert rig.broker().state.reader.read_message(position) == record(position, topic)
+            assert await responses(position) == await responses(position + 1)
+
+
+async def test_a_record_inside_a_body_cannot_make_the_broker_read_the_whole_log(tmp_path: Path) -> None:
+    head = (MESSAGE_BYTES_MAX + 1).to_bytes(4) + MAGIC_V1.to_bytes(4)
+    async with secured(tmp_path) as rig:
+        first = position_of(await rig.ok("producer", send(body=head)))
+        position = first + (await rig.ok("root", view(first))).body.index(head)
+        with patch.object(RaftGroup, "read_cold", side_effect=AssertionError):
+            assert (await rig.ask("consumer", view(position))).remark.startswith("can not find message")
 
 
 def colliding_key(topic: str, wanted: int) -> str:

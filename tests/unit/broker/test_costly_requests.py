@@ -14,10 +14,12 @@ from broker.grpc.gate import Gate
 from broker.monitoring import group_reports
 from broker.remoting.incremental import STEPS_AT_ONCE
 from broker.service import ignore_result
+from broker.state import deletions
 from broker.state.deletions import TOPICS_PER_ENTRY
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
 from broker.storage.consume_queue import QueueTable
+from broker.transactions.checkback_sender import CheckBackSender
 from quorate._limits import CONNECTION_GROUPS, GRPC_CLIENT_TOPICS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
@@ -245,8 +247,12 @@ async def test_the_deletion_of_many_topics_scans_each_table_once(tmp_path: Path)
             await rig.ok("root", SMALL_REQUESTS["the deletion of a group"][1])
 
 
+@pytest.mark.parametrize("purges", [1_024, 20])
 @pytest.mark.parametrize("is_topic", [True, False])
-async def test_many_retry_topics_are_deleted_in_parts(tmp_path: Path, is_topic: bool) -> None:
+async def test_many_retry_topics_are_deleted_in_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_topic: bool, purges: int
+) -> None:
+    monkeypatch.setattr("broker.state.deletions.PURGED_ROWS_PER_ENTRY", 8 * purges)
     pairs = [(f"{G}{number}", T) if is_topic else (G, f"{T}{number}") for number in range(3 * TOPICS_PER_ENTRY)]
     names = {f"%RETRY%{group}+{topic}" for group, topic in pairs}
     deletion = Request(Code.DELETE_TOPIC_IN_BROKER, {"topic": T})
@@ -258,7 +264,8 @@ async def test_many_retry_topics_are_deleted_in_parts(tmp_path: Path, is_topic: 
             state.proposer.append(name.encode(), 0, 0, 0, 0, bytes(8), 0, b"retry", b"")
         uncommitted = []
         state.topics.on_outdated.append(lambda _name: uncommitted.append(len(list(state.topics.pending_keys()))))
-        await rig.ok("root", deletion if is_topic else Request(Code.DELETE_SUBSCRIPTIONGROUP, CLEAN))
+        with at_most_per_pass(purges, deletions, "floor_operation"):
+            await rig.ok("root", deletion if is_topic else Request(Code.DELETE_SUBSCRIPTIONGROUP, CLEAN))
         assert (state.topics.get(T) if is_topic else state.groups.get(G)) is None
         assert not any(low < high for low, high in (state.queues.offsets_of(name, 0) for name in names))
         await wait_until(lambda: names.isdisjoint(state.topics.committed))
@@ -304,17 +311,51 @@ async def test_a_body_that_is_slow_to_decompress_is_rejected_or_takes_steps(tmp_
     short = zlib.compress(b"x")
     body = short[:2] + b"\0\0\0\xff\xff" * 200_000 + short[2:]  # empty blocks
     system = pb.SystemProperties(message_id="A1", body_encoding=pb.Encoding.GZIP)
-    request = pb.SendMessageRequest(
-        messages=[pb.Message(topic=pb.Resource(name=T), body=body, system_properties=system)]
+    slow = pb.Message(topic=pb.Resource(name=T), body=body, system_properties=system)
+    large = pb.Message(topic=pb.Resource(name=T), body=zlib.compress(bytes(2**22 - 1_000)), system_properties=system)
+    longer = zlib.compressobj()
+    later = (
+        longer.compress(bytes(200_000)) + longer.flush(zlib.Z_FULL_FLUSH) + body[2 : -len(short) + 2] + longer.flush()
     )
+    slow_at_the_end = pb.Message(topic=pb.Resource(name=T), body=later, system_properties=system)
     async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
         with patch.object((await rig.front()).handlers.sends, "_monotonic", slow_clock().monotonic):
-            assert status_in(await rig.call("SendMessage", request, who="root")).code == pb.Code.TOO_MANY_REQUESTS
+            for who, messages in ("root", [slow]), ("topic-owner", [large, slow_at_the_end]):
+                response = await rig.call("SendMessage", pb.SendMessageRequest(messages=messages), who=who)
+                assert status_in(response).code == pb.Code.TOO_MANY_REQUESTS
         await rig.admin(Code.SEND_MESSAGE_V2, {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED}, body)
         set_step_clock(rig.broker(), slow_clock().monotonic)
         with patch("broker.grpc.outgoing.inflate_body", side_effect=AssertionError), lines_per_pass() as lines:
             assert [each.body for each in await rig.receive(who="root")] == [b"x"]
         assert len(lines) > 30
+
+
+async def test_a_compressed_half_message_is_checked_in_a_step_of_its_own(tmp_path: Path) -> None:
+    half = send(
+        T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", zlib.compress(bytes(2**20)), a="PG", f=4 | SYSFLAG_COMPRESSED
+    )
+    async with secured(tmp_path, transaction_check_interval_ms=10_000) as rig:
+        for _ in range(5):
+            await rig.ok("producer", half)
+        with (
+            patch.object(CheckBackSender, "send", return_value=True) as sent,
+            at_most_per_pass(1, CheckBackSender, "send"),
+        ):
+            await wait_until(lambda: sent.call_count == 5, limit=30)
+
+
+async def test_unsigned_calls_are_served_one_at_a_time_in_the_turns_of_their_host(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.client()
+        with (
+            patch.object(TimeSlices, "wait", autospec=True, side_effect=TimeSlices.wait) as wait,
+            at_most_per_pass(1, Gate, "authenticate"),
+        ):
+            sends = [client.start("SendMessage", send_request(), headers={"authorization": ""}) for _ in range(20)]
+            codes = {status_in(await each.responses()).code for each in sends}
+        (connection,) = (await rig.front()).connections
+        assert codes == {pb.Code.UNAUTHORIZED}
+        assert {call.args[1] for call in wait.call_args_list} == {f" {connection.peer[0]}"}
 
 
 async def test_the_calls_of_one_read_wait_for_the_turns_of_their_user(tmp_path: Path) -> None:

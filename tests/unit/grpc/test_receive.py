@@ -23,6 +23,7 @@ from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.message import SYSFLAG_COMPRESSED, SYSFLAG_LZ4, SYSFLAG_ZSTD
 from tests.support.broker.node_rig import send_ext
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import G, T
 from tests.support.broker.trims import log
 from tests.support.grpc.consumers import bodies, change_request, dead_letter_request, send_bodies
@@ -232,6 +233,21 @@ async def test_decompression_cannot_make_a_response_huge(
             (got,) = await rig.receive()
             assert (got.body, got.system_properties.delivery_attempt) == (TEXT + b"%d" % number, 1)
             await rig.ok("AckMessage", ack_request(got))
+
+
+async def test_a_message_with_a_colliding_tag_is_neither_decompressed_nor_delivered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.grpc.receive.RESPONSE_BYTES", len(TEXT))
+    tags = pb.FilterExpression(type=pb.FilterType.TAG, expression="Aa")
+    async with grpc_rig(tmp_path) as rig:
+        assert not await rig.receive(filter_expression=tags)
+        for tag in "BB", "BB", "Aa", "BB":
+            ext = {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED, "i": f"TAGS\x01{tag}\x02"}
+            await rig.admin(RequestCode.SEND_MESSAGE_V2, ext, zlib.compress(TEXT))
+        with at_most_per_pass(1, MessageEncoder, "encode"):
+            got = [*await rig.receive(filter_expression=tags), *await rig.receive(filter_expression=tags)]
+        assert [each.system_properties.tag for each in got] == ["Aa"]
 
 
 async def test_a_failed_decompression_ends_the_response(tmp_path: Path) -> None:
