@@ -41,7 +41,6 @@ _Gathered = tuple["Rpc", "SendRequest", list[str]]
 _PLAIN_TYPES: Final = frozenset({NORMAL, FIFO})
 _USUAL_BYTES_PER_S: Final = 256 * 1024 * 1024
 """A body that is slower than this to decompress counts as that much larger."""
-_INFLATING_MAX_S: Final = MESSAGE_BYTES / GRPC_DECOMPRESSED_BYTES
 
 
 class SendHandler:
@@ -85,7 +84,8 @@ class SendHandler:
     def _decompress_for(self, user: str, step: Callable[[], bytes]) -> bytes:
         """Run one step of decompressing the current call, or raise InvalidMessage if that would delay other users."""
         began, spent_s = self._monotonic(), self._inflating_s
-        if not (self._decompressed.allowance(user, began) if spent_s is None else spent_s < _INFLATING_MAX_S):
+        limit_s = max(self._config.max_message_bytes, MESSAGE_BYTES // 2) / GRPC_DECOMPRESSED_BYTES
+        if not (self._decompressed.allowance(user, began) if spent_s is None else spent_s < limit_s):
             text = "decompressing this user's sends takes too long: send more slowly, or without compression"
             raise InvalidMessage(pb.Code.TOO_MANY_REQUESTS, text)
         piece = step()

@@ -27,6 +27,8 @@ from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Buffer, Env, Stream
 from quorate.runtime.net import SocketStream, TcpStream, TlsError, address_text, channel_binding, give_up_after, send_by
 
+NEW_BYTES: Final = 4_096
+"""Enough for the first request of a stock client, unless that is a large send."""
 _JOIN_BELOW_BYTES: Final = 65_536
 _STEP_BYTES: Final = 262_144
 """Maximum bytes per write of the background task. Small writes show whether a slow peer is still reading."""
@@ -141,6 +143,7 @@ class Connection:
         "peer",
         "peer_text",
         "principal",
+        "received_bytes",
         "user",
     )
 
@@ -190,6 +193,8 @@ class Connection:
         self.peer_text = peer_text(stream.peer)
         self.channel_binding = channel_binding(stream)
         """A hash of the server's TLS certificate, which is equal on both ends of the connection, or b"" without TLS."""
+        self.received_bytes = 0
+        """What Python code has read, which is everything until the connection has authenticated."""
         self.is_authenticated = True
         """False while a server that enforces access control has seen no valid signature on this connection.
 
@@ -426,8 +431,13 @@ class Connection:
 
     @property
     def turn(self) -> str:
-        """Whose turns the connection shares: its user's, or until it has authenticated, those of its peer's host."""
-        return self.user if self.is_authenticated else f" {self.peer[0]}"
+        """Whose turns the connection shares: its user's, or else its host's. A new one has "", and needs no turn."""
+        return self.user if self.is_authenticated or self.is_new else f" {self.peer[0]}"
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the peer has neither authenticated nor sent `NEW_BYTES`, so that serving it takes little time."""
+        return not self.is_authenticated and self.received_bytes < NEW_BYTES
 
     @property
     def has_time_slice(self) -> bool:

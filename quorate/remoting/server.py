@@ -308,6 +308,7 @@ class _Server:
         monotonic = self._env.clock.monotonic
         slices = self.slices
         began = connection.last_activity = monotonic()
+        connection.received_bytes += len(data)
         if slices.spent > HARD_LIMIT_S:
             await slices.wait(connection.turn)
             began = monotonic()

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import trio
 
-from quorate.remoting.connection import Connection
+from quorate.remoting.connection import NEW_BYTES, Connection
 from quorate.remoting.requests import TakeUnparsed, Unparsed
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.boundaries import Boundaries
@@ -208,12 +208,13 @@ class SharedReader:
             data = b""
             with self._receive_boundary:
                 try:
-                    data = stream.receive_nowait(self._read_bytes)
+                    data = stream.receive_nowait(NEW_BYTES if connection.is_new else self._read_bytes)
                 except trio.BrokenResourceError:
                     pass
         if data is None:
             return
         connection.last_activity = now
+        connection.received_bytes += len(data)
         with self._boundaries.connection(connection.peer_text, connection.close):
             is_taken = requests.take(data)
             connection.flush()

@@ -28,6 +28,7 @@ from quorate.grpc.wire import field
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.connection import NEW_BYTES
 from quorate.remoting.message import SYSFLAG_COMPRESSED
 from quorate.remoting.time_slices import TimeSlices
 from tests.support.broker.node_rig import send_ext
@@ -351,11 +352,19 @@ async def test_unsigned_calls_are_served_one_at_a_time_in_the_turns_of_their_hos
             patch.object(TimeSlices, "wait", autospec=True, side_effect=TimeSlices.wait) as wait,
             at_most_per_pass(1, Gate, "authenticate"),
         ):
-            sends = [client.start("SendMessage", send_request(), headers={"authorization": ""}) for _ in range(20)]
+            request = send_request(body=bytes(NEW_BYTES))
+            sends = [client.start("SendMessage", request, headers={"authorization": ""}) for _ in range(20)]
             codes = {status_in(await each.responses()).code for each in sends}
         (connection,) = (await rig.front()).connections
         assert codes == {pb.Code.UNAUTHORIZED}
         assert {call.args[1] for call in wait.call_args_list} == {f" {connection.peer[0]}"}
+
+
+async def test_a_new_connection_does_not_wait_behind_the_unsigned_requests_of_its_host(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        with patch("quorate.remoting.server.HARD_LIMIT_S", -1), patch.object(TimeSlices, "wait") as wait:
+            await rig.ok("other", heartbeat("c", {}), via="new")
+        assert wait.call_args_list[0].args == ("",)
 
 
 async def test_the_calls_of_one_read_wait_for_the_turns_of_their_user(tmp_path: Path) -> None:

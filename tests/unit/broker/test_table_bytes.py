@@ -80,6 +80,7 @@ async def play(folder: Path) -> Node:
     log("pop_ordered_later", "G2", "Kept", 1, 7, 1, 9_000)
     log("pop_lease", "G2", "Kept", 1, "client-2", True, True, "host:1", "attempt", [["G2", "Kept", 1, 0, 7, 0b11]])
     log("pop_lease_resent", "G2", "Kept", 1, 0, 7, "host:2", "")
+    log("pop_lease_withheld", "G2", "Kept", 1, 0, 7, 0b10)
     log("pop_lease_confirmed", "G2", "Kept", 1, 0, 7)
     log("request_mode", "Kept", "G1", -1)
     log("pop_retry_limit", "G1", 20)
