@@ -51,7 +51,7 @@ SHARED_WAIT_MS: Final = 500
 DEADLINE_MARGIN_MS: Final = 1_500
 """A wait ends this long before the call's deadline, because waiting pops are checked for expiry once a second."""
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
-"""No more messages are added to a response of this size. Only decompression can make one so large."""
+"""No more messages are added to a response of this size, and a larger one comes alone. It is gRPC's default limit."""
 INFLATE_WAIT_MS: Final = 3_000
 """The longest wait for the memory to decompress popped messages. It takes at most a tenth of their invisible time."""
 NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
@@ -96,7 +96,7 @@ class ReceiveHandler:
         receiver = Receiver(group, topic, queue.id if request.auto_renew else -1, rpc.client_id)
         left_ms = int((rpc.deadline - self._clock.monotonic()) * 1000) - DEADLINE_MARGIN_MS
         traits = traits_of(rpc.language)
-        if request.auto_renew and not traits.repeats_attempt_id:
+        if request.auto_renew and (traits.keeps_cut_response or not traits.repeats_attempt_id):
             left_ms //= 2  # leaves time for the heartbeat that shows the response to have arrived
         wait_ms = min(wait_ms, WAIT_MAX_MS, left_ms)
         if self._state.groups.find(group) is None:
@@ -195,6 +195,8 @@ class ReceiveHandler:
             sent = pb.ReceiveMessageResponse()
             set_time(sent.delivery_timestamp, self._clock.wall_ms())
             rpc.reply(OK_RESPONSE, *messages, sent)
+            if len(messages[0]) > RESPONSE_BYTES and traits_of(rpc.language).rejects_large_messages:
+                self._leases.note_rejected(popped)
         else:
             rpc.reply(NO_MESSAGE)
         return sum(map(len, messages))
@@ -221,8 +223,13 @@ class ReceiveHandler:
                 elif group is not None and times > group.retry_max_times:
                     withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._dead_letters.move, rpc)
                 else:
-                    responses.append(response := encoder.encode(record, f"{prefix}{offset}", times))
-                    bytes_left -= len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
+                    response = encoder.encode(record, f"{prefix}{offset}", times)
+                    size = len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
+                    if size > RESPONSE_BYTES and responses:  # a client that cannot read it would fail those too
+                        withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._release, rpc)
+                    else:
+                        responses.append(response)
+                    bytes_left -= size
         return responses, withheld
 
     def _release(self, rpc: Rpc, receipt: Receipt, done: Done) -> None:

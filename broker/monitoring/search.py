@@ -77,7 +77,13 @@ class Search:
 
     async def run(self) -> None:
         """Fill in `records` and `cursor`. Raises OSError if an index file is unreadable."""
-        await (self._find_key() if self._query.key else self._list_topic())
+        if self._query.key:
+            await self._find_key()
+            return
+        cursor = await self._list_topic(self._query.cursor)
+        while cursor is not None and self._query.tag is not None:  # RocketMQ's clients stop at a page that is not full
+            cursor = await self._list_topic(cursor)
+        self.cursor = self.cursor if cursor is None else cursor
 
     def _add(self, data: bytes) -> bool:
         """Add a message to the page. If the page is full, set `cursor` and return False instead."""
@@ -134,11 +140,12 @@ class Search:
 
     # -------------------------------------------------------------------------------------------------------- by topic
 
-    async def _list_topic(self) -> None:
+    async def _list_topic(self, cursor: int | None) -> int | None:
+        """Examine enough messages for a page. Return where to continue if too many were gone or had another tag."""
         query, queues = self._query, self._state.queues
         has_moves = self._state.tables.moves.has_any(query.topic, queues.queues_of(query.topic))
-        if query.cursor is not None:
-            boundary = query.cursor + query.is_forward
+        if cursor is not None:
+            boundary = cursor + query.is_forward
         elif has_moves:
             boundary = 0 if query.is_forward else LOG_END
         else:
@@ -170,9 +177,8 @@ class Search:
             record = decode_record(data)
             has_tag = query.tag is None or find_property(record.properties, b"TAGS\x01") == query.tag.encode()
             if not self._is_in_period(record) or (has_tag and is_findable(self._state, data) and not self._add(data)):
-                return
-        if len(positions) == wanted:
-            self.cursor = positions[-1]  # some of the messages were deleted or purged
+                return None
+        return positions[-1] if len(positions) == wanted else None
 
     async def _tagged_positions(self, tag: str, queue_id: int, first: int, end: int, wanted: int) -> list[int]:
         """Return the positions of at least the last `wanted` messages before the offset `end` with the tag's hash."""

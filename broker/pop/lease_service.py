@@ -109,7 +109,8 @@ class LeaseService:
         done = partial(self._responded, request.receiver, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
-            if lease.is_confirming or lease.is_responding:
+            is_being_read = lease.deadline is None and lease.term == self._state.term and not lease.is_undelivered
+            if lease.is_confirming or lease.is_responding or is_being_read:
                 continue
             if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
@@ -140,6 +141,11 @@ class LeaseService:
         """Note whether a response is waiting in this node. Until it has been sent, it cannot have been lost."""
         if popped.batches and (lease := self._leases.of_batch(popped.batches[0].key)) is not None:
             lease.is_responding = is_responding
+
+    def note_rejected(self, popped: Popped) -> None:
+        """Note that the client cannot read a response, so that its next request is no evidence of its arrival."""
+        if (lease := self._leases.of_batch(popped.batches[0].key)) is not None:
+            lease.is_undelivered = True
 
     def _confirm(self, lease: Lease) -> None:
         def logged(_failure: Failure | None) -> None:

@@ -43,6 +43,8 @@ class Traits(NamedTuple):
     """Whether it repeats a receive that has timed out with the same attempt id, unlike one after a full cache."""
     keeps_cut_response: bool = False
     """Whether it takes the first messages of a receive for the whole response, if the call fails after them."""
+    rejects_large_messages: bool = False
+    """Whether it fails a receive that has a message of over 4 MiB, and then asks again with a new attempt id."""
     reopens_stream_late: bool = False
     """Whether it needs minutes to reopen a lost Telemetry stream, and keeps one for each set of endpoints."""
     needs_stream_status: bool = False
@@ -61,7 +63,13 @@ CLIENTS: Final = {
         repeats_attempt_id=True,
         needs_stream_status=True,
     ),
-    DOTNET: Traits(dials="first", overtakes_failed=True, bounds_receives=True, repeats_attempt_id=True),
+    DOTNET: Traits(
+        dials="first",
+        overtakes_failed=True,
+        bounds_receives=True,
+        repeats_attempt_id=True,
+        rejects_large_messages=True,
+    ),
     CPP: Traits(verifies_name=True, repeats_attempt_id=True, keeps_cut_response=True),
     RUST: Traits(dials="all", needs_relay=True),
 }

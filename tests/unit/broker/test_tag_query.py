@@ -6,6 +6,7 @@ from broker.monitoring import search
 from broker.storage.records import decode_record
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import java_hash
+from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.secured import T
 from tests.support.grpc.rig import grpc_rig, send_request
 
@@ -37,3 +38,12 @@ async def test_a_query_by_tag_returns_the_newest_messages_with_that_tag(tmp_path
         assert await query("other", maxNum=2, lastKey=f"0@{T}@T@other@id@{positions[22]}") == [20, 21]
         assert await query("Aa", endTimestamp=1) == await query("key") == await query("Aa", "K") == []
         assert await query("key", "K", maxNum=1) == [23]
+
+
+async def test_a_query_by_tag_looks_past_a_page_of_messages_with_the_same_hash(tmp_path):
+    async with grpc_rig(tmp_path) as rig:
+        for tag in ["Aa", *["BB"] * 10]:
+            await rig.ok("SendMessage", send_request(body=tag.encode(), tag=tag))
+        ext = {"topic": T, "key": "Aa", "maxNum": 2, "beginTimestamp": 0, "endTimestamp": 2**63 - 1, "indexType": "T"}
+        (response,) = await rig.admin(RequestCode.QUERY_MESSAGE, ext)
+        assert [each.body for each in decode_stored_many(response.body)] == [b"Aa"]

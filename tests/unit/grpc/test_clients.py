@@ -11,13 +11,16 @@ import trio
 
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, NODE, PYTHON, RUST, traits_of
-from quorate.grpc.routes import GroupRoute, Viewer, route_queues
+from quorate.grpc.routes import GroupRoute, Viewer, assigned_queues, route_queues
 from quorate.grpc.settings import consumer_settings
 from quorate.remoting.bodies import SubscriptionGroupConfig
+from quorate.remoting.codes import RequestCode
+from quorate.remoting.message import SYSFLAG_COMPRESSED
+from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import G, T
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.consumers import consumer, push_receive, send_bodies
-from tests.support.grpc.rig import NAME_SERVER, ack_request, grpc_rig, open_telemetry, receive_request
+from tests.support.grpc.rig import NAME_SERVER, ack_request, grpc_rig, messages_in, open_telemetry, receive_request
 
 MANUAL = (Path(__file__).parents[3] / "docs/reference/grpc.md").read_text()
 NAMES = {JAVA: "Java", GO: "Go", PYTHON: "Python", NODE: "Node", DOTNET: "C#", CPP: "C++", RUST: "Rust"}
@@ -53,8 +56,20 @@ def test_hosts_have_the_form_that_the_client_parses(language: str) -> None:
 @every_client
 def test_a_client_that_reopens_streams_late_gets_several_endpoint_sets(language: str) -> None:
     sets = {tuple(address.port for address in each) for each in endpoint_sets(language, "TRANSACTION")}
-    assert len(sets) == (3 if language in (GO, PYTHON) else 1)
-    assert len({each[0] for each in sets}) == len(sets), "every member gets heartbeats"
+    assert len(sets) == (4 if language in (GO, PYTHON) else 1)
+    assert len(sets) == 1 or not set.intersection(*map(set, sets)), "no member has all streams"
+
+
+@every_client
+@pytest.mark.parametrize("queues", [1, 4])
+@pytest.mark.parametrize("group_address", [None, ("fd00::9", 9)])
+def test_heartbeats_take_the_connection_of_the_receives(language: str, queues: int, group_address: Any) -> None:
+    """A client has one connection for each set of endpoints, and sends heartbeats to the sets of its routes."""
+    group = GroupRoute("broker-a", queues, queues, 6, LIVE, MEMBERS, group_address)
+    arguments = pb.Resource(name=T), [group], ["NORMAL", "TRANSACTION"], Viewer(traits_of(language), uses_tls=False)
+    route, (assigned,) = list(route_queues(*arguments)), assigned_queues(*arguments, is_ordered=False)
+    assert assigned.broker.endpoints in [each.broker.endpoints for each in route]
+    assert sum(each.permission == pb.Permission.READ_WRITE for each in route) == queues
 
 
 @every_client
@@ -109,7 +124,8 @@ async def test_a_new_attempt_id_confirms_a_response_if_a_timeout_would_keep_it(t
     async with grpc_rig(tmp_path) as rig:
         client, began = await consumer(rig, "c", language=language), trio.current_time()
         assert await push_receive(client, 20) == []
-        assert (trio.current_time() - began > 12) == is_kept, "the others need a heartbeat before the deadline"
+        is_long = trio.current_time() - began > 12
+        assert is_long == (is_kept and language != CPP), "the others need a heartbeat before the deadline"
         await send_bodies(rig, b"1")
         (first,) = await push_receive(client, attempt_id="a")
         await trio.sleep(3)
@@ -142,6 +158,65 @@ async def test_a_client_that_keeps_a_cut_response_gets_the_rest(tmp_path: Path, 
             await client.call("AckMessage", ack_request(message))
         rest = await push_receive(client, 3, attempt_id="b")
         assert [message.body[0] for message in rest] == [3, 4, 5, 6, 7]
+
+
+@pytest.mark.parametrize("is_ordered", [False, True], ids=["unordered", "ordered"])
+async def test_a_message_that_a_client_rejects_becomes_a_dead_letter_and_holds_up_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_ordered: bool
+) -> None:
+    monkeypatch.setattr("broker.grpc.receive.RESPONSE_BYTES", limit := 5_000)
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_topic(queues=1)
+        await rig.create_group(consumeMessageOrderly=is_ordered, retryMaxTimes=1)
+        client, got = await consumer(rig, "c", language=DOTNET), []
+        assert await push_receive(client) == []
+        await send_bodies(rig, b"before", bytes(limit), b"after")
+        for attempt in range(20):
+            messages = await push_receive(client, 1, attempt_id=str(attempt))
+            for message in messages if all(each.ByteSize() <= limit for each in messages) else ():
+                got.append(message.body)
+                await client.call("AckMessage", ack_request(message))
+        assert got == [b"before", b"after"]
+        assert rig.broker().state.queues.max_offset(f"%DLQ%{G}", 0) == 1
+
+
+async def test_a_message_that_stays_compressed_comes_alone(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_topic(queues=1)
+        client = await consumer(rig, "c", language=NODE)
+        assert await push_receive(client) == []
+        await send_bodies(rig, b"good")
+        await rig.admin(RequestCode.SEND_MESSAGE_V2, {**send_ext(topic=T), "e": 0, "f": SYSFLAG_COMPRESSED}, b"corrupt")
+        for body in b"good", b"corrupt":
+            (got,) = await push_receive(client, 1, attempt_id=body.decode())
+            assert (got.body, got.system_properties.delivery_attempt) == (body, 1)
+
+
+@pytest.mark.parametrize("is_push", [True, False], ids=["push", "simple and ordered"])
+async def test_a_response_that_is_being_read_from_disk_is_not_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_push: bool
+) -> None:
+    """Rust's push consumer has several receives in flight, and so has a simple consumer with several threads."""
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=not is_push)
+        client, raft = await consumer(rig, "c", language=RUST), rig.broker().raft
+        request = receive_request(auto_renew=is_push, attempt_id=None)
+        assert not messages_in(await client.call("ReceiveMessage", request))
+        await send_bodies(rig, b"once")
+        read, is_reading, has_read = raft.read_cold_parts, trio.Event(), trio.Event()
+
+        async def read_slowly(parts: Any) -> Any:
+            is_reading.set()
+            await has_read.wait()
+            return await read(parts)
+
+        monkeypatch.setattr(raft, "read_cached", lambda *_: None)
+        monkeypatch.setattr(raft, "read_cold_parts", read_slowly)
+        first = client.start("ReceiveMessage", request)
+        await is_reading.wait()
+        assert not messages_in(await client.call("ReceiveMessage", request))
+        has_read.set()
+        assert [each.body for each in messages_in(await first.responses())] == [b"once"]
 
 
 @pytest.mark.parametrize("language", CLIENTS)

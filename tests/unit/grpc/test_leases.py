@@ -147,7 +147,7 @@ async def test_a_lease_ends_with_the_only_node_at_which_its_client_acknowledges(
         client = await consumer(rig, "c", language=language)
         await pause(client, NODE_WAIT_S - 5)
         assert await push_receive(client, message_queue=queue) == []
-        again = await push_receive(client, 8, message_queue=queue)
+        again = await push_receive(client, 16 if language == CPP else 8, message_queue=queue)  # its polls are halved
         assert [each.system_properties.delivery_attempt for each in again] == ([1] if is_tied else [])
 
 
