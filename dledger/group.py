@@ -376,6 +376,16 @@ class RaftGroup:
             return False
         return True
 
+    def start_around(self, position: int) -> int | None:
+        """Return where the entry's body or the retained range around a position begins, if `read` has found it."""
+        if (driver := self._driver) is None:
+            return None
+        try:
+            return driver.store.start_around(position, min(driver.applier.applied_index, driver.store.written_index))
+        except LogDamaged as error:
+            driver.damaged(error)
+            return None
+
     def read_parts(self, parts: Sequence[tuple[int, int]], nbytes: int) -> bytes | None:
         """Like `read`, but concatenate several (position, size) ranges, given in ascending order. `nbytes` is their
         total size."""

@@ -17,7 +17,7 @@ from broker.access.catalog import Right as Right
 from broker.service import ErrorCode, Failure
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
 from broker.state.topics import HALF_TOPIC
-from broker.storage.records import UNIT_RANGE, Record, decode_record, find_property
+from broker.storage.records import UNIT_RANGE, Record, find_property
 from quorate._limits import REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl, Principal
@@ -51,6 +51,7 @@ CLIENT_IDS_MAX: Final = 200_000
 CLIENT_IDS_PER_USER_MAX: Final = 50_000
 CLIENT_ID_LENGTH: Final = 256
 """Client ids that begin with the same characters, up to this length, count as one id."""
+USE_UNQUEUED: Final = "use a message that is in no queue"
 
 _NOBODY: Final = Principal("", "")
 WAITING_TOPICS: Final = frozenset({SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, CHECK_MAX_TIME_TOPIC})
@@ -282,26 +283,13 @@ class AccessService:
         """
         if not self.is_on:
             return None
-        if not self._is_queued(message):
-            return self.check_super(principal, "use a message that is in no queue")
         topic = message.topic.decode(errors="replace")
+        unit = self._state.queues.units(topic, message.queue_id, message.queue_offset, 1)
+        if not unit or UNIT_RANGE.unpack_from(unit)[0] != message.physical_offset:
+            return self.check_super(principal, USE_UNQUEUED)
         if topic in WAITING_TOPICS:
             topic = real_topic(message)
         return self.check_unnamed(principal, self.topic_rights(any_of, topic, group), "access this message")
-
-    def hides(self, principal: Principal | None, record: bytes | memoryview) -> bool:
-        """Return whether a record at a position that the principal has named must be treated as if it were not there.
-
-        A producer can make part of a body look like a record that spans other topics' messages. Whether its lengths add
-        up then depends on their bytes, so no response may tell it apart from a position without a record.
-        """
-        is_restricted = self.is_enforcing and not self.control.is_super(principal or _NOBODY)
-        return is_restricted and not self._is_queued(decode_record(record))
-
-    def _is_queued(self, message: Record) -> bool:
-        topic = message.topic.decode(errors="replace")
-        unit = self._state.queues.units(topic, message.queue_id, message.queue_offset, 1)
-        return bool(unit) and UNIT_RANGE.unpack_from(unit) == (message.physical_offset, message.size)
 
     def may_read(self, principal: Principal | None, message: Record) -> bool:
         """Return whether a search over many topics may show a message to the principal. This logs nothing."""

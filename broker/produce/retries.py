@@ -234,11 +234,12 @@ class SendBackService:
             return
 
         async def read_and_retry() -> None:
-            self._send_back(caller, principal, request, done, await state.reader.read_message_cold(position) or b"")
+            data = await state.reader.read_message_cold(position, is_named=True)
+            self._send_back(caller, principal, request, done, data or b"")
             state.raft.schedule_iteration()
 
-        data = from_disk or (state.reader.read_message(position) if position >= 0 else None)
-        if data is not None and not self._access.hides(principal, data):
+        data = from_disk or (state.reader.read_message(position, is_named=True) if position >= 0 else None)
+        if data is not None:
             self._redeliver(principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):
             may_exist = state.reader.is_damaged(position)

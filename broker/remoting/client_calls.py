@@ -86,7 +86,9 @@ class ClientCallProcessor:
             return encode_response(request, ResponseCode.INVALID_PARAMETER, remark=str(error))
         state = self._broker.state
         if not state.reader.is_cold(offset):
-            return self._consume(request, conn, conn.principal, offset, state.reader.read_message(offset))
+            return self._consume(
+                request, conn, conn.principal, offset, state.reader.read_message(offset, is_named=True)
+            )
         if start_job(self._broker.jobs, self._consume_cold, request, conn, conn.principal, offset):
             return None
         return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries wait for the disk")
@@ -94,7 +96,7 @@ class ClientCallProcessor:
     async def _consume_cold(
         self, request: Command, conn: Client, principal: Principal | None, offset: int
     ) -> bytes | None:
-        record = await self._broker.state.reader.read_for_request(offset)
+        record = await self._broker.state.reader.read_for_request(offset, is_named=True)
         return self._consume(request, conn, principal, offset, record)
 
     def _consume(
@@ -105,11 +107,10 @@ class ClientCallProcessor:
         offset: int,
         record: bytes | memoryview | None,
     ) -> bytes | None:
-        access = self._broker.access
-        if record is None or access.hides(principal, record) or not is_findable(self._broker.state, record):
+        if record is None or not is_findable(self._broker.state, record):
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-        denied = access.check_stored(principal, READ, decode_record(record), request.ext["consumerGroup"])
+        denied = self._broker.access.check_stored(principal, READ, decode_record(record), request.ext["consumerGroup"])
         if denied is not None:
             return failure_response(request, denied, {})
         # The consumer could replay the administrator's signature under another request code.

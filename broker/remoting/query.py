@@ -86,17 +86,17 @@ class QueryProcessor:
         offset = require(request.ext, "offset", int)
         if self._state.reader.is_cold(offset):
             return _in_job(self._broker, self._view_cold, request, conn, (conn.principal, offset))
-        record = self._state.reader.read_message(offset)
+        record = self._state.reader.read_message(offset, is_named=True)
         return self._view_response(request, conn.principal, offset, None if record is None else bytes(record))
 
     async def _view_cold(self, request: Command, conn: Client, what: tuple[Principal | None, int]) -> bytes:
-        return self._view_response(request, *what, await self._state.reader.read_for_request(what[1]))
+        return self._view_response(request, *what, await self._state.reader.read_for_request(what[1], is_named=True))
 
     def _view_response(self, request: Command, principal: Principal | None, offset: int, record: bytes | None) -> bytes:
-        access = self._broker.access
-        if record is None or access.hides(principal, record) or not is_findable(self._state, record):
+        if record is None or not is_findable(self._state, record):
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
+        access = self._broker.access
         if access.is_on and (denied := access.check_stored(principal, READ, decode_record(record))) is not None:
             return failure_response(request, denied, {})
         return encode_response(request, ResponseCode.SUCCESS, body=record)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from broker.access.service import USE_UNQUEUED
 from broker.produce.retries import MESSAGE_GONE, SendBack, SendBackService
 from broker.remoting.responses import Client, failure_response, respond_later
 from broker.service import ErrorCode, Failure
@@ -59,7 +60,7 @@ def is_withheld(request: Command, conn: Client, response: bytes) -> bool:
     if request.code != RequestCode.CONSUMER_SEND_MSG_BACK or request.language != GO_LANGUAGE or conn.is_forwarded:
         return False
     has_failed = any(peek_code(frame) != ResponseCode.SUCCESS for frame in FrameReader().parse(response))
-    return has_failed and MESSAGE_GONE.encode() not in response
+    return has_failed and not any(text.encode() in response for text in (MESSAGE_GONE, USE_UNQUEUED))
 
 
 def _decode(request: Command) -> SendBack:

@@ -40,6 +40,7 @@ from broker.storage.records import (
 )
 from broker.storage.store_files import StoreFiles
 from dledger.group import EntryView, RaftGroup, Role
+from quorate.access.config import AccessMode
 from quorate.remoting.message import host_to_bytes
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
@@ -82,7 +83,7 @@ class BrokerState:
         self.failures, self.turns, self.steps = loop.failures, loop.turns, loop.steps
         self._callback_boundary = loop.callback_boundary
         self.raft = raft = make_group(self)
-        self.reader = MessageReader(raft, env.clock.monotonic)
+        self.reader = MessageReader(raft, env.clock.monotonic, is_secured=config.access.mode is AccessMode.ENFORCE)
         self.store_host = host_to_bytes(*config.advertised)
         self.queues = QueueTable(
             env.files,

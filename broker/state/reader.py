@@ -21,6 +21,7 @@ from broker.storage.records import (
     RecordError,
     decode_record,
     store_timestamp_of,
+    without_body,
 )
 from broker.storage.store_times import NotCached
 from dledger.store.log_reader import RECHECKED_SECONDS
@@ -32,6 +33,9 @@ if TYPE_CHECKING:
     from dledger.group import RaftGroup
 
 STEP_BYTES: Final = 1024 * 1024
+LARGE_RECORD_BYTES: Final = 128 * 1024
+_WALKED_BYTES: Final = 64 * 1024
+_SIZE: Final = struct.Struct(">I")
 _SHARED_READ_MIN: Final = 4
 _SPAN_SHARE: Final = 3
 """Several records are read with one system call if they fill at least 1 / `_SPAN_SHARE` of the range that they span."""
@@ -41,10 +45,15 @@ class MessageReader:
     """Reads message records. A position may come from a client and point anywhere, so every record is validated.
 
     Its entry is verified too, because copying or dropping a corrupt record would spread the damage to all members.
+
+    A producer can make part of a body look like a record that spans other users' messages. The result or the duration
+    of parsing it would show their bytes. So with `is_secured`, a position that a client names (`is_named`) is parsed
+    only if a record begins there.
     """
 
-    def __init__(self, raft: RaftGroup, monotonic: Callable[[], float]) -> None:
+    def __init__(self, raft: RaftGroup, monotonic: Callable[[], float], *, is_secured: bool) -> None:
         self._raft = raft
+        self._is_secured = is_secured
         self._monotonic = monotonic
         self._unpaused_bytes = 0
         self._sampled_at, self._sampled_end = -math.inf, 0
@@ -62,11 +71,11 @@ class MessageReader:
             self._sampled_at, self._sampled_end = self._monotonic(), end
         return position >= self._fresh_from
 
-    def read_message(self, physical_offset: int) -> memoryview | None:
+    def read_message(self, physical_offset: int, *, is_named: bool = False) -> memoryview | None:
         """Return the message record at a log position, or None if no record begins there or it is not in memory."""
         size = _record_size(self._raft.read(physical_offset, 8))
         data = self._raft.read(physical_offset, size) if size else None
-        return data if self._is_valid(data, physical_offset) else None
+        return data if self._is_valid(data, physical_offset, is_named) else None
 
     def read_at_once(self, physical_offset: int) -> bytes | None:
         """Like `read_message`, for a request that no later one may overtake. It blocks rather than needs a thread."""
@@ -79,8 +88,27 @@ class MessageReader:
         data = b"".join(parts)
         return data if _is_record(data, physical_offset) else None
 
-    def _is_valid(self, data: bytes | memoryview | None, position: int) -> bool:
-        return self._raft.is_intact([position]) and data is not None and _is_record(data, position)
+    def read_without_large_body(self, physical_offset: int) -> bytes | None:
+        """Return an unverified copy of a record with an empty body, or None unless it exceeds `LARGE_RECORD_BYTES`."""
+        if _record_size(self._raft.read(physical_offset, 8)) <= LARGE_RECORD_BYTES:
+            return None
+        return without_body(lambda at, nbytes: bytes(self._raft.read(physical_offset + at, nbytes) or b""))
+
+    def _is_valid(self, data: bytes | memoryview | None, position: int, is_named: bool) -> bool:
+        if not self._raft.is_intact([position]) or data is None:
+            return False
+        return (not (is_named and self._is_secured) or self._begins_record(position)) and _is_record(data, position)
+
+    def _begins_record(self, position: int) -> bool:
+        """Follow the sizes of the records from the start of the entry. No other byte affects the result."""
+        if (at := self._raft.start_around(position)) is None:
+            return False
+        while at + 4 <= position and (data := self._raft.read(at, min(_WALKED_BYTES, position - at))):
+            offset, last = 0, len(data) - 4
+            while offset <= last:
+                offset += max(_SIZE.unpack_from(data, offset)[0], HEAD_BYTES)
+            at += offset
+        return at == position
 
     def read_cached(self, units: Sequence[tuple[int, int, int]]) -> list[bytes | None]:
         """Return the record of each ConsumeQueue entry in `units`, or None for one that is not in the page cache.
@@ -122,20 +150,20 @@ class MessageReader:
         """Return whether a read that has just failed at this position may succeed after a repair."""
         return physical_offset >= self._raft.first_position and self._raft.is_unreadable(physical_offset)
 
-    async def read_message_cold(self, physical_offset: int) -> bytes | None:
+    async def read_message_cold(self, physical_offset: int, *, is_named: bool = False) -> bytes | None:
         """Read a message from the disk. Return None if no message begins at this position."""
         size = _record_size(await self._raft.read_cold(physical_offset, 8))
         data = await self._raft.read_cold(physical_offset, size) if size else None
-        return data if self._is_valid(data, physical_offset) else None
+        return data if self._is_valid(data, physical_offset, is_named) else None
 
-    async def read_anywhere(self, physical_offset: int) -> bytes | None:
+    async def read_anywhere(self, physical_offset: int, *, is_named: bool = False) -> bytes | None:
         """Read a message from memory if it is there, and otherwise from disk. Return None if it cannot be read."""
-        cached = None if self.is_cold(physical_offset) else self.read_message(physical_offset)
-        return await self.read_message_cold(physical_offset) if cached is None else bytes(cached)
+        cached = None if self.is_cold(physical_offset) else self.read_message(physical_offset, is_named=is_named)
+        return await self.read_message_cold(physical_offset, is_named=is_named) if cached is None else bytes(cached)
 
-    async def read_for_request(self, physical_offset: int) -> bytes | None:
+    async def read_for_request(self, physical_offset: int, *, is_named: bool = False) -> bytes | None:
         """Like `read_anywhere`, in a request's job. None means that there is no such message. Raises LogUnreadable."""
-        data = await self.read_anywhere(physical_offset)
+        data = await self.read_anywhere(physical_offset, is_named=is_named)
         if data is None and self.is_damaged(physical_offset):
             raise LogUnreadable
         return data

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker.delay_levels import due_ms
@@ -158,6 +159,25 @@ _LENGTHS = struct.Struct(">7xB31xB44xI")
 
 The body length is correct only if the record's producer and broker addresses are both IPv4.
 """
+
+
+def without_body(read: Callable[[int, int], bytes]) -> bytes | None:
+    """Return a copy of a record that has an empty body, or None if `read(offset, size)` finds no record."""
+    if len(head := read(0, HEAD_BYTES)) < HEAD_BYTES:
+        return None
+    _magic, flags, _body_bytes = _LENGTHS.unpack_from(head)
+    start = HEAD_BYTES + 12 * (flags & (SYS_BORN_IPV6 | SYS_STORE_IPV6)).bit_count()
+    head = read(0, start)
+    body_bytes = int.from_bytes(head[-4:])
+    size = int.from_bytes(head[:4]) - body_bytes
+    if not start < size < start + 2**17:  # the topic and the properties have lengths of 16 bits
+        return None
+    data = b"".join((size.to_bytes(4), head[4:-4], bytes(4), read(start + body_bytes, size - start)))
+    try:
+        decode_record(data)
+    except RecordError:
+        return None
+    return data
 
 
 def properties_start(data: bytes, start: int) -> int:

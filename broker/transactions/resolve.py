@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum
 from errno import EIO
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
@@ -23,6 +23,7 @@ from broker.produce.destinations import committed
 from broker.produce.reappend import Reappend, count_fitting, count_in_step, release
 from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failure_of, ignore_result, is_backpressure
 from broker.shares import Reserve
+from broker.state.reader import LARGE_RECORD_BYTES
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
 from broker.transactions.postponed import PostponedDecisions
@@ -138,6 +139,9 @@ class TransactionResolver:
             return missing
         unpack = UNIT.unpack_from
         wanted = [unpack(units, (offset - first) * UNIT_BYTES) for offset in offsets]
+        wanted = list(takewhile(lambda unit: unit[1] <= LARGE_RECORD_BYTES, wanted))
+        if not wanted:
+            return [None]  # it is read only once its request has been validated
         del wanted[count_fitting(state, [unit[1] for unit in wanted]) :]
         halves = state.reader.read_cached(wanted)
         return halves[: count_in_step(halves)]

@@ -16,7 +16,7 @@ from broker.produce.reappend import Reappend, propose_reappends
 from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_of, ignore_result
 from broker.shares import user_of
 from broker.state.topics import HALF_TOPIC
-from broker.storage.records import decode_record, find_property
+from broker.storage.records import Record, decode_record, find_property
 from broker.transactions.resolve import Decision, Resolution, TransactionResolver
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._native import hot
@@ -75,20 +75,29 @@ class TransactionService:
             state.proposer.after_in_flight(resolved)
             return
         physical = self.resolver.position_of(transaction)
-        if physical is None or (data := state.reader.read_at_once(physical)) is None:
+        # These requests take no turns, so one that is invalid or repeated must not cost a read of a large body.
+        outline = None if physical is None else state.reader.read_without_large_body(physical)
+        if physical is None or (data := outline or state.reader.read_at_once(physical)) is None:
             done(_NOT_FOUND if self.resolver.is_lost(transaction) else LOG_UNAVAILABLE)
-            return
-        half = decode_record(data)
-        if (denied := self._access.check_stored(caller.principal, Action.PUB, half)) is not None:
-            done(denied)
-        elif topic is not None and real_topic(half) != topic:
-            done(Failure(ErrorCode.INVALID_TRANSACTION, f"the transaction does not belong to topic {topic}"))
-        elif find_property(half.properties, b"PGROUP\x01") != group.encode():
-            done(Failure(ErrorCode.INVALID_TRANSACTION, "The producer group wrong"))
-        elif position != (half.prepared_offset or half.physical_offset):
-            done(Failure(ErrorCode.INVALID_TRANSACTION, "The commit log offset wrong"))
+        elif (failure := self._validate_end(caller, decode_record(data), group, position, topic)) is not None:
+            done(failure)
+        elif outline and not self.resolver.is_ending(transaction) and not (data := state.reader.read_at_once(physical)):
+            done(LOG_UNAVAILABLE)
         else:
             self.resolver.settle(transaction, data, decision, resolved, user_of(caller.principal))
+
+    def _validate_end(
+        self, caller: Caller, half: Record, group: str, position: int, topic: str | None
+    ) -> Failure | None:
+        if (denied := self._access.check_stored(caller.principal, Action.PUB, half)) is not None:
+            return denied
+        if topic is not None and real_topic(half) != topic:
+            return Failure(ErrorCode.INVALID_TRANSACTION, f"the transaction does not belong to topic {topic}")
+        if find_property(half.properties, b"PGROUP\x01") != group.encode():
+            return Failure(ErrorCode.INVALID_TRANSACTION, "The producer group wrong")
+        if position != (half.prepared_offset or half.physical_offset):
+            return Failure(ErrorCode.INVALID_TRANSACTION, "The commit log offset wrong")
+        return None
 
     def end_unanswered(self, caller: Caller, ends: Sequence[End]) -> int:
         """Like `end_transaction`, for the first of several requests that await no response. Return how many it served.
@@ -146,8 +155,8 @@ class TransactionService:
 
     async def _resume(self, principal: Principal | None, position: int, done: Done) -> None:
         state, table = self._state, self._state.transactions
-        data = await state.reader.read_for_request(position)
-        half = None if data is None or self._access.hides(principal, data) else decode_record(data)
+        data = await state.reader.read_for_request(position, is_named=True)
+        half = decode_record(data) if data is not None else None
         if half is None or half.topic not in (HALF, _GIVEN_UP):
             done(Failure(ErrorCode.FAILED, f"there is no half message at {position}"))
         elif (denied := self._access.check_stored(principal, Action.UPDATE, half)) is not None:

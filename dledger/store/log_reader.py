@@ -15,7 +15,7 @@ from typing import TypeVar
 import trio
 from attrs import evolve
 
-from dledger.core.types import Entry, EntryType
+from dledger.core.types import HEADER_BYTES, Entry, EntryType
 from dledger.errors import LogDamaged
 from dledger.store.faults import EntryDamaged, FaultyRange, add_suspects
 from dledger.store.manifest import Manifest, SegmentInfo, SegmentSpan
@@ -325,6 +325,18 @@ class LogReader:
                     stop = position - position % self._segment_bytes + self._segment_bytes
                 low, high = bisect_left(bounds, start), bisect_right(bounds, stop)
                 bounds[low:high] = (start, stop)[low % 2 : 2 - high % 2]  # merged with the ranges that it touches
+
+    def start_around(self, position: int, last_index: int) -> int | None:
+        """Return where the entry's body or the retained range around a readable position begins. Raises LogDamaged."""
+        if position >= self.first_position:
+            index = self._index_at(position, last_index)
+            return (self._recent.get(index) or self._row(index)).position + HEADER_BYTES
+        try:
+            block = self.retained.block_at(position)
+        except RetainedDamaged:
+            self.on_retained_damage()
+            return None
+        return None if block is None else block.positions[bisect_right(block.positions, position) - 1]
 
     def _index_at(self, position: int, last_index: int) -> int:
         """Return the first entry that ends after `position`, or else the last one of that segment."""

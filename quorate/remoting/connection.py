@@ -431,8 +431,8 @@ class Connection:
 
     @property
     def turn(self) -> str:
-        """Whose turns the connection shares: its user's, or else its host's. A new one has "", and needs no turn."""
-        return self.user if self.is_authenticated or self.is_new else f" {self.peer[0]}"
+        """Whose turns the connection shares: its user's, or else those of all new connections, and later its host's."""
+        return self.user if self.is_authenticated else " " if self.is_new else f" {self.peer[0]}"
 
     @property
     def is_new(self) -> bool:

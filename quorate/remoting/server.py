@@ -310,7 +310,7 @@ class _Server:
         began = connection.last_activity = monotonic()
         connection.received_bytes += len(data)
         if slices.spent > HARD_LIMIT_S:
-            await slices.wait(connection.turn)
+            await slices.wait("" if connection.is_new else connection.turn)  # a first read goes ahead of other new ones
             began = monotonic()
         is_taken = True
         with self._boundaries.connection(connection.peer_text, connection.close):

@@ -165,7 +165,7 @@ async def test_the_stored_topic_decides(tmp_path: Path, monkeypatch: pytest.Monk
         if is_cold:
             reader = type(rig.broker().state.reader)
             monkeypatch.setattr(reader, "is_cold", lambda *_: True)
-            monkeypatch.setattr(reader, "read_message", lambda *_: None)
+            monkeypatch.setattr(reader, "read_message", lambda *_, **_options: None)
         for sent in foreign:
             await rig.rejected("consumer", view(position_of(sent)))
             await rig.rejected("consumer", send_back(position_of(sent)), rig.follower)
@@ -208,7 +208,7 @@ async def test_the_go_client_gives_up_a_message_that_retention_has_removed(tmp_p
         ext = {"topic": T, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": "+reserve.bytes=1048576"}
         await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, ext))
         await wait_until(lambda: rig.broker().state.queues.min_offset(T, 0) > 1, limit=30, every=0.5)
-        assert await send_back_as_go(rig, position, at) == ResponseCode.SYSTEM_ERROR
+        assert await send_back_as_go(rig, position, at) == ResponseCode.NO_PERMISSION
 
 
 @pytest.mark.parametrize("is_hot", [True, False], ids=["hot", "cold"])
@@ -275,7 +275,18 @@ async def test_a_record_inside_a_body_is_not_a_message(tmp_path: Path) -> None:
             position = 2 * second - first + (await rig.ok("root", view(first))).body.index(record(0, topic))
             await rig.ok("producer", send(body=record(position, topic)))
             assert rig.broker().state.reader.read_message(position) == record(position, topic)
-            assert await responses(position) == await responses(position + 1)
+            with patch("broker.state.reader.decode_record", side_effect=AssertionError("its duration shows them too")):
+                assert await responses(position) == await responses(position + 1)
+
+
+async def test_every_message_of_an_entry_is_found_by_its_position(tmp_path: Path) -> None:
+    sizes = [1, 70_000, *[100] * 700, 200_000, 1]
+    batch = b"".join(encode_batch_item(0, bytes(size), b"") for size in sizes)
+    async with secured(tmp_path) as rig:
+        sent = await rig.ok("producer", send(body=batch, m="true"))
+        positions, reader = [int(each[-16:], 16) for each in sent.ext["msgId"].split(",")], rig.broker().state.reader
+        assert all(reader.read_message(position, is_named=True) for position in positions)
+        assert len(positions) == len(sizes)
 
 
 async def test_a_record_inside_a_body_cannot_make_the_broker_read_the_whole_log(tmp_path: Path) -> None:

@@ -10,9 +10,10 @@ import trio
 
 import quorate
 from broker.state.proposer import is_committed
+from broker.state.reader import MessageReader
 from broker.storage.consume_queue import QueueTable
 from broker.storage.queue_repair import read_records
-from broker.storage.records import UNIT
+from broker.storage.records import UNIT, decode_record
 from dledger.errors import LogDamaged
 from dledger.store.incoming import IncomingLog, crc32
 from dledger.store.retained import RetainedWriter
@@ -84,6 +85,17 @@ async def test_an_ordinary_message_costs_its_own_size_and_every_kind_of_read_fin
         for group, pop in (("sql-pull", False), ("sql-pop", True)):
             found = await finish_all(mq, group, "audit", pop=pop, start="first", filter=quorate.Sql("number >= 20"))
             assert found == bodies[20:]
+
+
+@pytest.mark.usefixtures("quick_scans")
+async def test_a_secured_node_finds_a_retained_message_by_its_position(tmp_path):
+    async with small_cluster(tmp_path) as (mq, _, cluster):
+        bodies, node = await compacted_audit(mq, cluster)
+        reader = MessageReader(node.group, trio.current_time, is_secured=True)
+        positions = [node.state.queues.first_position("audit", 0, offset) for offset in range(len(bodies))]
+        assert positions[0] < node.group.log_position
+        assert [decode_record(await reader.read_for_request(at, is_named=True)).body for at in positions] == bodies
+        assert not any(reader._begins_record(at + 90) for at in positions)
 
 
 @pytest.mark.usefixtures("quick_scans")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 import zlib
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio.testing
@@ -18,10 +18,15 @@ from broker.state import deletions
 from broker.state.deletions import TOPICS_PER_ENTRY
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
+from broker.state.reader import LARGE_RECORD_BYTES
 from broker.storage.consume_queue import QueueTable
+from broker.storage.records import decode_record
 from broker.transactions.checkback_sender import CheckBackSender
+from broker.transactions.resolve import Decision
+from dledger.group import RaftGroup
 from quorate._limits import CONNECTION_GROUPS, GRPC_CLIENT_TOPICS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
+from quorate.access.control import Principal
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.wire import field
@@ -33,6 +38,7 @@ from quorate.remoting.message import SYSFLAG_COMPRESSED
 from quorate.remoting.time_slices import TimeSlices
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import G, Request, Secured, T, commit, create_topic, heartbeat, secured, send, user
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
@@ -343,6 +349,28 @@ async def test_a_compressed_half_message_is_checked_in_a_step_of_its_own(tmp_pat
             at_most_per_pass(1, CheckBackSender, "send"),
         ):
             await wait_until(lambda: sent.call_count == 5, limit=30)
+
+
+@pytest.mark.parametrize("is_oneway", [False, True])
+async def test_only_the_first_valid_end_of_a_transaction_reads_its_large_body(tmp_path: Path, is_oneway: bool) -> None:
+    body = bytes(2 * LARGE_RECORD_BYTES)
+    async with secured(tmp_path) as rig:
+        half = await rig.ok("producer", send(T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", body, a="PG", f=4))
+        broker, failures = rig.broker(), []
+        caller = Mock(principal=Principal("producer", "127.0.0.1"))
+        with patch.object(RaftGroup, "is_intact", autospec=True, side_effect=RaftGroup.is_intact) as verified:
+            for group in "other", "other", "PG", "PG", "PG":
+                if is_oneway:
+                    broker.transactions.end_unanswered(caller, [(0, group, position_of(half), Decision.COMMIT)])
+                else:
+                    broker.transactions.end_transaction(
+                        caller, group, 0, position_of(half), Decision.COMMIT, failures.append
+                    )
+            assert verified.call_count == 1
+        broker.raft.schedule_iteration()
+        await wait_until(lambda: broker.state.queues.max_offset(T, 0) == 2)
+        assert [each is None for each in failures] == ([] if is_oneway else [False, False, True, True, True])
+        assert decode_record(await broker.state.reader.read_queued(broker.state.queues, T, 0, 1)).body == body
 
 
 async def test_unsigned_calls_are_served_one_at_a_time_in_the_turns_of_their_host(tmp_path: Path) -> None:
