@@ -68,7 +68,7 @@ def positions_of_batch(state: BrokerState, first: Record, wanted: list[Identity]
                 nbytes //= 2  # the log or its segment ends before that
             found, sizes = hot.record_identities(data or b"", *place)
         if not found:
-            (record,) = state.reader.read_records(position, 1) or (None,)
+            record = state.reader.read_outline(position)
             if record is None or (record.topic, record.queue_id, record.queue_offset) != place:
                 return None
             found, sizes = [(find_property(record.properties, _UNIQUE) or b"", record.body_crc)], [record.size]

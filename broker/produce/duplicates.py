@@ -170,8 +170,8 @@ class Duplicates:
     def _original(self, topic: bytes, identity: tuple[bytes, int], position: int) -> Record | None:
         """Return the message at log `position` if it is in `topic`, has this identity and is within the window."""
         state = self._state
-        records = state.reader.read_records(position, 1)
-        if records is None or not has_identity(first := records[0], topic, *identity):
+        first = state.reader.read_outline(position)
+        if first is None or not has_identity(first, topic, *identity):
             return None
         if not self._dedup.is_young(position, state.staging.next_store_ms() - first.store_timestamp):
             return None

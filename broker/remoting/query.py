@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from broker.access.service import READ
 from broker.jobs import TOO_MANY_READS
 from broker.monitoring.pending import PendingMessages
@@ -20,6 +22,7 @@ from broker.remoting.responses import (
 )
 from broker.remoting.stale_offsets import offset_response, reset_fields, respond_with_stale_offset
 from broker.service import ErrorCode, Failure
+from broker.storage.key_index import index_key
 from broker.storage.records import UNIT, decode_record, store_timestamp_of
 from broker.storage.store_times import LOWER, earliest_store_time
 from quorate.access.control import Principal
@@ -120,11 +123,12 @@ class QueryProcessor:
         wanted = max(1, min(wanted, KEYS_PER_QUERY_MAX))
         if self._state.tables.moves.has_any(topic, self._queues.queues_of(topic)):
             end_ms = LOG_END  # the index has the time of the move
-        if self._state.index.is_long:
-            return _in_job(self._broker, self._query_long, request, conn, (topic, key, wanted, begin_ms, end_ms))
-        positions = sorted(self._state.index.lookup(topic, key, wanted, begin_ms, end_ms), reverse=True)
+        what = topic, key, wanted, begin_ms, end_ms
+        if self._state.index.is_long or self._broker.access.is_on:
+            return _in_job(self._broker, self._query_in_steps, request, conn, what)
+        positions = sorted(self._state.index.lookup(*what), reverse=True)
         if any(self._state.reader.is_cold(position) for position in positions):
-            return _in_job(self._broker, self._query_cold, request, conn, positions)
+            return _in_job(self._broker, self._query_in_steps, request, conn, what)
         records = (self._state.reader.read_message(position) for position in positions)
         return self._query_response(request, _as_many_as_fit(records))
 
@@ -133,24 +137,24 @@ class QueryProcessor:
         await search.run()
         return self._query_response(request, _as_many_as_fit(search.records))
 
-    async def _query_long(self, request: Command, conn: Client, what: tuple[str, str, int, int, int]) -> bytes:
-        positions = await self._state.index.lookup_in_steps(*what)
-        return await self._query_cold(request, conn, sorted(positions, reverse=True))
-
-    async def _query_cold(self, request: Command, conn: Client, positions: list[int]) -> bytes:
+    async def _query_in_steps(self, request: Command, conn: Client, what: tuple[str, str, int, int, int]) -> bytes:
+        """The index compares only hashes, so a chosen key can match in any topic. Such a match must have no effect."""
+        topic, key, wanted, begin_ms, end_ms = what
+        state, name, examined, nbytes = self._state, topic.encode(), LOG_END, 0
         records: list[bytes] = []
-        for position in positions:
-            records.append(await self._state.reader.read_for_request(position) or b"")
-            if sum(map(len, records)) > QUERY_BODY_BYTES_MAX:
-                break  # further messages would only be omitted from the response
-        return self._query_response(request, _as_many_as_fit(filter(None, records)))
+        for position, is_match in state.index.scan({index_key(name, key.encode())}, LOG_END, begin_ms, end_ms):
+            await trio.lowlevel.checkpoint()
+            if is_match and position < examined:  # a message can have the same key twice
+                data, examined = await state.reader.read_for_request(position), position
+                if data is not None and decode_record(data).topic == name:
+                    records.append(data)
+                    if len(records) == wanted or (nbytes := nbytes + len(data)) > QUERY_BODY_BYTES_MAX:
+                        break  # further messages would only be omitted from the response
+        return self._query_response(request, _as_many_as_fit(records))
 
     def _query_response(self, request: Command, found: list[bytes]) -> bytes:
         end_s = optional(request.ext, "endTimestamp", int, LOG_END) // 1000
         found = [each for each in found if is_findable(self._state, each) and store_timestamp_of(each) // 1000 <= end_s]
-        if self._broker.access.is_on:
-            # The index compares only hashes, so a chosen key can match the messages of any topic.
-            found = [record for record in found if decode_record(record).topic == request.ext["topic"].encode()]
         index = self._state.index
         ext = {
             "indexLastUpdateTimestamp": index.last_store_timestamp if found else 0,

@@ -218,17 +218,12 @@ class MessageReader:
             except NotCached as another:
                 missing = another
 
-    def read_records(self, physical_offset: int, count: int) -> list[Record] | None:
-        """Decode `count` consecutive committed records. Return None if fewer can be read."""
-        records: list[Record] = []
-        for _ in range(count):
-            data = self.read_message(physical_offset)
-            if data is None:
-                return None
-            record = decode_record(data)
-            records.append(record)
-            physical_offset += record.size
-        return records
+    def read_outline(self, physical_offset: int) -> Record | None:
+        """Decode a committed record for a comparison that needs no body. A large one is left out, and not verified."""
+        if (data := self.read_without_large_body(physical_offset)) is not None:
+            return decode_record(data)._replace(size=_record_size(self._raft.read(physical_offset, 8)))
+        whole = self.read_message(physical_offset)
+        return None if whole is None else decode_record(whole)
 
 
 def _record_size(head: bytes | memoryview | None) -> int:

@@ -307,50 +307,28 @@ class KeyIndex:
         """Return the log positions of the messages with this key that were stored from `begin_ms` to `end_ms`.
 
         The result is newest first, and is limited to `max_num` or 64 positions, whichever is less. Raises OSError if an
-        index file is unreadable. Each file blocks the event loop for about 0.3 ms, so use `lookup_in_steps` for a large
-        index.
-        """
-        found: list[int] = []
-        for _ in self._search_all(found, topic, key, max_num, begin_ms, end_ms):
-            pass
-        # A key that is both UNIQ_KEY and one of KEYS has two rows.
-        return list(dict.fromkeys(found))
-
-    @property
-    def is_long(self) -> bool:
-        """True if there are so many segments that `lookup_in_steps` should be used instead of `lookup`."""
-        return len(self._segments) > STEP_SEGMENTS
-
-    async def lookup_in_steps(self, topic: str, key: str, max_num: int, begin_ms: int, end_ms: int) -> list[int]:
-        """Like `lookup`, but periodically lets other tasks run during the search. Cancel-safe."""
-        found: list[int] = []
-        for number, _ in enumerate(self._search_all(found, topic, key, max_num, begin_ms, end_ms)):
-            if number % STEP_SEGMENTS == 0:
-                await trio.lowlevel.checkpoint()
-        return list(dict.fromkeys(found))
-
-    def _search_all(
-        self, found: list[int], topic: str, key: str, max_num: int, begin_ms: int, end_ms: int
-    ) -> Iterator[None]:
-        """Find the messages with this key, newest first, and append their log positions to `found`.
-
-        This generator pauses after each index segment, so that the caller can let other tasks run.
+        index file is unreadable. Each file blocks the event loop for about 0.3 ms, so use `scan` for a large index.
         """
         limit = max(0, min(max_num, MAX_LOOKUP))
         hash_ = index_key(topic.encode(), key.encode())
         begin_s = min(max(0, begin_ms) // 1000, LAST_SECOND)
         end_s = max(0, end_ms) // 1000
-        segments = self._segments[::-1]
+        found: list[int] = []
         for rows in (self._active, *reversed(self._sealed)):
             if len(found) < limit:
                 found += rows.find(hash_, begin_s, end_s, limit - len(found))
-        yield
-        for segment in segments:
+        for segment in self._segments[::-1]:
             if len(found) >= limit or segment.last_second < begin_s:
                 break
             if segment.first_second <= end_s:
                 found += (self._read(segment, {hash_}) or Rows()).find(hash_, begin_s, end_s, limit - len(found))
-                yield
+        # A key that is both UNIQ_KEY and one of KEYS has two rows.
+        return list(dict.fromkeys(found))
+
+    @property
+    def is_long(self) -> bool:
+        """True if there are so many segments that `scan` should be used instead of `lookup`."""
+        return len(self._segments) > STEP_SEGMENTS
 
     def scan(self, hashes: Set[int], before: int, begin_ms: int, end_ms: int) -> Iterator[tuple[int, bool]]:
         """Yield (log position, True) for each message below the position `before` with one of `hashes`, newest first.

@@ -248,11 +248,10 @@ class CheckBackScheduler:
             half = await self._half(transaction)
             if half is None:
                 continue
-            size = max(half.size, STEP_BYTES) if half.sys_flag & SYSFLAG_COMPRESSED else half.size  # it may expand
-            if nbytes and nbytes + size > STEP_BYTES:
+            if nbytes and nbytes + half.size > STEP_BYTES:
                 rest = transactions[at:]
                 break
-            nbytes += size
+            nbytes += half.size
             times = self._table.times_checked(transaction)
             with self._state.failures.item("check-back", transaction):
                 if not self._is_due(transaction, half):
@@ -261,7 +260,7 @@ class CheckBackScheduler:
                     await self._give_up(transaction)
                     continue
                 due.append(((transaction, min(times + 1, self._times_max)), half))
-        if self._state.is_ready_leader and (sent := self._send(due)):
+        if self._state.is_ready_leader and (sent := await self._send(due)):
             self._note_sent(sent)
             await self._is_logged(sent)
         return rest
@@ -307,7 +306,7 @@ class CheckBackScheduler:
         """Log (transaction id, check-back count) pairs, and return whether they were committed."""
         return await is_committed(lambda done: self._state.proposer.propose_op(("half_checked", checks), done))
 
-    def _send(self, due: list[tuple[CheckBack, Record]]) -> list[CheckBack]:
+    async def _send(self, due: list[tuple[CheckBack, Record]]) -> list[CheckBack]:
         """Send the check-backs in `due` to producers connected to this node, and return the ones that were sent.
 
         The other nodes are asked to send the rest.
@@ -315,7 +314,9 @@ class CheckBackScheduler:
         sent: list[CheckBack] = []
         elsewhere: list[CheckBack] = []
         for check, half in due:
-            if self._table.is_open(check[0]):
+            if half.sys_flag & SYSFLAG_COMPRESSED:  # the gRPC front may expand it to megabytes
+                await trio.lowlevel.checkpoint()
+            if self._state.is_ready_leader and self._table.is_open(check[0]):
                 with self._state.failures.item("check-back", check[0]):
                     (sent if self._sender.send(*check, half) else elsewhere).append(check)
         if elsewhere:

@@ -45,4 +45,4 @@ async def test_a_burst_is_stored_whole_and_in_order(
         await wait_until(lambda: dropped() or state.queues.max_offset("T", 0) > SENDS, what="the last send")
         assert dropped() == {}
         units = UNIT.iter_unpack(state.queues.units("T", 0, 1, SENDS))
-        assert [int(state.reader.read_records(unit[0], 1)[0].body) for unit in units] == list(range(SENDS))
+        assert [int(state.reader.read_outline(unit[0]).body) for unit in units] == list(range(SENDS))

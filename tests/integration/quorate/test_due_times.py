@@ -32,6 +32,6 @@ async def test_any_client_can_recall_a_message(tmp_path: Path) -> None:
         await run_in_thread(without_loop)
         state = cluster.nodes[await cluster.leader()].state
         units = state.queues.units(TIMER_TOPIC, 0, 0, 9)
-        waiting = [state.reader.read_records(position, 1)[0] for position, _, _ in UNIT.iter_unpack(units)]
+        waiting = [state.reader.read_outline(position) for position, _, _ in UNIT.iter_unpack(units)]
         recalled = {record.body: state.timers.is_recalled(b"orders", record.properties) for record in waiting}
         assert recalled == {b"by receipt": True, b"by handle": True, b"soon": True, b"not recalled": False}

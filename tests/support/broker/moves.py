@@ -17,7 +17,7 @@ async def move(node: BrokerNode, topic: str, first: int = 0, dropped: Sequence[i
     low, end = state.queues.offsets_of(topic, 0)
     first = max(first, low)
     for offset in (each for each in range(first, end) if each not in dropped):
-        (record,) = state.reader.read_records(state.queues.first_position(topic, 0, offset), 1)
+        record = state.reader.read_outline(state.queues.first_position(topic, 0, offset))
         origin = record.prepared_offset or (record.physical_offset if topic.startswith("%DLQ%") else 0)
         copy = Reappend(record, record.topic, 0, record.properties, record.sys_flag, origin)
         drafts.append(copy.draft(record.store_timestamp, record.store_host))

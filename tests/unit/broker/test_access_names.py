@@ -324,6 +324,17 @@ async def test_a_key_with_the_hash_of_another_topic_finds_nothing(tmp_path: Path
         assert (await rig.ask("consumer", Request(Code.QUERY_MESSAGE, ext))).code == ResponseCode.QUERY_NOT_FOUND
 
 
+async def test_a_key_with_the_same_hash_in_another_topic_hides_no_message(tmp_path: Path) -> None:
+    """Otherwise a user could keep others from finding their messages, and learn their keys from its own queries."""
+    async with secured(tmp_path) as rig:
+        key = colliding_key(T, index_key(U.encode(), b"salary"))
+        await rig.ok("producer", send(T, f"KEYS\x01{key}\x02", b"mine"))
+        await rig.ok("other", send(U, "KEYS\x01salary\x02"))
+        ext = {"topic": T, "key": key, "maxNum": 1, "beginTimestamp": 0, "endTimestamp": 2**62}
+        response = await rig.ok("consumer", Request(Code.QUERY_MESSAGE, ext))
+        assert [each.body for each in decode_stored_many(response.body)] == [b"mine"]
+
+
 async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:
     def ack(group: str, topic: str, kind: str = "0") -> dict[str, object]:
         return {"consumerGroup": group, "topic": topic, "retry": kind, "so": 0, "q": 0, "pt": 1, "b": "AQ=="}

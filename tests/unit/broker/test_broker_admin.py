@@ -800,7 +800,7 @@ async def test_large_messages_beyond_a_response_are_not_read(
     read = rig.state.reader.read_message_cold
     positions: list[int] = []
 
-    async def counted(position: int) -> bytes | None:
+    async def counted(position: int, **_options: bool) -> bytes | None:
         positions.append(position)
         return await read(position)
 

@@ -63,8 +63,8 @@ async def compacted_audit(mq, cluster, count=30):
 def stored_bodies(node, topic="audit"):
     low, high = node.state.queues.offsets_of(topic, 0)
     positions = (node.state.queues.first_position(topic, 0, offset) for offset in range(low, high))
-    found = (node.state.reader.read_records(position, 1) for position in positions)
-    return [records and bytes(records[0].body) for records in found]
+    found = (node.state.reader.read_outline(position) for position in positions)
+    return [record and record.body for record in found]
 
 
 def follower_of(cluster, leader):
@@ -192,8 +192,7 @@ async def test_a_topic_outlives_the_retention_of_its_raft_group_and_then_expires
         assert await read_all(mq, "audit") == bodies and await read_all(mq, "garbage") == []
         assert stored_bytes(node) < FEW and node.group.first_position == 0
         assert node.broker.topic_retention.sizes["audit"] == sum(
-            node.state.reader.read_records(node.state.queues.first_position("audit", 0, at), 1)[0].size
-            for at in range(60)
+            node.state.reader.read_outline(node.state.queues.first_position("audit", 0, at)).size for at in range(60)
         )
         await trio.sleep(300)
         assert await read_all(mq, "audit") == [] and retained_files(node) == []

@@ -373,6 +373,14 @@ async def test_only_the_first_valid_end_of_a_transaction_reads_its_large_body(tm
         assert decode_record(await broker.state.reader.read_queued(broker.state.queues, T, 0, 1)).body == body
 
 
+async def test_a_repeated_send_does_not_read_the_large_body_of_the_first(tmp_path: Path) -> None:
+    request = send(T, "UNIQ_KEY\x01A1\x02", bytes(2 * LARGE_RECORD_BYTES))
+    async with secured(tmp_path) as rig:
+        first = await rig.ok("producer", request)
+        with patch.object(RaftGroup, "is_intact", side_effect=AssertionError):
+            assert (await rig.ok("producer", request, via="new")).ext["msgId"] == first.ext["msgId"]
+
+
 async def test_unsigned_calls_are_served_one_at_a_time_in_the_turns_of_their_host(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
         client = await rig.client()

@@ -166,4 +166,4 @@ async def test_a_follower_without_space_for_two_logs_gives_up_its_own(tmp_path, 
         await after_scans(
             lambda: node.group.counters["installs"] and node.state.applied_index >= leader.state.applied_index
         )
-        assert node.state.reader.read_records(node.state.queues.first_position("jobs", 0, 0), 1)[0].body == b"0"
+        assert node.state.reader.read_outline(node.state.queues.first_position("jobs", 0, 0)).body == b"0"

@@ -447,7 +447,8 @@ async def test_lookup_newest_first_by_time(tmp_path: Path, sealed: str) -> None:
     assert index.lookup("U", "k1", 64, 0, 1 << 50) == []
     assert index.is_long is (sealed == "files")
     for key in model:
-        assert await index.lookup_in_steps("T", key, 64, 0, 200_000) == index.lookup("T", key, 64, 0, 200_000)
+        found = [at for at, is_match in index.scan({index_key(b"T", key.encode())}, 1 << 62, 0, 200_000) if is_match]
+        assert found[:64] == index.lookup("T", key, 64, 0, 200_000)
 
 
 def test_a_hash_lying_across_two_rows_is_no_row() -> None:

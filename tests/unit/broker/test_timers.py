@@ -321,7 +321,7 @@ async def test_one_due_time_keeps_its_order_through_a_rotation(tmp_path: Path) -
 def received(node: Node, topic: str = "T") -> dict[str, str]:
     """The properties of the newest message."""
     unit = node.state.queues.units(topic, 0, node.state.queues.max_offset(topic, 0) - 1, 1)
-    return string_to_properties(node.state.reader.read_records(UNIT.unpack(unit)[0], 1)[0].properties.decode())
+    return string_to_properties(node.state.reader.read_outline(UNIT.unpack(unit)[0]).properties.decode())
 
 
 FIRST_DELAYS = [{"TIMER_DELAY_SEC": "1"}, {"TIMER_DELAY_MS": "5000"}, {"TIMER_DELIVER_MS": str(START_MS + 900)}]
@@ -420,7 +420,7 @@ async def test_a_recalled_message_never_comes(tmp_path: Path) -> None:
                 await trio.sleep(0.01)
                 rig.group.commit()
         ((position, _size, _code),) = UNIT.iter_unpack(rig.state.queues.units("T", 0, 0, 9))
-        assert rig.state.reader.read_records(position, 1)[0].body == b"kept"
+        assert rig.state.reader.read_outline(position).body == b"kept"
         assert recall().code == ResponseCode.ILLEGAL_OPERATION
         assert materialized(rig.state.timers.snapshot())["recalled"] == []
 

@@ -249,7 +249,7 @@ async def test_a_half_message_that_an_earlier_release_moved_is_ended_by_its_firs
     end(rig, halves[1], ROLL_BACK)
     begin_of_rest = rig.group.end_position
     positions = (position_of(half) for half in halves[::2])
-    records = [rig.state.reader.read_records(position, 1)[0] for position in positions]
+    records = [rig.state.reader.read_outline(position) for position in positions]
     copies = [Reappend(half, HALF, 0, half.properties, half.sys_flag, half.physical_offset) for half in records]
     propose_reappends(rig.state, copies, [("half_moved", [(0, 3), (2, 4)])], ignore_result)
     rig.group.commit()
