@@ -618,10 +618,10 @@ class Connection:
         self._wake.set()
         self._drained.set()
 
-    async def receive(self) -> bytes:
+    async def receive(self, nbytes: int | None = None) -> bytes:
         """Return the next bytes from the peer, or b"" once the connection has closed. Cancel-safe."""
         try:
-            return await self._stream.receive_some(self._limits.read_bytes)
+            return await self._stream.receive_some(nbytes or self._limits.read_bytes)
         except TlsError as error:
             self.close(str(error))
             return b""

@@ -12,7 +12,7 @@ from attrs import frozen
 
 from quorate.remoting.codes import FLAG_RESPONSE, SERIALIZE_ROCKETMQ, ResponseCode
 from quorate.remoting.command import Command, encode_command
-from quorate.remoting.connection import Connection, Limits, Log, peer_text
+from quorate.remoting.connection import NEW_BYTES, Connection, Limits, Log, peer_text
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.requests import FrameHandler, Requests, TakeUnparsed
@@ -356,7 +356,7 @@ async def _first_bytes(connection: Connection) -> bytes:
     """Receive enough bytes to tell HTTP/2 from remoting. Closes the connection if the stream ends first."""
     first = b""
     while len(first) < len(HTTP2_START) and HTTP2_START.startswith(first):
-        data = await connection.receive()
+        data = await connection.receive(NEW_BYTES)
         if not data:
             connection.close("closed by peer")
             break

@@ -13,7 +13,7 @@ from hyperframe.frame import PingFrame
 from quorate.grpc import server as grpc_server
 from quorate.grpc.http2 import HEADER_BYTES_MAX, RESETS_MAX, STREAM_WINDOW_BYTES, UNANSWERED_PINGS_MAX, GrpcCode
 from quorate.grpc.server import DEADLINE_STEP_S, STREAMED_AT_ONCE
-from quorate.remoting.connection import Limits
+from quorate.remoting.connection import NEW_BYTES, Limits
 from quorate.remoting.pool import open_client
 from quorate.runtime.env import Env
 from quorate.runtime.net import address_text
@@ -53,6 +53,13 @@ async def test_the_calls_of_one_read_are_one_batch() -> None:
         streams = [client.start("Echo", b"%d" % n) for n in range(10)]
         assert [await stream.responses() for stream in streams] == [[b"%d" % n] for n in range(10)]
         assert (server.batches, server.reads_done) == ([1, 10], 2)
+
+
+async def test_the_first_read_of_a_connection_is_short(env: Env) -> None:
+    async with echo_server(env, is_enforcing=True) as server, connect(env, server.address) as client:
+        streams = [client.start("Echo", bytes(NEW_BYTES // 10)) for _ in range(100)]
+        assert len([await stream.responses() for stream in streams]) == 100
+        assert server.batches[0] < 10
 
 
 async def test_the_handler_is_loaded_once_and_only_for_grpc(env: Env) -> None:
