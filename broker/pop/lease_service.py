@@ -34,7 +34,7 @@ from broker.shares import user_of
 from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of, offsets_of
-from broker.state.pop_leases import Lease, Receiver
+from broker.state.pop_leases import Lease
 from broker.steps import PART_CALLS
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
@@ -106,11 +106,10 @@ class LeaseService:
         if request.receiver is None:
             self._pops.receive(caller, request, done)
             return
-        done = partial(self._responded, request.receiver, request.deadline, done)
+        done = partial(self._responded, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
-            is_being_read = lease.deadline is None and lease.term == self._state.term and not lease.is_undelivered
-            if lease.is_confirming or lease.is_responding or is_being_read:
+            if lease.is_confirming or lease.is_responding:
                 continue
             if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
@@ -128,6 +127,7 @@ class LeaseService:
 
         def resent(result: Popped | Failure | None) -> None:
             lost.is_responding = False
+            lost.is_undelivered |= isinstance(result, Failure)
             if result is None:
                 self._pops.receive(caller, request, done)
             else:
@@ -155,14 +155,9 @@ class LeaseService:
         confirmed = ("pop_lease_confirmed", *next(iter(lease.batches)))
         self._batcher.log((), (), logged, operations=[confirmed], may_wait=True)
 
-    def _responded(
-        self, receiver: Receiver, deadline: float | None, done: Callback[Popped], result: Popped | Failure
-    ) -> None:
-        if isinstance(result, Failure):
-            # A pop can fail after it was logged, for example if its messages cannot be read now.
-            for lease in self._leases.unconfirmed(receiver):
-                lease.is_undelivered = True
-        elif result.batches and (sent := self._leases.of_batch(result.batches[0].key)) is not None:
+    def _responded(self, deadline: float | None, done: Callback[Popped], result: Popped | Failure) -> None:
+        batches = () if isinstance(result, Failure) else result.batches
+        if batches and (sent := self._leases.of_batch(batches[0].key)) is not None:
             sent.deadline, sent.confirm_by = math.inf if deadline is None else deadline, None
             sent.sent_at, sent.heartbeats = self._clock.monotonic(), ()
         done(result)

@@ -51,7 +51,7 @@ from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.holds import Hold
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, QueueKey
-from broker.state.pop_leases import Owner, Receiver
+from broker.state.pop_leases import Lease, Owner, Receiver
 from broker.state.retry_topics import holds_pull_retries, retry_topics_of
 from broker.state.task_readers import Filters
 from broker.stats import BrokerStats
@@ -616,6 +616,9 @@ class PopService:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
             if pop.user and self._state.tables.pop_users.get_pending(pop.request.group) is None:
                 self._log_for_group("pop_user", POP_USERS_SINCE, pop.request.group, pop.user)
+            key = BatchKey(*selections[0].queue, selections[0].start, pop_ms)
+            if (lease := self._state.tables.pop_leases.of_batch(key)) is not None:
+                lease.is_responding, pop.done = True, partial(_respond, lease, pop.done)
             # Messages that were committed together with the pop are readable only at the end of the driver iteration.
             if not self._unread:
                 self._loop.defer(self._read_logged)
@@ -849,6 +852,11 @@ class PopService:
             done(Failure(ErrorCode.FAILED, message))
         else:
             state.proposer.propose_op(("request_mode", topic, group, share_queues), logged)
+
+
+def _respond(lease: Lease, done: Callback[Popped], result: Popped | Failure) -> None:
+    lease.is_responding = False
+    done(result)
 
 
 def _validate_attempt_id(attempt_id: str) -> str | None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from broker.pop.batcher import PopBatcher
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, NODE, PYTHON, RUST, traits_of
 from quorate.grpc.routes import GroupRoute, Viewer, assigned_queues, route_queues
@@ -20,7 +22,15 @@ from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import G, T
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.consumers import consumer, push_receive, send_bodies
-from tests.support.grpc.rig import NAME_SERVER, ack_request, grpc_rig, messages_in, open_telemetry, receive_request
+from tests.support.grpc.rig import (
+    NAME_SERVER,
+    ack_request,
+    grpc_rig,
+    messages_in,
+    open_telemetry,
+    receive_request,
+    status_in,
+)
 
 MANUAL = (Path(__file__).parents[3] / "docs/reference/grpc.md").read_text()
 NAMES = {JAVA: "Java", GO: "Go", PYTHON: "Python", NODE: "Node", DOTNET: "C#", CPP: "C++", RUST: "Rust"}
@@ -214,9 +224,12 @@ async def test_a_response_that_is_being_read_from_disk_is_not_repeated(
         monkeypatch.setattr(raft, "read_cold_parts", read_slowly)
         first = client.start("ReceiveMessage", request)
         await is_reading.wait()
+        with patch.object(PopBatcher, "capacity", return_value=0):  # another receive fails meanwhile
+            assert status_in(await client.call("ReceiveMessage", request)).code == pb.Code.TOO_MANY_REQUESTS
         assert not messages_in(await client.call("ReceiveMessage", request))
         has_read.set()
         assert [each.body for each in messages_in(await first.responses())] == [b"once"]
+        assert not messages_in(await client.call("ReceiveMessage", request))
 
 
 @pytest.mark.parametrize("language", CLIENTS)
