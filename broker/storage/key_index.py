@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import closing, suppress
 from errno import EIO
 from heapq import merge
+from itertools import groupby
 from typing import Any, Final
 
 import trio
@@ -121,15 +122,16 @@ class Rows:
         return found
 
     def find_any(self, hashes: Set[int], before: int, begin_s: int, end_s: int) -> Iterator[int]:
-        """Yield the log positions below `before` of the messages with one of these key hashes, newest first.
+        """Return the log positions below `before` of the messages with one of these key hashes, newest first.
 
         Only messages stored between `begin_s` and `end_s` (Unix seconds, inclusive) are returned.
         """
         first = bisect_left(self.seconds, begin_s)
         column = self.hashes[first : min(bisect_left(self.positions, before), bisect_right(self.seconds, end_s))]
         packed = column.tobytes()
-        for row in merge(*(rows_of(packed, hash_) for hash_ in _candidates(hashes, column)), reverse=True):
-            yield self.positions[first + row]
+        rows = merge(*(rows_of(packed, hash_) for hash_ in _candidates(hashes, column)), reverse=True)
+        # A message can have thousands of keys with one hash, and each result costs its caller a read.
+        return (position for position, _same in groupby(self.positions[first + row] for row in rows))
 
 
 def _candidates(hashes: Set[int], column: array[int]) -> Set[int]:

@@ -335,6 +335,13 @@ async def test_a_key_with_the_same_hash_in_another_topic_hides_no_message(tmp_pa
         assert [each.body for each in decode_stored_many(response.body)] == [b"mine"]
 
 
+async def test_a_message_with_many_keys_of_one_hash_is_one_result_of_the_index(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        position = position_of(await rig.ok("other", send(U, f"KEYS\x01{' '.join(['salary'] * 100)}\x02")))
+        found = rig.broker().state.index.scan({index_key(U.encode(), b"salary")}, 2**62, 0, 2**62)
+        assert [each for each, is_match in found if is_match] == [position]
+
+
 async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:
     def ack(group: str, topic: str, kind: str = "0") -> dict[str, object]:
         return {"consumerGroup": group, "topic": topic, "retry": kind, "so": 0, "q": 0, "pt": 1, "b": "AQ=="}
