@@ -217,6 +217,7 @@ class _Server:
         )
         try:
             first = b"" if self._load_grpc is None else await _first_bytes(connection)
+            first += stream.take_surplus() if isinstance(stream, SocketStream) else b""
             if first.startswith(HTTP2_START):
                 await self._serve_grpc(stream, connection, first)
             elif not connection.is_closed:

@@ -220,6 +220,10 @@ class SocketStream:
             raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
         return self._buffer[:taken]
 
+    def take_surplus(self) -> bytes:
+        """Return what `receive_some` has read beyond its limit. Polling the socket would not report that."""
+        return b""
+
     async def receive_while(self, take: Callable[[bytes], bool], max_bytes: int) -> None:
         """Call `take` with each chunk of received data, until `take` returns False or the stream ends.
 

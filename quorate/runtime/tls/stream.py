@@ -186,13 +186,16 @@ class TlsStream(SocketStream):
         self._surplus = data[max_bytes:]
         return data[:max_bytes]
 
+    def take_surplus(self) -> bytes:
+        surplus, self._surplus = self._surplus, b""
+        return surplus
+
     async def receive_while(self, take: Callable[[bytes], bool], max_bytes: int) -> None:
         """Call `take` with each chunk of decrypted data, until `take` returns False or the stream ends.
 
         A chunk may exceed `max_bytes`.
         """
-        surplus, self._surplus = self._surplus, b""
-        if not surplus or take(surplus):
+        if not (surplus := self.take_surplus()) or take(surplus):
             await super().receive_while(take, max_bytes)
 
     async def receive_into(self, buffer: memoryview) -> int:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trio
 
+from quorate.remoting.connection import NEW_BYTES
 from quorate.remoting.pool import open_client
 from quorate.runtime.net import TcpStream, address_text, negotiate
 from quorate.runtime.tls.config import NodeTls, TlsMode
@@ -71,6 +72,15 @@ async def server_with(config: NodeTls | None = None) -> AsyncIterator[EchoServer
     with trio.fail_after(HANG_S):
         async with echo_server(test_env(), net=security_of(config).clients if config else None) as server:
             yield server
+
+
+async def test_a_first_record_that_is_larger_than_the_first_read_is_served_whole() -> None:
+    async with server_with() as server, trio.open_nursery() as nursery:
+        client = GrpcClient(await dial_tls(server.address, unverified("h2")))
+        call = client.start("Echo", body := LARGE[: 2 * NEW_BYTES])  # in one write with the connection preface
+        nursery.start_soon(client.run)
+        assert await call.responses() == [body]
+        nursery.cancel_scope.cancel()
 
 
 async def test_one_port_serves_both_protocols() -> None:
