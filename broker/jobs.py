@@ -1,9 +1,15 @@
-"""Runs a limited number of background jobs, for requests that must wait for a disk or a client."""
+"""Runs a limited number of background jobs, for requests that must wait for a disk or a client.
+
+A job runs in steps, from one `await` to the next. One user's jobs share a time slice, so their number gains it nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Final
+import types
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -11,12 +17,44 @@ from broker.errors import LogUnreadable
 from broker.loop import NodeLoop
 from broker.service import LOG_UNAVAILABLE, ErrorCode, Failure
 from broker.shares import Shares
+from broker.steps import SLICE_S
 
 JOBS_MAX: Final = 256
 JOB_BYTES: Final = 256 * 1024
 """A job counts once more against the limit for each this many bytes of the request that it keeps."""
 TOO_MANY_READS: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many queries wait for the disk")
 """The failure for a request that needs a disk read while too many background jobs are already running."""
+
+
+class _TimeSlice:
+    """Lets other tasks run whenever the jobs of one user have spent `SLICE_S`."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._spent = 0.0
+        self._waiting = trio.Lock()
+
+    @types.coroutine
+    def run(self, job: Awaitable[None]) -> Generator[Any, Any, None]:
+        """Await `job`, and pass its exchanges with the event loop on unchanged."""
+        steps, result = job.__await__(), None
+        while True:
+            if self._spent >= SLICE_S:
+                yield from self._renew()
+            began = self._monotonic()
+            try:
+                request = steps.send(result)
+            except StopIteration:
+                return
+            finally:
+                self._spent += self._monotonic() - began
+            result = yield request
+
+    async def _renew(self) -> None:
+        with suppress(trio.Cancelled):  # the job must get its pending result, and is cancelled at its next `await`
+            async with self._waiting:
+                await trio.lowlevel.checkpoint()
+                self._spent = 0.0
 
 
 class Jobs:
@@ -28,6 +66,7 @@ class Jobs:
         self._limit = limit
         self.running = 0
         self._shares = Shares()
+        self._slices: WeakValueDictionary[str, _TimeSlice] = WeakValueDictionary()
 
     def attach(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
@@ -52,7 +91,8 @@ class Jobs:
         if user and not self._shares.room(user, self._limit // 2):
             return False
         weight = 1 + nbytes // JOB_BYTES
-        self._nursery.start_soon(self._run, job, on_error, peer, code, weight, user)
+        time_slice = self._slices.setdefault(user, _TimeSlice(self._loop.monotonic))
+        self._nursery.start_soon(self._run, lambda: time_slice.run(job()), on_error, peer, code, weight, user)
         self._shares.add(user, weight if user else 0)
         self.running += weight
         return True

@@ -17,6 +17,7 @@ class NodeLoop:
     """Holds the work that waits for the end of a driver iteration, and runs each callback in a failure boundary."""
 
     def __init__(self, clock: Clock, log: Logger) -> None:
+        self.monotonic = clock.monotonic
         self.failures = Boundaries(clock, log)
         self.peer_messages = PeerMessages(self.failures)
         self._deferred: list[Callable[[], None]] = []

@@ -241,7 +241,11 @@ class BrokerNode:
             nursery.cancel_scope.cancel()
 
     async def _serve_turns(self) -> None:
-        await self.broker.loop.turns.run(self.router.on_read_done)
+        def end_slice() -> None:
+            self.broker.loop.flush_responses()  # stores gathered gRPC sends, which must not happen during an iteration
+            self.router.on_read_done()
+
+        await self.broker.loop.turns.run(end_slice)
 
     async def _take_steps(self) -> None:
         await self.broker.loop.steps.run(self.router.on_read_done)

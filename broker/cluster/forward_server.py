@@ -1,12 +1,14 @@
 """The leader's side of `broker.cluster.forwarding`: executes the requests that followers forward.
 
-A leader that is not ready holds them in order of arrival. A node that does not lead returns them.
+A leader holds them while it is not ready, or has used up its time slice. It then serves one request of each user in
+turn, in that user's order of arrival. A node that does not lead returns them.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.cluster.forward_wire import (
@@ -21,7 +23,9 @@ from broker.cluster.forward_wire import (
     head,
 )
 from broker.peer_messages import BARRIER_PASSED, BOUNCED, RESPONSE
+from broker.shares import user_of
 from quorate.access.control import Principal
+from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
@@ -130,6 +134,8 @@ class _Held(NamedTuple):
     payload: Payload
     nbytes: int
     until: float
+    number: int
+    """The value of `served_total` at the request's arrival."""
 
 
 class ForwardServer:
@@ -143,15 +149,14 @@ class ForwardServer:
         self._on_held = on_held
         self.fronts: dict[int, Execute] = {}
         """The handler of each encoding."""
-        self._held: deque[_Held] = deque()
-        self._held_bytes = 0
-        self._held_barriers: dict[str, int] = {}
+        self._held: dict[str, deque[_Held]] = {}
+        """The held requests by user, in the order of the users' turns."""
+        self.held = self._held_bytes = 0
+        self._held_barriers: deque[tuple[int, str, int]] = deque()
+        """The `served_total` at each barrier's arrival, its follower and its request id."""
+        self._slices = TimeSlices()
         self.served_total = 0
         self.flush_later: Callable[[Flushable], None] = loop.flush_later
-
-    @property
-    def held(self) -> int:
-        return len(self._held)
 
     def serve(self, peer_id: str, request_id: int, payload: bytes | memoryview) -> None:
         """Execute, hold or return the request in a follower's message."""
@@ -178,18 +183,30 @@ class ForwardServer:
         kind = BatchConnection if encoding == BATCH_ENCODING else ForwardedConnection
         conn = kind(self, peer_id, request_id, (host, port), user)
         operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
+        now, user = self._clock.monotonic(), user_of(conn.principal)
+        self._slices.begin(now)
         if self._held:
-            self.release_held(self._clock.monotonic())
-        if raft.takes_requests:
-            self.execute(conn, operation)
-        elif len(self._held) >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
+            self.release_held(now)
+        if raft.takes_requests and user not in self._held and self._has_time_for(user):
+            self._execute_in_slice(conn, operation)
+        elif self.held >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
             conn.bounce()
         else:
-            # This node is handing over, or the first entry of its term needs one more round trip to commit.
             nbytes = header_length + body_length
-            self._held.append(_Held(conn, operation, nbytes, self._clock.monotonic() + LEADER_WAIT_S))
+            held = _Held(conn, operation, nbytes, now + LEADER_WAIT_S, self.served_total)
+            self._held.setdefault(user, deque()).append(held)
+            self.held += 1
             self._held_bytes += nbytes
             self._on_held()
+
+    def _has_time_for(self, user: str) -> bool:
+        """Without access control, there is nobody to take turns with."""
+        return not user or self._slices.spent < SOFT_LIMIT_S
+
+    def _execute_in_slice(self, caller: Caller, payload: Payload) -> None:
+        began = self._clock.monotonic()
+        self.execute(caller, payload)
+        self._slices.spent += self._clock.monotonic() - began
 
     def execute(self, caller: Caller, payload: Payload) -> None:
         try:
@@ -211,23 +228,34 @@ class ForwardServer:
     def release_held(self, now: float) -> None:
         """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
         raft, held = self._raft, self._held
-        while held and (raft.takes_requests or raft.leader_id != raft.node_id or held[0].until <= now):
-            conn, payload, nbytes, until = held.popleft()
-            self._held_bytes -= nbytes
-            if raft.takes_requests and now < until:
-                self.execute(conn, payload)
-            else:
-                conn.bounce()
-        while self._held_barriers and not held:
-            self.pass_barrier(*self._held_barriers.popitem())
+        self._slices.begin(now)
+        users = deque(held)
+        while users:
+            requests = held.get(user := users.popleft())
+            is_due = raft.takes_requests and self._has_time_for(user)
+            if requests and (is_due or raft.leader_id != raft.node_id or requests[0].until <= now):
+                request = requests.popleft()
+                del held[user]
+                if requests:
+                    held[user] = requests
+                    users.append(user)
+                self.held -= 1
+                self._held_bytes -= request.nbytes
+                if is_due and now < request.until:
+                    self._execute_in_slice(request.conn, request.payload)
+                else:
+                    request.conn.bounce()
+        self._pass_barriers()
 
     def pass_barrier(self, peer_id: str, request_id: int) -> None:
         """Echo a follower's barrier, once each of its earlier sends is committed or has been returned."""
-        if self._held:
-            self._held_barriers[peer_id] = request_id
-            return
+        self._held_barriers.append((self.served_total, peer_id, request_id))
+        self._pass_barriers()
 
-        def echo(_failure: object) -> None:
-            self._raft.send_app(peer_id, head(BARRIER_PASSED, request_id))
+    def _pass_barriers(self) -> None:
+        barriers = self._held_barriers
+        while barriers and all(requests[0].number > barriers[0][0] for requests in self._held.values()):
+            self._state.proposer.after_in_flight(partial(self._echo, *barriers.popleft()[1:]))
 
-        self._state.proposer.after_in_flight(echo)
+    def _echo(self, peer_id: str, request_id: int, _failure: object) -> None:
+        self._raft.send_app(peer_id, head(BARRIER_PASSED, request_id))

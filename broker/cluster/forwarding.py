@@ -237,7 +237,7 @@ class Forwarder:
         self._queued_count, self._queued_bytes = Shares(), Shares()
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self._in_flight_count = Shares()
-        self._sends_in_flight = self._send_bytes_in_flight = 0
+        self._sends_in_flight, self._send_bytes_in_flight = Shares(), Shares()
         self._in_flight_bytes = Shares()
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
@@ -299,12 +299,12 @@ class Forwarder:
 
     # ------------------------------------------------------------------------------------- on the client's node
 
-    def is_congested(self, is_oneway: bool) -> bool:
-        """Return whether a client's next send must pause because too many requests wait for the leader."""
+    def is_congested(self, user: str, is_oneway: bool) -> bool:
+        """Return whether a user's next send must pause because too many requests wait for the leader."""
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
-            or self._sends_in_flight >= IN_FLIGHT_MAX // 2
-            or self._queued_bytes.total + self._send_bytes_in_flight >= QUEUED_BYTES_MAX // 2
+            or not self._sends_in_flight.room(user, IN_FLIGHT_MAX // 2)
+            or not self._send_bytes_in_flight.room(user, QUEUED_BYTES_MAX // 2 - self._queued_bytes.total)
         ):
             return True
         if not is_oneway or not self._window.is_full:
@@ -374,7 +374,8 @@ class Forwarder:
         """Return whether the former leader may still answer or return sends, which later ones must not overtake, or
         requests that cannot be retried, such as pops."""
         operations = (each.operation for each in self._in_flight.values() if isinstance(each, _Pending))
-        is_awaited = self._window or self._sends_in_flight or any(each.retry is Retry.NEVER for each in operations)
+        has_sends = self._window or self._sends_in_flight.total
+        is_awaited = has_sends or any(each.retry is Retry.NEVER for each in operations)
         return bool(is_awaited) and self._raft.connections_to(self._route[0]) is not None
 
     def submit(self, operation: Operation, arrived: float | None = None) -> None:
@@ -461,21 +462,23 @@ class Forwarder:
 
     def _await_response(self, request_id: int, sent: _Pending | _SentBatch) -> None:
         self._in_flight[request_id] = sent
-        self._in_flight_count.add(_user(sent), sent.count)
-        self._sends_in_flight += sent.count * _is_send(sent)
-        self._send_bytes_in_flight += sent.nbytes * _is_send(sent)
-        self._in_flight_bytes.add(_user(sent), sent.nbytes)
+        self._count_in_flight(sent, 1)
         self._wake()
+
+    def _count_in_flight(self, sent: _Pending | _SentBatch, sign: int) -> None:
+        user, count, nbytes = _user(sent), sign * sent.count, sign * sent.nbytes
+        self._in_flight_count.add(user, count)
+        self._in_flight_bytes.add(user, nbytes)
+        if _is_send(sent):
+            self._sends_in_flight.add(user, count)
+            self._send_bytes_in_flight.add(user, nbytes)
 
     def _take_in_flight(self, *request_ids: int) -> list[tuple[_Pending, Operation]]:
         """Stop waiting for the responses to these forwarded messages, and return their unanswered requests."""
         unanswered: list[tuple[_Pending, Operation]] = []
         for request_id in request_ids:
             sent = self._in_flight.pop(request_id)
-            self._in_flight_count.add(_user(sent), -sent.count)
-            self._sends_in_flight -= sent.count * _is_send(sent)
-            self._send_bytes_in_flight -= sent.nbytes * _is_send(sent)
-            self._in_flight_bytes.add(_user(sent), -sent.nbytes)
+            self._count_in_flight(sent, -1)
             if isinstance(sent, _SentBatch):
                 unanswered += [(sent.pending(index, operation), operation) for index, operation in sent.batch.split()]
             else:

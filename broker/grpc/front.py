@@ -206,7 +206,7 @@ class Front:
     def _accept_passed_on(self, rpc: Rpc, method: Method, keep: Callable[[], bool] | None) -> None:
         if not self._identify(rpc, method) or not (keep is None or keep()):
             return
-        if rpc.method == _SEND:
+        if rpc.method == _SEND and not user_of(rpc.principal):
             self._dispatch(rpc, method, None)
         else:  # its connection carries the calls of all users, so even the check of its rights takes turns
             self.in_turn(rpc, partial(self._dispatch, rpc, method, None))

@@ -171,6 +171,7 @@ class Search:
             positions = sorted(positions, reverse=not query.is_forward)[:wanted]
             await trio.lowlevel.checkpoint()
         for position in positions:
+            await trio.lowlevel.checkpoint()
             data = await self._state.reader.read_for_request(position)
             if data is None:
                 continue

@@ -8,11 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.request import IncomingSend, RestartSend, SendRequest
-from broker.service import ErrorCode, Failure, failure_before_logging
+from broker.service import NOT_LEADER, ErrorCode, Failure, failure_before_logging
 from broker.shares import Shares, user_of
 from broker.state.groups import retry_topic_config
+from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
@@ -74,7 +76,7 @@ class ParkedSends:
             parked.append((send, user))
             return True
         self._parked[name] = deque([(send, user)])
-        ready = partial(self._release, name, state.env.clock.monotonic())
+        ready = partial(self._release_in_turn, name, state.env.clock.monotonic())
         if config is not None:
             state.proposer.ensure_topic(config, ready)
         else:
@@ -98,6 +100,18 @@ class ParkedSends:
             group = self._state.groups.find(group_name) or SubscriptionGroupConfig(group_name=group_name)
             config = retry_topic_config(group, unit_mode=unit_mode)
         return config
+
+    def _release_in_turn(self, name: str, since_s: float, failure: Failure | None) -> None:
+        """Parking is cheap, so a user can have sends for many topics become ready at once."""
+        state, term, user = self._state, self._state.term, self._parked[name][0][1]
+
+        def release(_busy: Failure | None) -> None:
+            self._release(name, since_s, None if state.is_ready_leader and state.term == term else NOT_LEADER)
+
+        if user and failure is None:
+            state.turns.take(Principal(user, ""), state.raft.before_transfer(release))
+        else:
+            self._release(name, since_s, failure)
 
     def _release(self, name: str, since_s: float, failure: Failure | None) -> None:
         """Process the sends that are waiting for topic `name`, or fail them all if `failure` is set.
@@ -127,11 +141,12 @@ class ParkedSends:
             if not parked:
                 del self._parked[name]
         if parked:
-            state.proposer.after_in_flight(state.raft.before_transfer(partial(self._release, name, since_s)))
+            state.proposer.after_in_flight(state.raft.before_transfer(partial(self._release_in_turn, name, since_s)))
 
     def _take(self, parked: deque[tuple[IncomingSend, str]]) -> Iterator[IncomingSend]:
-        """Remove and yield the oldest waiting sends, up to a limit on their number and total size."""
+        """Remove and yield the oldest waiting sends, up to a limit on their number, their size and a user's time."""
         count = nbytes = 0
+        until = (monotonic := self._state.env.clock.monotonic)() + SOFT_LIMIT_S
         while parked and count < RELEASED_SENDS and nbytes < RELEASED_BYTES:
             send, user = parked.popleft()
             size = self._size(send)
@@ -140,3 +155,5 @@ class ParkedSends:
             self._count.add(user, -1)
             self._bytes.add(user, -size)
             yield send
+            if user and monotonic() > until:
+                return

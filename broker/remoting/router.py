@@ -36,6 +36,7 @@ from broker.remoting.send import SendProcessor
 from broker.remoting.send_back import is_withheld
 from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import LOG_UNAVAILABLE, Done, Failure, failure_of
+from broker.shares import user_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -246,7 +247,7 @@ class Router:
 
     def _handle_sends_on_follower(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
         """Forward sends to the leader, as one batch if possible, or the end of a transaction."""
-        if can_pause and self._forwarder.is_congested(is_oneway(frames[at])):
+        if can_pause and self._forwarder.is_congested(user_of(conn.principal), is_oneway(frames[at])):
             cast(DirectClient, conn).pause(PAUSE_S)
             return 0
         if sends := leading_sends(frames, at):

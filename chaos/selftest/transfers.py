@@ -45,7 +45,7 @@ def pull_ends_backpressure(patch: Any) -> None:
 
 def long_polls_pause_sends(patch: Any) -> None:
     """Injected bug: Forwarded long polls count as sends in flight."""
-    reword(patch, Forwarder, "is_congested", ("self._sends_in_flight", "self.in_flight"))
+    reword(patch, Forwarder, "is_congested", ("self._sends_in_flight", "self._in_flight_count"))
 
 
 def slow_target_refused(patch: Any) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,18 +17,26 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from broker.cluster import forwarding
+from broker.grpc.incoming import read_send
 from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
+from broker.produce.validation import SendValidator
 from broker.service import Failure, ignore_result
 from broker.state.locks import QueueLocks
+from broker.steps import SLICE_S
 from broker.turns import BUSY, WAITING_BYTES_MAX
+from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode
+from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.secured import G, H, Request, T, U, pop, secured, send
+from tests.support.broker.passes import at_most_per_pass
+from tests.support.broker.secured import G, H, Request, Secured, T, U, pop, secured, send
 from tests.support.env import wait_until
+from tests.support.grpc.rig import grpc_rig, headers_of, send_request
 
 
 async def test_a_report_on_a_group_shows_messages_only_to_readers_of_their_topic(tmp_path: Path) -> None:
@@ -137,6 +147,114 @@ async def test_one_user_cannot_take_all_background_jobs(env: Env) -> None:
             assert sum(start(user="careless") for _ in range(JOBS_MAX)) == JOBS_MAX // 2
             assert start(user="other") and start(user="")
             nursery.cancel_scope.cancel()
+
+
+async def test_the_jobs_of_one_user_share_a_time_slice() -> None:
+    steps: list[str] = []
+
+    async def job(user: str) -> None:
+        for _ in range(3):
+            steps.append(user)
+            await trio.lowlevel.checkpoint()
+
+    clock: Any = SimpleNamespace(monotonic=lambda: len(steps) * SLICE_S)
+    jobs = Jobs(NodeLoop(clock, LOG))
+    async with trio.open_nursery() as nursery:
+        jobs.attach(nursery)
+        for user in ["careless"] * 100 + ["other"]:
+            jobs.start(partial(job, user), ignore_result, "peer", user=user)
+    assert len(steps) == 303 and steps[:20].count("other") == 3
+
+
+async def test_a_job_that_waits_for_its_time_slice_gets_its_result_before_it_is_cancelled() -> None:
+    lock, times = trio.Lock(), count(0, 2 * SLICE_S)
+
+    async def job() -> None:
+        async with lock:
+            await trio.sleep_forever()
+
+    clock: Any = SimpleNamespace(monotonic=times.__next__)
+    jobs = Jobs(NodeLoop(clock, LOG))
+    async with trio.open_nursery() as nursery:
+        jobs.attach(nursery)
+        async with lock:
+            jobs.start(job, ignore_result, "peer", user="careless")
+            await wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert not lock.locked() and not jobs.running
+
+
+@contextmanager
+def costly_sends() -> Iterator[list[str]]:
+    """Let a send take over a time slice, unless it is to `U`. Yield the topics of the sends as they are served."""
+    served: list[str] = []
+    validate = SendValidator.validate_message
+
+    def slowly(validator: SendValidator, incoming: Any, policy: Any) -> Failure | None:
+        served.append(incoming.request.topic)
+        trio.lowlevel.current_clock().jump(0 if served[-1] == U else 1.1 * SOFT_LIMIT_S)
+        return validate(validator, incoming, policy)
+
+    with patch.object(SendValidator, "validate_message", slowly):
+        yield served
+
+
+async def burst(rig: Secured, at: str, *requests: tuple[str, Request]) -> list[Command]:
+    """Send the users' requests in one write, and return the responses in the same order."""
+    connection = await (await rig.client()).connect(rig.cluster.address(at))
+    commands = [await rig.signed(*each) for each in requests]
+    asked = [connection.ask(each, trio.Event()) for each in commands]
+    await wait_until(lambda: all(each.response for each in asked))
+    return [each.response for each in asked]
+
+
+async def test_forwarded_sends_take_turns_by_user_and_keep_their_order(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.remoting.router.leading_sends", lambda *_: {})
+    async with secured(tmp_path) as rig:
+        with costly_sends() as served:
+            *costly, _other = await burst(rig, rig.follower, *[("producer", send(j=1))] * 20, ("other", send(U, j=1)))
+        assert served.index(U) < 4
+        assert [each.ext["queueOffset"] for each in costly] == [str(number) for number in range(1, 21)]
+
+
+async def test_forwarded_grpc_sends_take_turns_by_user_and_keep_their_order(tmp_path: Path, monkeypatch) -> None:
+    served: list[str] = []
+
+    def read_slowly(messages: Any, *rest: Any) -> Any:
+        served.append(messages[0].topic.name)
+        trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
+        return read_send(messages, *rest)
+
+    monkeypatch.setattr("broker.grpc.send.read_send", read_slowly)
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        await rig.create_topic(U)
+        client = await rig.client(rig.follower)
+        calls = [
+            client.start("SendMessage", send_request(topic, message_group="one"), headers=headers_of(who))
+            for who, topic in [*[("producer", T)] * 20, ("root", U)]
+        ]
+        offsets = [(await each.responses())[0].entries[0].offset for each in calls]
+        assert served.index(U) < 4 and offsets[:20] == list(range(20))
+
+
+async def test_one_users_forwarded_sends_do_not_pause_those_of_another(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(forwarding, "IN_FLIGHT_MAX", 40)
+    async with secured(tmp_path) as rig:
+        with patch.object(rig.broker().forwarder.server, "execute"):  # the leader responds to none
+            for _ in range(20):
+                rig.in_background("producer", send(), rig.follower)
+            await wait_until(lambda: rig.broker(rig.follower).forwarder.is_congested("producer", False))
+            await trio.sleep(0.1)
+        with trio.fail_after(1):
+            await rig.ok("other", send(U), rig.follower, via="other")
+
+
+async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        requests = [("topic-owner", send(f"{T}-{number // 10}", j=1)) for number in range(40)]
+        with costly_sends(), at_most_per_pass(2, SendValidator, "validate_message"):
+            responses = await burst(rig, rig.leader, *requests)
+        assert [each.ext["queueOffset"] for each in responses] == [str(number % 10) for number in range(40)]
 
 
 async def test_one_user_cannot_take_all_room_for_forwarded_requests(
