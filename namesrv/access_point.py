@@ -36,6 +36,7 @@ from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import qualified_name
@@ -58,12 +59,11 @@ POLL_TIMEOUT_S: Final = 33.0
 """The same for a long poll. The first broker gets two thirds of it, which covers the longest wait."""
 
 _SEND: Final = "SendMessage"
-_RECEIVE: Final = "ReceiveMessage"
 _SESSION: Final = (TELEMETRY, "Heartbeat", "NotifyClientTermination")
 _LOOKUPS: Final = ("QueryRoute", "QueryAssignment", *_SESSION)
 _MESSAGES: Final = (
     *(_SEND, "EndTransaction", "RecallMessage"),
-    *("AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
+    *(CONFIRM, "AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
 )
 _LOSSES: Final = "lost responses"
 
@@ -131,7 +131,7 @@ class AccessPoint:
         # Separate budgets keep routes available however many clients send or wait for messages.
         self._waits = _Budget(GRPC_RELAYED_WAITS)
         self._budgets = {
-            _RECEIVE: self._waits,
+            RECEIVE: self._waits,
             **dict.fromkeys(_LOOKUPS, _Budget(GRPC_RELAYED_CALLS)),
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
@@ -183,15 +183,15 @@ class AccessPoint:
     def _describe(self, call: Call, body: bytes, call_id: int = 0) -> RelayedCall:
         """Return the form in which a request, or one message of a stream, is passed to a broker."""
         sender = Sender.of(call.connection.peer, call.headers)
-        timeout_s = POLL_TIMEOUT_S if call.method == _RECEIVE else TIMEOUT_S
+        timeout_s = POLL_TIMEOUT_S if call.method == RECEIVE else TIMEOUT_S
         if call.deadline is not None:
             timeout_s = min(timeout_s, call.deadline - self._clock.monotonic())
         sender = replace(sender, is_proxied=traits_of(sender.language).needs_relay)
         return RelayedCall(call.method, sender, body, timeout_s, False, _via(call), call_id)
 
     def _start_call(self, call: Call) -> None:
-        relayed = self._describe(call, call.body, next(self._call_ids) if call.method == _RECEIVE else 0)
-        serve = self._poll if call.method == _RECEIVE else self._ask
+        relayed = self._describe(call, call.body, next(self._call_ids) if call.method == RECEIVE else 0)
+        serve = self._poll if call.method == RECEIVE else self._ask
         self._start(call, relayed, self._budgets[call.method], serve)
 
     def _start(
@@ -353,9 +353,10 @@ def _destination(call: RelayedCall) -> tuple[Any, str]:
     """Return the topic that a call names, as a `pb.Resource`, and its Raft group. Either may be empty."""
     if call.method in _SESSION:
         return pb.Resource(), ""
+    if call.method in (RECEIVE, CONFIRM):
+        queue = _parse(pb.ReceiveMessageRequest, call.body).message_queue
+        return queue.topic, queue.broker.name
     request = _parse(getattr(pb, f"{call.method}Request"), call.body)
-    if call.method == _RECEIVE:
-        return request.message_queue.topic, request.message_queue.broker.name
     if call.method == _SEND:
         return next((message.topic for message in request.messages), pb.Resource()), ""
     return request.topic, ""
@@ -367,7 +368,7 @@ def _via(call: Call) -> str:
 
 def _note_loss(call: Call) -> str:
     """Keep the client's next receive from counting as the receipt of a lost response. Return the new `via`."""
-    call.connection.attributes[_LOSSES] += call.method == _RECEIVE
+    call.connection.attributes[_LOSSES] += call.method == RECEIVE
     return _via(call)
 
 

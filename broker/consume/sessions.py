@@ -7,7 +7,6 @@ not logged: a lost report is replaced by the next heartbeat.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
@@ -71,7 +70,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class _Row:
     """The state of one client."""
 
-    __slots__ = ("connection", "heard_at", "nbytes", "report", "session", "until")
+    __slots__ = ("connection", "nbytes", "report", "session", "until")
 
     def __init__(self, report: Report) -> None:
         self.report = report
@@ -81,8 +80,6 @@ class _Row:
         """The monotonic time at which the client counts as gone."""
         self.connection: Caller | None = None
         """The connection of the last heartbeat, if this node received that heartbeat."""
-        self.heard_at: dict[str, float] = {}
-        """By the id of the node that received it, the monotonic time at which the last heartbeat became known here."""
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[Event, Report])
@@ -111,11 +108,6 @@ class SessionTable:
         row = self._rows.get(client_id)
         return row is not None and row.until > self._clock.monotonic()
 
-    def heard_at(self, client_id: str, node: str) -> float:
-        """Return the monotonic time of the client's last heartbeat at the member `node`, or -inf."""
-        row = self._rows.get(client_id)
-        return -math.inf if row is None else row.heard_at.get(node, -math.inf)
-
     def report_of(self, client_id: str) -> Report | None:
         """Return the last report about the client, or None if the client is unknown."""
         row = self._rows.get(client_id)
@@ -129,7 +121,7 @@ class SessionTable:
         payload = _encode(Event.ALIVE, report)
         if len(payload) > GRPC_SETTINGS_BYTES:
             return _TOO_LARGE
-        failure = self._register(report, principal, len(payload), connection, self._state.raft.node_id)
+        failure = self._register(report, principal, len(payload), connection)
         if failure is None:
             broadcast(self._state.raft, payload)
         return failure
@@ -160,7 +152,7 @@ class SessionTable:
             self.leave(client_id, Event.DISCONNECTED)
 
     def _register(
-        self, report: Report, principal: Principal | None, nbytes: int, connection: Caller | None, node: str
+        self, report: Report, principal: Principal | None, nbytes: int, connection: Caller | None
     ) -> Failure | None:
         row = self._rows.get(report.client_id) or _Row(report)
         growth = nbytes + SESSION_BYTES - row.nbytes
@@ -182,8 +174,7 @@ class SessionTable:
         if (report.group, report.topics) != (row.report.group, row.report.topics):
             self._groups.clients.disconnected(session)
         row.report, row.connection, row.nbytes = report, connection, row.nbytes + growth
-        row.heard_at[node] = now = self._clock.monotonic()
-        row.until = now + self._state.config.client_expiry_s
+        row.until = self._clock.monotonic() + self._state.config.client_expiry_s
         session.peer, session.principal = report.peer, principal
         # A client that has lost its rights is alive, but stays out of its group. Its calls report the missing right.
         self._groups.heartbeat(session, client, consumers, report.topics)
@@ -214,7 +205,7 @@ class SessionTable:
             # A client whose heartbeats this node has missed may still hold leases, which its termination must end.
             principal = Principal(report.user, report.peer[0]) if self._access.is_on else None
             if self._access.claim_client_id(principal, report.client_id) is None:
-                self._register(report, principal, len(payload), None, peer)
+                self._register(report, principal, len(payload), None)
                 row = self._rows.get(report.client_id)
         if event is not Event.ALIVE and row is not None and row.report.user == report.user:
             self._leave(row, event)

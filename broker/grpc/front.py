@@ -28,6 +28,7 @@ from broker.shares import user_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import TELEMETRY, RelayedCall, Sender
 from quorate.grpc.signature import CLIENT_ID
@@ -46,7 +47,7 @@ STOP_WAIT_S: Final = 1.0
 """How long a stopping node waits for its clients' unfinished calls."""
 _STOP_POLL_S: Final = 0.01
 _INTERNAL: Final = pb.Code.INTERNAL_SERVER_ERROR
-_KINDS: Final[dict[str, type[ClientRpc]]] = {TELEMETRY: StreamRpc, "ReceiveMessage": WaitingRpc}
+_KINDS: Final[dict[str, type[ClientRpc]]] = {TELEMETRY: StreamRpc, RECEIVE: WaitingRpc}
 _SEND: Final = "SendMessage"
 _STOPPING: Final = "this broker is stopping"
 

@@ -19,6 +19,7 @@ from broker.grpc.send import SendHandler
 from broker.grpc.sessions import SessionHandlers
 from broker.grpc.transactions import TransactionHandler
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import CONFIRM
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -90,6 +91,7 @@ class Handlers:
             "ReceiveMessage": Method(
                 pb.ReceiveMessageRequest, receives.receive, LEADER, Retry.IDEMPOTENT, needs.receive
             ),
+            CONFIRM: Method(pb.ReceiveMessageRequest, receives.confirm, LEADER, Retry.IDEMPOTENT, needs.receive),
             "AckMessage": Method(pb.AckMessageRequest, acks.ack, LEADER, Retry.IDEMPOTENT, needs.consume),
             "ChangeInvisibleDuration": Method(
                 pb.ChangeInvisibleDurationRequest,

@@ -20,6 +20,7 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.shares import Shares, user_of
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.relay import decode_responses, relay_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import BodyError, RemotingError
@@ -46,7 +47,6 @@ STALLED_S: Final = 2.5
 PROBE_S: Final = 10.0
 """An unavailable Raft group is offered one send at this interval, to find out whether it has recovered."""
 _SEND: Final = "SendMessage"
-_RECEIVE: Final = "ReceiveMessage"
 
 
 class _SendHealth:
@@ -162,7 +162,7 @@ class _Link:
             request = relay_request(pending.rpc.relayed(now, self.backlog.via))
             self._asked[self._count] = connection.ask(request, self.wake)
             self.backlog.sent(pending, self._count)
-            if pending.rpc.method != _RECEIVE:
+            if pending.rpc.method != RECEIVE:
                 self._unanswered_since = min(self._unanswered_since, now)
 
     async def _keep_connected(self) -> None:

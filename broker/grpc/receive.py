@@ -9,7 +9,7 @@ from broker.consume.groups import group_not_found
 from broker.consume.pop_waits import ANY_QUEUE, Waiting
 from broker.consume.subscriptions import for_grpc, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
-from broker.grpc.handles import handle_prefix
+from broker.grpc.handles import handle_prefix, parse_handle
 from broker.grpc.outgoing import (
     INFLATED_AT_ONCE_BYTES,
     INFLATED_BYTES_MAX,
@@ -32,6 +32,7 @@ from broker.steps import Steps
 from broker.storage.records import Record, decode_record, find_property
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import RESPONSES_MAX
 from quorate.grpc.clients import traits_of
 from quorate.grpc.settings import LARGE_RECEIVE_BATCH
 from quorate.grpc.status import OK_RESPONSE, status_response
@@ -96,8 +97,6 @@ class ReceiveHandler:
         receiver = Receiver(group, topic, queue.id if request.auto_renew else -1, rpc.client_id)
         left_ms = int((rpc.deadline - self._clock.monotonic()) * 1000) - DEADLINE_MARGIN_MS
         traits = traits_of(rpc.language)
-        if request.auto_renew and (traits.keeps_cut_response or not traits.repeats_attempt_id):
-            left_ms //= 2  # leaves time for the heartbeat that shows the response to have arrived
         wait_ms = min(wait_ms, WAIT_MAX_MS, left_ms)
         if self._state.groups.find(group) is None:
             rpc.fail(group_not_found(group))
@@ -129,6 +128,18 @@ class ReceiveHandler:
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits)
+
+    def confirm(self, rpc: Rpc, request: pb.ReceiveMessageRequest) -> None:
+        """Handle the report that a push consumer has read some responses. See `quorate.grpc.arrivals`."""
+        queue = request.message_queue
+        if queue.broker.name and queue.broker.name != self._broker_name:
+            rpc.forward_to_group(queue.broker.name)
+            return
+        receiver = Receiver(rpc.name_of(request.group), rpc.name_of(queue.topic), queue.id, rpc.client_id)
+        texts = request.attempt_id.split("\n", RESPONSES_MAX)[:RESPONSES_MAX]
+        handles = (parse_handle(receiver.group, receiver.topic, text) for text in texts)
+        self._leases.note_read(receiver, {handle.receipt.key for handle in handles if handle is not None})
+        rpc.reply(OK_RESPONSE)
 
     def _wait_for_topic(self, rpc: Rpc, request: pb.ReceiveMessageRequest, wait_ms: int) -> None:
         """Treat a topic that its first send will create as empty, so that consumers may start before producers."""

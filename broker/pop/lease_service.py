@@ -4,19 +4,19 @@ Auto-renewal needs no periodic log entries. The pop is logged with a long invisi
 client. Whichever node leads ends that time early once the client has gone. The receipts therefore never change.
 
 A lost response would hide its messages for that long time, and block an ordered queue. A lease therefore needs
-evidence that its response has arrived: an acknowledgement of one of its messages, or the client's next request, if that
-arrives over the same connections, at the same leader, and does not follow a timeout. Without evidence, the next request
-gets the same messages again. If none comes, the lease ends and costs no attempt.
+evidence that its response has arrived: an acknowledgement of one of its messages, or the report that the client has
+read it (`quorate.grpc.arrivals`). If the client has one receive at a time, its next one will also do, provided that it
+takes the same connections and precedes the deadline. Without evidence, or if it repeats its attempt id, the client gets
+the same messages again. If it asks no more, the lease ends and costs no attempt.
 
-A push consumer whose cache is full also asks late, or not at all for a while. Its attempt id or its heartbeats
-distinguish that pause from a timeout. A simple consumer asks when and where it likes, so it gets a response again only
-after an error or a change of leader. Otherwise its messages become visible at the time that it chose.
+A simple consumer asks when and where it likes, so it gets a response again only after an error or a change of leader.
+Otherwise its messages become visible at the time that it chose.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from functools import partial
 from typing import Final
 
@@ -34,8 +34,9 @@ from broker.shares import user_of
 from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of, offsets_of
-from broker.state.pop_leases import Lease
+from broker.state.pop_leases import Lease, Receiver
 from broker.steps import PART_CALLS
+from quorate.grpc.arrivals import IN_TIME_S, PING_AFTER_S
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
 
@@ -45,20 +46,13 @@ FIRST_SIGN_WAIT_S: Final = 45.0
 EVIDENCE_WAIT_S: Final = 40.0
 """How long an auto-renewed lease lasts without evidence that its response has arrived."""
 PAUSE_MAX_S: Final = 900.0
-"""How long heartbeats can prolong that wait. A client that has dropped the queue also sends them, and asks no more."""
-IN_TRANSIT_S: Final = 1.0
-"""Two events this close together may have overtaken each other on their way."""
+"""How long a client may pause after it has read a response. One that has dropped the queue also asks no more."""
 NODE_WAIT_S: Final = 30.0
 """How long a lease outlasts the only node at which its client can acknowledge."""
-TIMED_OUT_S: Final = (-0.25, 2.0)
-"""The interval around a request's deadline in which a client that has timed out sends its next request.
-
-A frozen node delays that request for any time, so a later request needs other evidence.
-"""
 RESENDS_MAX: Final = 3
 """A client that cannot decode a response repeats its attempt id forever. Its messages are then redelivered instead."""
 ACK_WAIT_S: Final = 0.3
-"""How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
+"""How long to wait for evidence that is on its way before repeating a response."""
 Withheld = dict[Receipt, Callable[[Receipt, Done], None]]
 """The popped messages that a response omits, each with the function that disposes of it."""
 
@@ -113,6 +107,8 @@ class LeaseService:
                 continue
             if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
+            elif self._is_in_time(request, lease):
+                lease.is_followed = True  # perhaps by another of the client's loops
             elif self._is_untouched(lease):
                 lease.is_undelivered |= traits.keeps_cut_response  # it may yet acknowledge the part that it has
                 lost = lost or lease
@@ -133,7 +129,7 @@ class LeaseService:
             else:
                 done(result)
 
-        job = partial(self._resend, caller, request, lost, resent)
+        job = partial(self._resend, caller, request, lost, traits, resent)
         if not self._jobs.start(job, resent, caller.peer_text, user=user_of(caller.principal)):
             resent(TOO_MANY_READS)
 
@@ -147,6 +143,14 @@ class LeaseService:
         if (lease := self._leases.of_batch(popped.batches[0].key)) is not None:
             lease.is_undelivered = True
 
+    def note_read(self, receiver: Receiver, batches: Set[BatchKey]) -> None:
+        """Note that a client has read the responses with these batches. It may still fail to decode them."""
+        for lease in self._leases.unconfirmed(receiver):
+            if self._was_sent(lease) and not batches.isdisjoint(lease.sent_batches):
+                lease.is_read = True
+                if lease.is_followed and not lease.is_responding:
+                    self._confirm(lease)
+
     def _confirm(self, lease: Lease) -> None:
         def logged(_failure: Failure | None) -> None:
             lease.is_confirming = False
@@ -159,7 +163,8 @@ class LeaseService:
         batches = () if isinstance(result, Failure) else result.batches
         if batches and (sent := self._leases.of_batch(batches[0].key)) is not None:
             sent.deadline, sent.confirm_by = math.inf if deadline is None else deadline, None
-            sent.sent_at, sent.heartbeats = self._clock.monotonic(), ()
+            sent.sent_at, sent.sent_batches = self._clock.monotonic(), sent.batches
+            sent.is_read = sent.is_followed = False
         done(result)
 
     def withhold(self, popped: Popped, withheld: Withheld, done: Callback[Popped]) -> None:
@@ -189,26 +194,21 @@ class LeaseService:
         for receipt, dispose in withheld.items():
             dispose(receipt, disposed)
 
+    def _was_sent(self, lease: Lease) -> bool:
+        """Return whether this leader has sent a response that the client can use."""
+        return lease.deadline is not None and lease.term == self._state.term and not lease.is_undelivered
+
     def _has_arrived(self, request: PopRequest, lease: Lease, traits: Traits) -> bool:
-        """Return whether the request shows that the client has received the response with the lease's messages."""
-        if (
-            lease.deadline is None
-            or lease.term != self._state.term
-            or lease.is_undelivered
-            or _is_retry(request, lease)
-        ):
+        """Return whether the client is known to have the response with the lease's messages, given its next request."""
+        if not self._was_sent(lease) or _is_retry(request, lease):
             return False
-        if not lease.auto_renew:
-            return True  # a simple consumer may have several threads and connections, so its requests show no loss
-        if lease.path != request.path:
-            return False
-        late_s = (now := self._clock.monotonic()) - lease.deadline
-        may_be_cut = traits.keeps_cut_response and TIMED_OUT_S[0] < late_s < TIMED_OUT_S[1]
-        if traits.repeats_attempt_id and request.attempt_id and not may_be_cut:
-            return True
-        # One heartbeat can pass a link that is down in the other direction, and a delayed one comes with the request.
-        has_paused = len(lease.heartbeats) == 2 and lease.heartbeats[1] < now - IN_TRANSIT_S
-        return has_paused or late_s <= TIMED_OUT_S[0]
+        # A simple consumer may have several threads and connections, so its requests show no loss.
+        return lease.is_read or not lease.auto_renew or (traits.has_one_loop and self._is_in_time(request, lease))
+
+    def _is_in_time(self, request: PopRequest, lease: Lease) -> bool:
+        """Return whether a new request has come the way of the lease's response, while the client still awaits that."""
+        is_early = lease.deadline is not None and self._clock.monotonic() <= lease.deadline - IN_TIME_S
+        return is_early and lease.path == request.path and self._was_sent(lease) and not _is_retry(request, lease)
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""
@@ -220,11 +220,14 @@ class LeaseService:
         rows = [(key, self._acks.bits_in_flight(key, is_ordered=lease.is_ordered)) for key in lease.batches]
         return [row for row in rows if row[1]]
 
-    async def _resend(self, caller: Caller, request: PopRequest, lease: Lease, done: Callback[Popped | None]) -> None:
+    async def _resend(
+        self, caller: Caller, request: PopRequest, lease: Lease, traits: Traits, done: Callback[Popped | None]
+    ) -> None:
         """Send the lease's messages again with the same receipts, or call `done(None)` if the pop needs others."""
         principal = caller.principal
         if not _is_retry(request, lease):
-            await self._clock.sleep(ACK_WAIT_S)
+            pinged_at = lease.sent_at + PING_AFTER_S if self._was_sent(lease) else 0.0
+            await self._clock.sleep_until(max(self._clock.monotonic(), pinged_at) + ACK_WAIT_S)
         batches: list[PoppedBatch] = []
         is_readable = True
         for key, bits in self._in_flight(lease):
@@ -237,7 +240,7 @@ class LeaseService:
             is_readable &= all(records.values())
         if (failure := self._access.recheck_consume(principal, request.group, [request.topic])) is not None:
             done(failure)
-        elif not (batches and self._is_untouched(lease)):
+        elif not (batches and self._is_untouched(lease)) or self._has_arrived(request, lease, traits):
             done(None)
         elif lease.is_ordered != request.is_ordered:
             # The group's setting has changed. The response would have receipts of the wrong kind, which finish nothing.
@@ -305,20 +308,13 @@ class LeaseService:
             lease.awaited_until = now + FIRST_SIGN_WAIT_S
 
     def _is_lost(self, lease: Lease, now: float) -> bool:
-        """Note the client's heartbeats, and return whether the wait for evidence of the response's arrival is over."""
+        """Return whether the wait for the client's next request is over."""
         if lease.is_confirming or self._leases.is_confirmed(lease):
             return False
         if lease.confirm_by is None:
             lease.confirm_by = now + EVIDENCE_WAIT_S
-        if lease.deadline is not None and lease.term == self._state.term and not lease.is_undelivered:
-            # A heartbeat at the node that had to pass the response on shows that neither it nor the client is frozen.
-            heard_at = self._sessions.heard_at(lease.receiver.client_id, _node_of(lease)[0])
-            known = lease.heartbeats
-            is_new = len(known) < 2 and heard_at > max((lease.sent_at, *known)) + IN_TRANSIT_S
-            if is_new and (known or heard_at < lease.deadline):
-                lease.heartbeats += (heard_at,)
-            lease.confirm_by = max(lease.confirm_by, min(heard_at + EVIDENCE_WAIT_S, lease.sent_at + PAUSE_MAX_S))
-        return now >= lease.confirm_by and self._is_untouched(lease)
+        until = lease.sent_at + PAUSE_MAX_S if lease.is_read and self._was_sent(lease) else lease.confirm_by
+        return now >= until and self._is_untouched(lease)
 
     def _is_cut_off(self, lease: Lease, now: float) -> bool:
         """Return whether the client can no longer acknowledge, although its heartbeats may reach another node."""

@@ -477,4 +477,4 @@ class OrderedSelector:
 
 
 def _is_of(window: Window, attempt_id: str) -> bool:
-    return bool(attempt_id) and window.attempt_id == attempt_id
+    return bool(attempt_id) and window.attempt_id == attempt_id and not window.is_expired

@@ -25,7 +25,7 @@ PARTITION_LEASES: Final = 4_096
 
 
 class Receiver(NamedTuple):
-    """One receive loop of a client. The loop sends its next request only after the previous one has ended."""
+    """The receives of one client from one assigned queue. Most clients have one at a time."""
 
     group: str
     topic: str
@@ -78,8 +78,12 @@ class Lease:
     """The monotonic time at which the client stopped waiting for this node's response. This is not replicated."""
     sent_at: float = 0.0
     """The monotonic time of this node's response, if there is a `deadline`. This is not replicated."""
-    heartbeats: tuple[float, ...] = ()
-    """The times of two heartbeats of the client after the response, the first before the deadline. Not replicated."""
+    sent_batches: Collection[BatchKey] = ()
+    """The batches of that response, including those that have since been finished. This is not replicated."""
+    is_read: bool = False
+    """Whether the client has read that response before its deadline. This is not replicated."""
+    is_followed: bool = False
+    """Whether a new receive has followed that response in time. This is not replicated."""
     reachable_at: float | None = None
     """The monotonic time at which this leader last heard from the client's node. This is not replicated."""
     awaited_until: float | None = None

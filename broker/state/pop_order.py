@@ -49,6 +49,9 @@ class Window:
     def find(self, offset: int) -> Delivery | None:
         return next((message for message in self.messages if message.offset == offset), None)
 
+    is_expired: bool = False
+    """Whether this node has ended the pop early, so that even its retry counts as an attempt. Not replicated."""
+
     @property
     def visible_at(self) -> float:
         """The monotonic time at which all of the unacknowledged messages are visible again."""
@@ -84,8 +87,10 @@ class PopOrder:
     def expire(self, key: QueueKey) -> None:
         """End the invisible time of the queue's latest pop now, on this node only."""
         window = self._windows.get(key)
-        for message in window.messages if window is not None else ():
-            message.visible_at = self._monotonic()
+        if window is not None:
+            window.is_expired = True
+            for message in window.messages:
+                message.visible_at = self._monotonic()
 
     # ------------------------------------------------------------------------------------------------ state machine
 

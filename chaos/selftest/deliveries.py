@@ -39,12 +39,7 @@ def start_chosen_per_queue(patch: Any) -> None:
 
 def late_receive_confirms(patch: Any) -> None:
     """Injected bug: A receive that a frozen node has delayed counts as evidence that the previous response arrived."""
-    reword(
-        patch,
-        LeaseService,
-        "_has_arrived",
-        ("return has_paused or", "return late_s >= TIMED_OUT_S[1] or has_paused or"),
-    )
+    reword(patch, LeaseService, "_is_in_time", ("return is_early and", "return"))
     patch.setattr(lease_service, "EVIDENCE_WAIT_S", math.inf)
     # A follower that resumes usually notices the loss itself, depending on which of its connections it reads first.
     patch.setattr(Backlog, "_note_loss", lambda _self: None)
@@ -52,11 +47,11 @@ def late_receive_confirms(patch: Any) -> None:
 
 def pause_taken_for_timeout(patch: Any) -> None:
     """Injected bug: A receive that a full cache has delayed gets the messages of the previous response again."""
-    reword(patch, LeaseService, "_has_arrived", ("if traits.repeats_attempt_id and", "if False and"))
+    reword(patch, LeaseService, "_has_arrived", ("return lease.is_read or", "return"))
 
 
 def pause_ends_lease(patch: Any) -> None:
-    """Injected bug: A consumer that sends heartbeats loses the last response's messages during a long pause."""
+    """Injected bug: A consumer that has read its response loses those messages during a long pause."""
     patch.setattr(lease_service, "PAUSE_MAX_S", 0.0)
 
 

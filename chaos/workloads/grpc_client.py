@@ -12,7 +12,16 @@ from attrs import Factory, define
 from quorate import Credentials
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import JAVA
-from quorate.grpc.http2 import SERVICE_PATH, BadMessage, GrpcCode, Headers, Http2, frame_message, take_message
+from quorate.grpc.http2 import (
+    SERVICE_PATH,
+    BadMessage,
+    GrpcCode,
+    Headers,
+    Http2,
+    StreamListener,
+    frame_message,
+    take_message,
+)
 from quorate.grpc.routes import Address
 from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, sign
 from quorate.runtime.env import Env, Stream
@@ -43,7 +52,7 @@ class _Call:
     ended: trio.Event = Factory(trio.Event)
 
 
-class _Connection:
+class _Connection(StreamListener):
     """One HTTP/2 connection, which carries any number of calls at once."""
 
     def __init__(self, stream: Stream) -> None:

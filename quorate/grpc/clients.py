@@ -1,7 +1,7 @@
 """Lists what the servers assume about RocketMQ's gRPC client in each language.
 
-The rows follow the sources of Java 5.0.7 to 5.2.2, Go 5.1.4, Python 5.1.2, Node 1.0.8, C# 5.2.1, C++ 5.1.1 and
-Rust 5.0.0. No other module tests a client's language.
+The rows follow the sources of Java 5.0.7 to 5.2.2, Go 5.1.4, Python 5.1.1 and 5.1.2, Node 1.0.8, C# 5.2.1,
+C++ 5.1.1 and Rust 5.0.0. No other module tests a client's language.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ class Traits(NamedTuple):
     """Whether its unordered push consumer goes on without the response to an acknowledgement. Go's threads wait."""
     needs_exponential_backoff: bool = False
     """Whether it ignores a list of retry delays. Python in turn understands only the list."""
-    repeats_attempt_id: bool = False
-    """Whether it repeats a receive that has timed out with the same attempt id, unlike one after a full cache."""
+    has_one_loop: bool = False
+    """Whether its push consumer sends the next receive for a queue only after the previous one has ended."""
     keeps_cut_response: bool = False
     """Whether it takes the first messages of a receive for the whole response, if the call fails after them."""
     rejects_large_messages: bool = False
-    """Whether it fails a receive that has a message of over 4 MiB, and then asks again with a new attempt id."""
+    """Whether it fails a receive that has a message of over 4 MiB, and its next one does not show that."""
     reopens_stream_late: bool = False
     """Whether it needs minutes to reopen a lost Telemetry stream, and keeps one for each set of endpoints."""
     needs_stream_status: bool = False
@@ -52,26 +52,22 @@ class Traits(NamedTuple):
 
 
 CLIENTS: Final = {
-    JAVA: Traits(adds_brackets=True, bounds_receives=True, acks_in_background=True, repeats_attempt_id=True),
-    GO: Traits(adds_brackets=True, overtakes_failed=True, bounds_receives=True, reopens_stream_late=True),
-    PYTHON: Traits(verifies_name=True, repeats_attempt_id=True, reopens_stream_late=True),
+    JAVA: Traits(adds_brackets=True, bounds_receives=True, acks_in_background=True, has_one_loop=True),
+    GO: Traits(
+        adds_brackets=True, overtakes_failed=True, bounds_receives=True, has_one_loop=True, reopens_stream_late=True
+    ),
+    PYTHON: Traits(verifies_name=True, reopens_stream_late=True),
     NODE: Traits(
         needs_list_scheme=True,
         verifies_name=True,
         bounds_receives=True,
         needs_exponential_backoff=True,
-        repeats_attempt_id=True,
+        has_one_loop=True,
         needs_stream_status=True,
     ),
-    DOTNET: Traits(
-        dials="first",
-        overtakes_failed=True,
-        bounds_receives=True,
-        repeats_attempt_id=True,
-        rejects_large_messages=True,
-    ),
-    CPP: Traits(verifies_name=True, repeats_attempt_id=True, keeps_cut_response=True),
-    RUST: Traits(dials="all", needs_relay=True),
+    DOTNET: Traits(dials="first", overtakes_failed=True, bounds_receives=True, rejects_large_messages=True),
+    CPP: Traits(verifies_name=True, has_one_loop=True, keeps_cut_response=True),
+    RUST: Traits(dials="all", needs_relay=True, rejects_large_messages=True),
 }
 _UNKNOWN: Final = Traits()
 

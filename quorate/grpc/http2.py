@@ -40,6 +40,7 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_outbound_ack=UNANSWERED_PINGS_MAX,
     stream_reset_rate_limit=RESETS_MAX,
 )
+_READ_PING: Final = b"has read"
 _SETTINGS: Final = {
     ngh2.Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
     ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
@@ -111,6 +112,14 @@ class StreamListener(Protocol):
     def on_stream_closed(self, stream_id: int, /) -> None:
         """Forget a stream that both sides have ended, or that either side has reset or refused."""
 
+    def on_reset(self, stream_id: int, /) -> None:
+        """Note that the peer has reset a stream, which this side may have ended before."""
+        return
+
+    def on_ping_answered(self) -> None:
+        """Note that the peer has read everything that was sent before `Http2.ping`."""
+        return
+
 
 class Http2:
     """One side of an HTTP/2 connection. Pass received bytes to `receive`, and send what `output` returns.
@@ -171,6 +180,10 @@ class Http2:
                     listener.on_headers(event.stream_id, event.headers, True)
                 else:
                     listener.on_data(event.stream_id, b"", True)
+            elif kind is ngh2.StreamReset:
+                listener.on_reset(event.stream_id)
+            elif kind is ngh2.PingAcknowledged and event.opaque_data == _READ_PING:
+                listener.on_ping_answered()
             elif kind is ngh2.PingAcknowledged and self._is_going_away:
                 self._is_going_away = False
                 with suppress(ngh2.NGH2Error):
@@ -226,6 +239,11 @@ class Http2:
         """Close a stream, and drop its unsent data. A client thereby cancels its call, and a server stops a request."""
         with suppress(ngh2.ConnectionStateError):
             self._engine.reset_stream(stream_id, ngh2.ErrorCode.CANCEL if self._is_client else ngh2.ErrorCode.NO_ERROR)
+
+    def ping(self) -> None:
+        """Queue a PING. It overtakes the responses that `output` has not returned yet."""
+        with suppress(ngh2.ConnectionStateError):
+            self._engine.ping(_READ_PING)
 
     def go_away(self) -> None:
         """Tell the client to start no more streams. Those that it has started are still served.

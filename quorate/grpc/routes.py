@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from ipaddress import ip_address
-from itertools import cycle, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -84,14 +83,13 @@ def route_queues(
     def of_group(group: GroupRoute) -> Iterator[tuple[float, pb.MessageQueue]]:
         count = max(group.read_queues, group.write_queues, 1)
         addresses = _members(group, viewer)
-        assigned = _broker(group, _addresses(group, viewer), viewer)
-        brokers, spare = [assigned], []
+        sets = [_addresses(group, viewer)]
         if TRANSACTION in types and viewer.traits.reopens_stream_late and len(addresses) > 2 and group.addresses[1:]:
             # Check-backs travel on Telemetry streams. If each member is missing from some set, no node has them all.
-            sets = ([*addresses[omitted + 1 :], *addresses[:omitted]] for omitted in range(len(addresses)))
-            # Heartbeats go only to a route's sets, and must also take the connection of a push consumer's receives.
-            brokers, spare = [_broker(group, each, viewer) for each in sets], [assigned]
-        for queue_id, broker in enumerate([*islice(cycle(brokers), count), *spare]):
+            sets = [[*addresses[omitted + 1 :], *addresses[:omitted]] for omitted in range(len(addresses))]
+        brokers = [_broker(group, each, viewer) for each in sets]
+        for queue_id in range(count):
+            broker = brokers[queue_id % len(brokers)]
             permission = _PERMISSIONS[queue_id < group.readable, queue_id < group.writable]
             yield (queue_id + 0.5) / count, _queue(topic, queue_id, permission, broker, types)
 

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import trio
 
+from quorate.grpc.arrivals import CONFIRM, PING_AFTER_S, RECEIVE, Arrivals
 from quorate.grpc.http2 import (
     HEADER_BYTES_MAX,
     MESSAGE_PREFIX,
@@ -131,6 +132,8 @@ class Call:
             data = _pack_prefix(0, len(messages[0])) + messages[0]
         else:
             data = b"".join([part for message in messages for part in (_pack_prefix(0, len(message)), message)])
+            if messages and self.method == RECEIVE:
+                self.connection.await_arrival(self, messages[1])
         connection = self.connection
         connection.http2.respond(self._id, self._headers_to_send, data, _OK_TRAILERS)
         connection.forget(self)
@@ -164,6 +167,18 @@ class Call:
                 on_cancel()
 
 
+class _Confirmation(Call):
+    """A call that the server makes in its client's name (`quorate.grpc.arrivals`). The client gets no response."""
+
+    __slots__ = ()
+
+    def respond(self, *_messages: bytes) -> None:
+        self.finish()
+
+    def finish(self, grpc_code: int = GrpcCode.OK, text: str = "") -> None:
+        self.is_done, self.on_cancel = True, None
+
+
 class GrpcConnection:
     """The server side of one gRPC connection. It implements `shared_reader.Receiver` and `http2.StreamListener`."""
 
@@ -186,6 +201,7 @@ class GrpcConnection:
         self._server = server
         self._message_bytes_max = server.limits.frame_bytes
         self._large = _LargeRequests(self.http2)
+        self._arrivals = Arrivals(self.http2)
         self._methods: dict[bytes | None, str] = {}
         """The name of the RPC for each path that this client has used."""
         self._calls: dict[int, Call] = {}
@@ -260,6 +276,9 @@ class GrpcConnection:
         calls, self._ready = self._ready, []
         if self.has_cancelled:
             calls = [call for call in calls if not call.is_done]
+        for call in calls if self._arrivals.unread else ():
+            if call.method == RECEIVE:
+                self._arrivals.note_request(call.body)
         if calls:
             self._ready = self._server.handler.on_calls(self, calls) or []
         streamed = self._streamed
@@ -395,8 +414,29 @@ class GrpcConnection:
         if self._ended_early:
             self._ended_early.discard(stream_id)
 
+    def await_arrival(self, call: Call, first_message: bytes) -> None:
+        arrivals = self._arrivals
+        arrivals.headers = call.headers
+        arrivals.note_response(call._id, call.body, first_message, call.deadline or math.inf)
+        if arrivals.unread and arrivals.ping_at == math.inf:
+            arrivals.ping_at = self._server.monotonic() + PING_AFTER_S
+            self._server.wake_by(arrivals.ping_at)
+
+    def on_reset(self, stream_id: int) -> None:
+        self._arrivals.note_reset(stream_id)
+
+    def on_ping_answered(self) -> None:
+        for request in self._arrivals.answered(self.connection.last_activity):
+            call = _Confirmation(self, 0, self._arrivals.headers)
+            call.method, call.body = CONFIRM, request
+            self._ready.append(call)
+
     def expire(self, now: float) -> float:
-        """End the calls whose deadline has passed, and return the time at which to check again."""
+        """End the calls whose deadline has passed, send any PING that is due, and return when to check again."""
+        if self._arrivals.ping_at <= now:
+            self.flush()
+            self._arrivals.ping(now)
+            self.flush()
         if self.is_authenticated and len(self._calls) > len(self._receiving):
             self.connection.last_activity = now  # a client that waits for a response is not idle
         if self._next_deadline <= now:
@@ -408,7 +448,7 @@ class GrpcConnection:
             self.flush()
             if any(deadline <= now for _, deadline in deadlines):
                 self._server.on_read_done()
-        return self._next_deadline
+        return min(self._next_deadline, self._arrivals.ping_at)
 
     # --------------------------------------------------------------------------------------------- sending and closing
 

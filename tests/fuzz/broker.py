@@ -184,6 +184,7 @@ def _calls() -> dict[str, list[Any]]:
     return {
         "SendMessage": [send_request(message_id="A", **system) for system in variants],
         "ReceiveMessage": [receive_request(), receive_request(filter_expression=sql, attempt_id="a")],
+        "ConfirmReceive": [receive_request(attempt_id=held["receipt_handle"])],
         "AckMessage": [pb.AckMessageRequest(topic=topic, group=group, entries=[entry])],
         "ChangeInvisibleDuration": [pb.ChangeInvisibleDurationRequest(**held, invisible_duration=time)],
         "ForwardMessageToDeadLetterQueue": [pb.ForwardMessageToDeadLetterQueueRequest(**held)],

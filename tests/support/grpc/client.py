@@ -12,7 +12,7 @@ import h2.connection
 import h2.events
 import h2.exceptions
 import trio
-from hyperframe.frame import GoAwayFrame
+from hyperframe.frame import GoAwayFrame, PingFrame
 
 from quorate.runtime.env import Env, Stream
 
@@ -99,7 +99,8 @@ class ClientStream:
 def _response_class(method: str, request: Any) -> Any:
     from quorate.grpc import messages  # tests of the transport need no protobuf
 
-    return type(request) if method == "Telemetry" else getattr(messages, f"{method}Response")
+    name = "ReceiveMessage" if method == "ConfirmReceive" else method
+    return type(request) if method == "Telemetry" else getattr(messages, f"{name}Response")
 
 
 class GrpcClient:
@@ -178,6 +179,10 @@ class GrpcClient:
     async def changed(self) -> None:
         """Wait until something has been queued or received, or the connection has closed."""
         await self._changed.wait()
+
+    def ignore_pings(self) -> None:
+        """Make the server doubt that its responses arrive, as if a node on the way were frozen."""
+        self.h2._frame_dispatch_table[PingFrame] = lambda _frame: ([], [])
 
     async def wait_closed(self) -> None:
         while not self.is_closed:

@@ -140,6 +140,7 @@ EXAMPLES = (
     Example("NotifyClientTermination", MEMBERS, fixed(lambda: pb.NotifyClientTerminationRequest(group=GROUP))),
     Example("SendMessage", PUBLISHERS, fixed(send_request)),
     Example("ReceiveMessage", "consumer", to_receive),
+    Example("ConfirmReceive", "consumer", fixed(receive_request)),
     *BY_REFERENCE,
 )
 

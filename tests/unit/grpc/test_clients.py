@@ -13,7 +13,7 @@ import trio
 from broker.pop.batcher import PopBatcher
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, NODE, PYTHON, RUST, traits_of
-from quorate.grpc.routes import GroupRoute, Viewer, assigned_queues, route_queues
+from quorate.grpc.routes import GroupRoute, Viewer, route_queues
 from quorate.grpc.settings import consumer_settings
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode
@@ -66,20 +66,8 @@ def test_hosts_have_the_form_that_the_client_parses(language: str) -> None:
 @every_client
 def test_a_client_that_reopens_streams_late_gets_several_endpoint_sets(language: str) -> None:
     sets = {tuple(address.port for address in each) for each in endpoint_sets(language, "TRANSACTION")}
-    assert len(sets) == (4 if language in (GO, PYTHON) else 1)
+    assert len(sets) == (3 if language in (GO, PYTHON) else 1)
     assert len(sets) == 1 or not set.intersection(*map(set, sets)), "no member has all streams"
-
-
-@every_client
-@pytest.mark.parametrize("queues", [1, 4])
-@pytest.mark.parametrize("group_address", [None, ("fd00::9", 9)])
-def test_heartbeats_take_the_connection_of_the_receives(language: str, queues: int, group_address: Any) -> None:
-    """A client has one connection for each set of endpoints, and sends heartbeats to the sets of its routes."""
-    group = GroupRoute("broker-a", queues, queues, 6, LIVE, MEMBERS, group_address)
-    arguments = pb.Resource(name=T), [group], ["NORMAL", "TRANSACTION"], Viewer(traits_of(language), uses_tls=False)
-    route, (assigned,) = list(route_queues(*arguments)), assigned_queues(*arguments, is_ordered=False)
-    assert assigned.broker.endpoints in [each.broker.endpoints for each in route]
-    assert sum(each.permission == pb.Permission.READ_WRITE for each in route) == queues
 
 
 @every_client
@@ -129,19 +117,17 @@ async def test_only_node_gets_a_status_on_a_rejected_stream(tmp_path: Path) -> N
 
 
 @every_client
-async def test_a_new_attempt_id_confirms_a_response_if_a_timeout_would_keep_it(tmp_path: Path, language: str) -> None:
-    is_kept = language in (JAVA, PYTHON, NODE, DOTNET, CPP)
+async def test_the_next_receive_confirms_a_response_only_if_the_client_has_one_loop(
+    tmp_path: Path, language: str
+) -> None:
     async with grpc_rig(tmp_path) as rig:
-        client, began = await consumer(rig, "c", language=language), trio.current_time()
-        assert await push_receive(client, 20) == []
-        is_long = trio.current_time() - began > 12
-        assert is_long == (is_kept and language != CPP), "the others need a heartbeat before the deadline"
         await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", language=language)
+        client.ignore_pings()
         (first,) = await push_receive(client, attempt_id="a")
+        assert await push_receive(client, attempt_id="b") == []
         await trio.sleep(3)
-        assert await push_receive(client, attempt_id="a") == [first]
-        await trio.sleep(8)  # well after the deadline, at which C++ may have kept a part
-        assert await push_receive(client, attempt_id="b") == ([] if is_kept else [first])
+        assert await push_receive(client, attempt_id="c") == ([] if language in (JAVA, GO, NODE, CPP) else [first])
 
 
 @pytest.mark.parametrize("is_ordered", [False, True], ids=["unordered", "ordered"])
@@ -170,20 +156,23 @@ async def test_a_client_that_keeps_a_cut_response_gets_the_rest(tmp_path: Path, 
         assert [message.body[0] for message in rest] == [3, 4, 5, 6, 7]
 
 
+@pytest.mark.parametrize("language", [DOTNET, NODE, RUST])
 @pytest.mark.parametrize("is_ordered", [False, True], ids=["unordered", "ordered"])
 async def test_a_message_that_a_client_rejects_becomes_a_dead_letter_and_holds_up_no_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_ordered: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_ordered: bool, language: str
 ) -> None:
     monkeypatch.setattr("broker.grpc.receive.RESPONSE_BYTES", limit := 5_000)
     async with grpc_rig(tmp_path) as rig:
         await rig.create_topic(queues=1)
         await rig.create_group(consumeMessageOrderly=is_ordered, retryMaxTimes=1)
-        client, got = await consumer(rig, "c", language=DOTNET), []
+        client, got = await consumer(rig, "c", language=language), []
         assert await push_receive(client) == []
         await send_bodies(rig, b"before", bytes(limit), b"after")
-        for attempt in range(20):
+        is_rejected, attempt = False, 0
+        for _ in range(20):
+            attempt += not (is_rejected and language == NODE)  # Node keeps its attempt id after any error
             messages = await push_receive(client, 1, attempt_id=str(attempt))
-            for message in messages if all(each.ByteSize() <= limit for each in messages) else ():
+            for message in () if (is_rejected := any(each.ByteSize() > limit for each in messages)) else messages:
                 got.append(message.body)
                 await client.call("AckMessage", ack_request(message))
         assert got == [b"before", b"after"]
@@ -235,11 +224,11 @@ async def test_a_response_that_is_being_read_from_disk_is_not_repeated(
 @pytest.mark.parametrize("language", CLIENTS)
 def test_the_manual_has_the_same_table(language: str) -> None:
     row = next(line for line in MANUAL.splitlines() if line.startswith(f"| {NAMES[language]} |"))
-    _name, dials, verifies, batch, attempt_id, stream = row.strip("| ").split(" | ")
+    _name, dials, verifies, batch, receives, stream = row.strip("| ").split(" | ")
     traits = CLIENTS[language]
     assert dials == {"any": "any that is up", "first": "the first", "all": "all in turn"}[traits.dials]
     assert (verifies == "yes", batch == "goes on") == (traits.verifies_name, traits.overtakes_failed)
-    assert (attempt_id == "the same") == traits.repeats_attempt_id
+    assert (receives == "one") == traits.has_one_loop
     assert (stream == "after minutes") == traits.reopens_stream_late
 
 

@@ -79,6 +79,7 @@ async def test_a_receive_that_a_frozen_node_has_delayed_confirms_no_response(tmp
     async with grpc_rig(tmp_path) as rig:
         await rig.create_group(consumeMessageOrderly=is_ordered)
         client = await consumer(rig, "c")
+        client.ignore_pings()
         await send_bodies(rig, b"1")
         lost = await push_receive(client)
         await send_bodies(rig, b"2", b"3")
@@ -108,6 +109,7 @@ async def test_a_lease_ends_without_evidence_that_its_response_arrived(tmp_path,
         await rig.create_group(consumeMessageOrderly=is_ordered)
         await send_bodies(rig, b"1")
         silent, other = await consumer(rig, "silent"), await consumer(rig, "other")
+        silent.ignore_pings()
         (lost,) = await push_receive(silent)
         await silent.call("Heartbeat", HEARTBEAT)
         await trio.sleep(EVIDENCE_WAIT_S - 5)

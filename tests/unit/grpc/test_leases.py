@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 import cbor2
 import pytest
 import trio
+from hyperframe.frame import PingFrame, RstStreamFrame
 
 from broker.pop import lease_service
 from broker.pop.lease_service import NODE_WAIT_S, RESENDS_MAX, LeaseService
@@ -14,12 +16,16 @@ from broker.pop.service import UNLEASED_MS
 from broker.state.pop_leases import PopLeases
 from broker.state.table import materialized
 from quorate.grpc import messages as pb
-from quorate.grpc.clients import CPP, DOTNET, GO, JAVA, PYTHON
+from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, PYTHON, RUST
+from quorate.grpc.http2 import Http2
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.node_rig import send_ext
 from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import G, T
+from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcClient
 from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
-from tests.support.grpc.rig import GrpcRig, ack_request, grpc_rig
+from tests.support.grpc.rig import NAME_SERVER, GrpcRig, ack_request, grpc_rig, receive_request
 
 both_orders = pytest.mark.parametrize("is_ordered", [False, True], ids=["unordered", "ordered"])
 
@@ -62,6 +68,7 @@ async def test_a_lost_response_is_repeated_but_one_that_arrived_is_not(tmp_path:
         await rig.create_group(consumeMessageOrderly=is_ordered)
         await send_bodies(rig, b"1", b"2")
         client = await consumer(rig, "c", language=GO)
+        client.ignore_pings()
         first = await push_receive(client, attempt_id="a")
         assert await push_receive(client, attempt_id="a") == first, "the same attempt"
         await trio.sleep(3)
@@ -80,42 +87,77 @@ async def pause(client: GrpcClient, seconds: float, every_s: float = 10) -> None
             await client.call("Heartbeat", HEARTBEAT)
 
 
-@pytest.mark.parametrize(("language", "seconds"), [(JAVA, 23), (JAVA, 45), (GO, 23), (GO, 45)])
-async def test_a_pause_for_a_full_cache_repeats_nothing(tmp_path: Path, language: str, seconds: int) -> None:
+@pytest.mark.parametrize("seconds", [22.9, 23, 45])
+@pytest.mark.parametrize("language", CLIENTS)
+async def test_a_pause_for_a_full_cache_repeats_nothing(tmp_path: Path, language: str, seconds: float) -> None:
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
         client = await consumer(rig, "c", language=language)
         (held,) = await push_receive(client, 20, attempt_id="a")
-        await pause(client, seconds)
+        await pause(client, seconds, every_s=30)
         assert await push_receive(client, 3, attempt_id="b") == []
         await rig.ok("AckMessage", ack_request(held))
 
 
-@pytest.mark.parametrize("is_same_node", [True, False])
-async def test_only_a_heartbeat_at_the_node_of_a_response_shows_a_pause(tmp_path: Path, is_same_node: bool) -> None:
-    async with grpc_rig(tmp_path, 3) as rig:
-        await send_bodies(rig, b"1")
-        client = await consumer(rig, "c", rig.follower, GO)
-        (first,) = await push_receive(client, 2, attempt_id="a")
-        await pause(client if is_same_node else await consumer(rig, "c", rig.leader, GO), 8, every_s=2)
-        assert await push_receive(client, attempt_id="b") == ([] if is_same_node else [first])
+@pytest.mark.parametrize("place", ["follower", "name server", "other Raft group"])
+async def test_the_node_of_the_connection_reports_that_a_response_was_read(tmp_path: Path, place: str) -> None:
+    async with grpc_rig(tmp_path, 3 if place == "follower" else 1, groups=1 + (place == "other Raft group")) as rig:
+        at = {"follower": rig.follower, "name server": NAME_SERVER, "other Raft group": "broker-b/n0"}[place]
+        await rig.admin(RequestCode.SEND_MESSAGE_V2, send_ext(topic=T), b"1")
+        client = await consumer(rig, "c", at, RUST)
+        assert await push_receive(client)
+        await trio.sleep(5)
+        assert await push_receive(client) == []
 
 
-@pytest.mark.parametrize("times", [(4, 6), (2,), (2, 8)], ids=["after the deadline", "one", "with the request"])
-async def test_heartbeats_that_a_stall_can_explain_show_no_pause(tmp_path: Path, times: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("language", [JAVA, DOTNET])
+async def test_a_receive_over_a_second_connection_repeats_nothing(tmp_path: Path, language: str) -> None:
+    """A client opens one when the list of addresses in its route changes."""
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
+        first, second = [await consumer(rig, "c", language=language) for _ in range(2)]
+        assert await push_receive(first, attempt_id="a")
+        assert await push_receive(second, attempt_id="b") == []
+
+
+async def test_a_response_that_another_loop_has_followed_is_confirmed_once_it_is_read(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", language=PYTHON)
+        assert await push_receive(client) and not await push_receive(client)
+        await wait_until(lambda: all(map(leases_of(rig).is_confirmed, leases_of(rig))))
+
+
+async def test_a_client_with_one_loop_that_asks_again_at_once_needs_no_ping(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c")
+        with patch.object(Http2, "ping") as ping:
+            assert await push_receive(client) and not await push_receive(client, 2)
+        assert not ping.called
+
+
+@pytest.mark.parametrize("fault", ["reset", "late answer", "closed window"])
+async def test_the_answer_to_a_ping_does_not_cover_a_response_that_the_client_has_missed(
+    tmp_path: Path, fault: str
+) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, body := bytes(100_000 if fault == "closed window" else 1))
         client = await consumer(rig, "c", language=GO)
-        (lost,) = await push_receive(client, attempt_id="a")
-        began = trio.current_time()
-        for at in times:
-            await trio.sleep_until(began + at)
-            await client.call("Heartbeat", HEARTBEAT)
-        await trio.sleep_until(began + 8.7)
-        assert await push_receive(client, attempt_id="b") == [lost]
+        client.opens_window = fault != "closed window"
+        if fault == "late answer":
+            client.ignore_pings()
+        call = client.start("ReceiveMessage", receive_request(auto_renew=True, attempt_id="a"), timeout=8)
+        await wait_until(lambda: call.received)
+        if fault == "reset":  # the client's timeout has crossed the response
+            await client.stream.send_parts([RstStreamFrame(call.id, error_code=8).serialize()])
+        await trio.sleep(8)
+        if fault == "late answer":
+            await client.stream.send_parts([PingFrame(opaque_data=b"has read", flags=["ACK"]).serialize()])
+        assert bodies(await push_receive(await consumer(rig, "c", language=GO), attempt_id="b")) == [body]
 
 
-async def test_heartbeats_do_not_keep_an_unconfirmed_lease_for_ever(tmp_path: Path, monkeypatch) -> None:
+async def test_a_client_that_asks_no_more_does_not_keep_its_last_response_for_ever(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(lease_service, "PAUSE_MAX_S", 60.0)
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
@@ -140,14 +182,14 @@ async def test_a_lease_ends_with_the_only_node_at_which_its_client_acknowledges(
         await send_bodies(rig, b"1")
         client = await consumer(rig, "c", language=language)
         assert await push_receive(client, message_queue=queue)
-        assert await push_receive(client, message_queue=queue) == []
+        assert await push_receive(client, 1, message_queue=queue) == []
         await rig.settle()
         await rig.cluster.kill(rig.leader)
         await rig.find_leader()
         client = await consumer(rig, "c", language=language)
         await pause(client, NODE_WAIT_S - 5)
         assert await push_receive(client, message_queue=queue) == []
-        again = await push_receive(client, 16 if language == CPP else 8, message_queue=queue)  # its polls are halved
+        again = await push_receive(client, 8, message_queue=queue)
         assert [each.system_properties.delivery_attempt for each in again] == ([1] if is_tied else [])
 
 

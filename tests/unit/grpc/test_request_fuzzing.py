@@ -59,6 +59,7 @@ async def valid_requests(rig: GrpcRig) -> list[tuple[str, Any]]:
         ("EndTransaction", pb.EndTransactionRequest(**topic, transaction_id=half.transaction_id, resolution=1)),
         ("RecallMessage", pb.RecallMessageRequest(**topic, recall_handle=delayed.recall_handle)),
         ("ReceiveMessage", receive_request(wait_s=0)),
+        ("ConfirmReceive", receive_request(attempt_id=handle["receipt_handle"])),
         ("AckMessage", ack_request(message)),
         ("ChangeInvisibleDuration", pb.ChangeInvisibleDurationRequest(**handle)),
         ("ForwardMessageToDeadLetterQueue", pb.ForwardMessageToDeadLetterQueueRequest(**handle)),

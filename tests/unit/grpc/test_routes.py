@@ -73,7 +73,7 @@ def test_clients_that_verify_certificates_get_one_name() -> None:
 @pytest.mark.parametrize("language", ["GO", "PYTHON"])
 def test_no_member_is_in_every_endpoint_set_of_a_client_that_keeps_its_streams(language: str) -> None:
     sets = [set(hosts_of(queue)) for queue in encoded(V4, language, ["TRANSACTION"])]
-    assert [len(each) for each in sets] == [2, 2, 2, 3]
+    assert [len(each) for each in sets] == [2, 2, 2]
     assert not set.intersection(*sets)
 
 
@@ -90,7 +90,7 @@ def test_no_member_is_in_every_endpoint_set_of_a_client_that_keeps_its_streams(l
 def test_a_group_address_is_the_only_endpoint(language: str, kind: str, needs_tls: bool, is_used: bool) -> None:
     group = GroupRoute("broker-a", 3, 3, 6, V4, V4, ("lb.example", 9))
     queues = list(route_queues(pb.Resource(name=T), [group], [kind], Viewer(CLIENTS[language], needs_tls)))
-    assert [hosts_of(queue) == ["lb.example"] for queue in queues] == ([True] * 3 if is_used else [False] * 3 + [True])
+    assert [hosts_of(queue) == ["lb.example"] for queue in queues] == [is_used] * 3
 
 
 def test_the_only_live_member_is_in_every_endpoint_set() -> None:
