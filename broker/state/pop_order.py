@@ -45,12 +45,11 @@ class Window:
     pop_ms: int
     attempt_id: str
     messages: list[Delivery]
+    is_expired: bool = False
+    """Whether this node has ended the pop early, so that even its retry counts as an attempt. Not replicated."""
 
     def find(self, offset: int) -> Delivery | None:
         return next((message for message in self.messages if message.offset == offset), None)
-
-    is_expired: bool = False
-    """Whether this node has ended the pop early, so that even its retry counts as an attempt. Not replicated."""
 
     @property
     def visible_at(self) -> float:
