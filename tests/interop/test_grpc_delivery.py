@@ -22,7 +22,7 @@ from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
 
-CACHE_MESSAGES = {JAVA: 4_096, GO: 1_024}
+CACHE_MESSAGES = {JAVA: 4_096, GO: 1_024, PYTHON: 1_024, NODE: 1_024}
 FROZEN_S = 30
 CATCH_UP_S = 60
 SEND_EVERY_S = 0.05
@@ -85,7 +85,7 @@ def test_clean_shutdowns_of_a_push_consumer_cost_no_attempt(target, tmp_path, cl
         assert {(one["body"], one["attempt"]) for one in delivered + last} == {(body, 1) for body in sent}
 
 
-@pytest.mark.parametrize("client", [JAVA, GO])
+@pytest.mark.parametrize("client", CACHE_MESSAGES)
 def test_a_push_consumer_whose_cache_is_full_gets_each_message_once(target, tmp_path, client):
     """The listeners block for longer than a receive's deadline, and than the broker's wait for the next receive."""
     resume, sent = threading.Event(), [f"{number:04}" for number in range(CACHE_MESSAGES[client] + 50)]
