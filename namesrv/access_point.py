@@ -65,7 +65,6 @@ _MESSAGES: Final = (
     *(_SEND, "EndTransaction", "RecallMessage"),
     *(CONFIRM, "AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
 )
-_LOSSES: Final = "lost responses"
 
 
 @define
@@ -152,7 +151,6 @@ class AccessPoint:
 
     def on_open(self, connection: GrpcConnection) -> None:
         connection.is_authenticated = not self._is_enforcing
-        connection.attributes[_LOSSES] = 0
 
     def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
         for call in calls:
@@ -363,12 +361,12 @@ def _destination(call: RelayedCall) -> tuple[Any, str]:
 
 
 def _via(call: Call) -> str:
-    return f"/ns{call.connection.attributes[_LOSSES]}"
+    return f"/ns{call.connection.lost_responses}"
 
 
 def _note_loss(call: Call) -> str:
     """Keep the client's next receive from counting as the receipt of a lost response. Return the new `via`."""
-    call.connection.attributes[_LOSSES] += call.method == RECEIVE
+    call.connection.lost_responses += call.method == RECEIVE
     return _via(call)
 
 

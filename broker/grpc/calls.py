@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from broker.grpc.rpc import Deliver, Dispatcher, Rpc
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.relay import RelayedCall, Sender
-from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, NAMESPACE
+from quorate.grpc.signature import SENDER_HEADERS
 from quorate.grpc.status import status_response, stream_error
 
 if TYPE_CHECKING:
@@ -18,12 +18,10 @@ if TYPE_CHECKING:
     from quorate.access.control import Principal
     from quorate.grpc.server import Call
 
-_SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE
-
 
 def sender_headers(call: Call) -> tuple[bytes | None, ...]:
     """Return the headers that say who has made a call."""
-    return tuple(map(call.headers.get, _SENDER_HEADERS))
+    return tuple(map(call.headers.get, SENDER_HEADERS))
 
 
 class ClientRpc(Rpc):
@@ -83,6 +81,8 @@ class WaitingRpc(ClientRpc):
     def track(self, open_calls: dict[WaitingRpc, None]) -> None:
         self._open_calls = open_calls
         open_calls[self] = None
+        if losses := self.call.connection.lost_responses:
+            self.via = f"/c{losses}"
 
     def cancel(self) -> None:
         self._open_calls.pop(self, None)

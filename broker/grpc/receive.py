@@ -34,7 +34,7 @@ from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RESPONSES_MAX
 from quorate.grpc.clients import traits_of
-from quorate.grpc.settings import LARGE_RECEIVE_BATCH
+from quorate.grpc.settings import LARGE_RECEIVE_BATCH, ordered_batch
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SQL92, SYSTEM_TOPIC_TEMPLATE, TAG
 from quorate.remoting.message import java_hash
@@ -107,12 +107,14 @@ class ReceiveHandler:
         # A client acknowledges at the endpoints that it names here, whatever its route says by then.
         has_one_address = traits.dials == "first" or len(queue.broker.endpoints.addresses) == 1
         is_tied = has_one_address and self._state.config.group_address is None and not rpc.sender.is_proxied
-        is_large = request.auto_renew and not is_ordered
+        messages_max = MESSAGES_MAX
+        if request.auto_renew:  # Rust chooses the size itself
+            messages_max = ordered_batch(traits) if is_ordered else LARGE_RECEIVE_BATCH
         kind = SQL92 if request.filter_expression.type == pb.FilterType.SQL else TAG
         pop = PopRequest(
             group=group,
             topic=topic,
-            messages_max=min(request.batch_size, LARGE_RECEIVE_BATCH if is_large else MESSAGES_MAX),
+            messages_max=min(request.batch_size, messages_max),
             invisible_ms=invisible_ms,
             wait_ms=wait_ms,
             from_end=True,
@@ -138,7 +140,8 @@ class ReceiveHandler:
         receiver = Receiver(rpc.name_of(request.group), rpc.name_of(queue.topic), queue.id, rpc.client_id)
         texts = request.attempt_id.split("\n", RESPONSES_MAX)[:RESPONSES_MAX]
         handles = (parse_handle(receiver.group, receiver.topic, text) for text in texts)
-        self._leases.note_read(receiver, {handle.receipt.key for handle in handles if handle is not None})
+        batches = {handle.receipt.key for handle in handles if handle is not None}
+        self._leases.note_read(receiver, batches, traits_of(rpc.language))
         rpc.reply(OK_RESPONSE)
 
     def _wait_for_topic(self, rpc: Rpc, request: pb.ReceiveMessageRequest, wait_ms: int) -> None:
@@ -206,7 +209,9 @@ class ReceiveHandler:
             sent = pb.ReceiveMessageResponse()
             set_time(sent.delivery_timestamp, self._clock.wall_ms())
             rpc.reply(OK_RESPONSE, *messages, sent)
-            if len(messages[0]) > RESPONSE_BYTES and traits_of(rpc.language).rejects_large_messages:
+            traits = traits_of(rpc.language)
+            is_too_large = traits.rejects_large_messages and len(messages[0]) > RESPONSE_BYTES
+            if is_too_large or (traits.rejects_corrupt_bodies and encoder.is_compressed):
                 self._leases.note_rejected(popped)
         else:
             rpc.reply(NO_MESSAGE)

@@ -46,7 +46,7 @@ FIRST_SIGN_WAIT_S: Final = 45.0
 EVIDENCE_WAIT_S: Final = 40.0
 """How long an auto-renewed lease lasts without evidence that its response has arrived."""
 PAUSE_MAX_S: Final = 900.0
-"""How long a client may pause after it has read a response. One that has dropped the queue also asks no more."""
+"""How long a client that `drops_responses` may pause after it has read one. It then asks no more either."""
 NODE_WAIT_S: Final = 30.0
 """How long a lease outlasts the only node at which its client can acknowledge."""
 RESENDS_MAX: Final = 3
@@ -105,6 +105,7 @@ class LeaseService:
         for lease in self._leases.unconfirmed(request.receiver):
             if lease.is_confirming or lease.is_responding:
                 continue
+            may_be_incomplete = traits.keeps_cut_response or (_is_retry(request, lease) and not lease.is_read)
             if self._has_arrived(request, lease, traits):
                 self._confirm(lease)
             elif self._is_in_time(request, lease):
@@ -112,7 +113,7 @@ class LeaseService:
             elif self._is_untouched(lease):
                 lease.is_undelivered |= traits.keeps_cut_response  # it may yet acknowledge the part that it has
                 lost = lost or lease
-            elif (traits.keeps_cut_response or _is_retry(request, lease)) and not lease.is_released:
+            elif may_be_incomplete and not lease.is_released:
                 self._give_back(lease)
             else:
                 self._confirm(lease)
@@ -143,11 +144,12 @@ class LeaseService:
         if (lease := self._leases.of_batch(popped.batches[0].key)) is not None:
             lease.is_undelivered = True
 
-    def note_read(self, receiver: Receiver, batches: Set[BatchKey]) -> None:
+    def note_read(self, receiver: Receiver, batches: Set[BatchKey], traits: Traits) -> None:
         """Note that a client has read the responses with these batches. It may still fail to decode them."""
         for lease in self._leases.unconfirmed(receiver):
             if self._was_sent(lease) and not batches.isdisjoint(lease.sent_batches):
                 lease.is_read = True
+                lease.confirm_by = lease.sent_at + PAUSE_MAX_S if traits.drops_responses else math.inf
                 if lease.is_followed and not lease.is_responding:
                     self._confirm(lease)
 
@@ -313,8 +315,7 @@ class LeaseService:
             return False
         if lease.confirm_by is None:
             lease.confirm_by = now + EVIDENCE_WAIT_S
-        until = lease.sent_at + PAUSE_MAX_S if lease.is_read and self._was_sent(lease) else lease.confirm_by
-        return now >= until and self._is_untouched(lease)
+        return now >= lease.confirm_by and self._is_untouched(lease)
 
     def _is_cut_off(self, lease: Lease, now: float) -> bool:
         """Return whether the client can no longer acknowledge, although its heartbeats may reach another node."""

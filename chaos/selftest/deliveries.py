@@ -52,7 +52,7 @@ def pause_taken_for_timeout(patch: Any) -> None:
 
 def pause_ends_lease(patch: Any) -> None:
     """Injected bug: A consumer that has read its response loses those messages during a long pause."""
-    patch.setattr(lease_service, "PAUSE_MAX_S", 0.0)
+    reword(patch, LeaseService, "note_read", ("else math.inf", "else 0.0"))
 
 
 def resends_not_popped(patch: Any) -> None:

@@ -43,8 +43,12 @@ class Traits(NamedTuple):
     """Whether its push consumer sends the next receive for a queue only after the previous one has ended."""
     keeps_cut_response: bool = False
     """Whether it takes the first messages of a receive for the whole response, if the call fails after them."""
+    drops_responses: bool = False
+    """Whether it discards the response to a receive from a queue that is no longer assigned to it."""
     rejects_large_messages: bool = False
     """Whether it fails a receive that has a message of over 4 MiB, and its next one does not show that."""
+    rejects_corrupt_bodies: bool = False
+    """The same for a compressed body that it cannot decompress."""
     reopens_stream_late: bool = False
     """Whether it needs minutes to reopen a lost Telemetry stream, and keeps one for each set of endpoints."""
     needs_stream_status: bool = False
@@ -65,9 +69,15 @@ CLIENTS: Final = {
         has_one_loop=True,
         needs_stream_status=True,
     ),
-    DOTNET: Traits(dials="first", overtakes_failed=True, bounds_receives=True, rejects_large_messages=True),
-    CPP: Traits(verifies_name=True, has_one_loop=True, keeps_cut_response=True),
-    RUST: Traits(dials="all", needs_relay=True, rejects_large_messages=True),
+    DOTNET: Traits(
+        dials="first",
+        overtakes_failed=True,
+        bounds_receives=True,
+        rejects_large_messages=True,
+        rejects_corrupt_bodies=True,
+    ),
+    CPP: Traits(verifies_name=True, has_one_loop=True, keeps_cut_response=True, drops_responses=True),
+    RUST: Traits(dials="all", needs_relay=True, overtakes_failed=True, rejects_large_messages=True),
 }
 _UNKNOWN: Final = Traits()
 

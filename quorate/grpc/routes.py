@@ -106,7 +106,7 @@ def assigned_queues(
     for group in groups:
         if group.readable:
             broker = _broker(group, _addresses(group, viewer), viewer)
-            permission = _PERMISSIONS[True, group.writable > 0]
+            permission = pb.Permission.READ_WRITE  # after a change, C++ would discard the response that it awaits
             queue_ids = range(group.readable) if is_ordered else [ALL_QUEUES]
             yield from (_queue(topic, queue_id, permission, broker, types) for queue_id in queue_ids)
 

@@ -197,6 +197,8 @@ class GrpcConnection:
         """The authenticated sender of the call that is being handled, or None with access control off."""
         self.has_cancelled = False
         """Whether a call has been cancelled during the current read."""
+        self.lost_responses = 0
+        """How many responses to receives may not have reached the client. See `Rpc.path`."""
         self.http2 = Http2(self)
         self._server = server
         self._message_bytes_max = server.limits.frame_bytes
@@ -278,7 +280,7 @@ class GrpcConnection:
             calls = [call for call in calls if not call.is_done]
         for call in calls if self._arrivals.unread else ():
             if call.method == RECEIVE:
-                self._arrivals.note_request(call.body)
+                self._arrivals.note_request(call.headers, call.body)
         if calls:
             self._ready = self._server.handler.on_calls(self, calls) or []
         streamed = self._streamed
@@ -416,18 +418,17 @@ class GrpcConnection:
 
     def await_arrival(self, call: Call, first_message: bytes) -> None:
         arrivals = self._arrivals
-        arrivals.headers = call.headers
-        arrivals.note_response(call._id, call.body, first_message, call.deadline or math.inf)
+        arrivals.note_response(call._id, call.headers, call.body, first_message, call.deadline or math.inf)
         if arrivals.unread and arrivals.ping_at == math.inf:
             arrivals.ping_at = self._server.monotonic() + PING_AFTER_S
             self._server.wake_by(arrivals.ping_at)
 
     def on_reset(self, stream_id: int) -> None:
-        self._arrivals.note_reset(stream_id)
+        self.lost_responses += self._arrivals.note_reset(stream_id)
 
     def on_ping_answered(self) -> None:
-        for request in self._arrivals.answered(self.connection.last_activity):
-            call = _Confirmation(self, 0, self._arrivals.headers)
+        for headers, request in self._arrivals.answered(self.connection.last_activity):
+            call = _Confirmation(self, 0, headers)
             call.method, call.body = CONFIRM, request
             self._ready.append(call)
 

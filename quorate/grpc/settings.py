@@ -39,7 +39,7 @@ def consumer_settings(settings: pb.Settings, group: SubscriptionGroupConfig, tra
     subscription = response.settings.subscription
     subscription.fifo = group.consume_message_orderly
     if subscription.fifo:
-        subscription.receive_batch_size = 1 if traits.overtakes_failed else RECEIVE_BATCH
+        subscription.receive_batch_size = ordered_batch(traits)
     else:
         subscription.receive_batch_size = LARGE_RECEIVE_BATCH if traits.bounds_receives else RECEIVE_BATCH
     subscription.long_polling_timeout.CopyFrom(_duration(LONG_POLL_S * 1_000))
@@ -51,6 +51,11 @@ def consumer_settings(settings: pb.Settings, group: SubscriptionGroupConfig, tra
         policy.customized_backoff.next.extend(map(_duration, delays))
     response.settings.backoff_policy.CopyFrom(policy)
     return response
+
+
+def ordered_batch(traits: Traits) -> int:
+    """Return how many messages a push consumer of an ordered group may receive at once."""
+    return 1 if traits.overtakes_failed else RECEIVE_BATCH
 
 
 def _response(settings: pb.Settings) -> pb.TelemetryCommand:

@@ -13,7 +13,7 @@ import trio
 from broker.pop.batcher import PopBatcher
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, NODE, PYTHON, RUST, traits_of
-from quorate.grpc.routes import GroupRoute, Viewer, route_queues
+from quorate.grpc.routes import GroupRoute, Viewer, assigned_queues, route_queues
 from quorate.grpc.settings import consumer_settings
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode
@@ -73,8 +73,26 @@ def test_a_client_that_reopens_streams_late_gets_several_endpoint_sets(language:
 @every_client
 def test_a_client_that_overtakes_a_failed_message_receives_one_at_a_time(language: str) -> None:
     ordered, unordered = (settings_for(language, is_ordered=each).subscription for each in (True, False))
-    assert ordered.receive_batch_size == (1 if language in (GO, DOTNET) else 32)
+    assert ordered.receive_batch_size == (1 if language in (GO, DOTNET, RUST) else 32)
     assert unordered.receive_batch_size > 1
+
+
+@every_client
+async def test_such_a_client_gets_one_ordered_message_even_if_it_asks_for_more(tmp_path: Path, language: str) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"1", b"2")
+        got = await push_receive(await consumer(rig, "c", language=language), batch_size=32)
+        assert len(got) == (1 if language in (GO, DOTNET, RUST) else 2)
+
+
+def test_an_assignment_stays_the_same_when_its_topic_becomes_read_only() -> None:
+    viewer = Viewer(traits_of(CPP), uses_tls=False)
+    writable, read_only = (
+        list(assigned_queues(pb.Resource(name=T), [group], [], viewer, is_ordered=True))
+        for group in (GroupRoute("a", 3, 3, perm, LIVE, MEMBERS) for perm in (6, 4))
+    )
+    assert writable == read_only != []
 
 
 @every_client
@@ -177,6 +195,18 @@ async def test_a_message_that_a_client_rejects_becomes_a_dead_letter_and_holds_u
                 await client.call("AckMessage", ack_request(message))
         assert got == [b"before", b"after"]
         assert rig.broker().state.queues.max_offset(f"%DLQ%{G}", 0) == 1
+
+
+@pytest.mark.parametrize("language", [JAVA, DOTNET])
+async def test_a_corrupt_body_that_a_client_rejects_becomes_a_dead_letter(tmp_path: Path, language: str) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=True, retryMaxTimes=0)
+        client = await consumer(rig, "c", language=language)
+        assert await push_receive(client) == []
+        await rig.admin(RequestCode.SEND_MESSAGE_V2, {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED}, b"corrupt")
+        for attempt in range(8):
+            await push_receive(client, 1, attempt_id=str(attempt))
+        assert rig.broker().state.queues.max_offset(f"%DLQ%{G}", 0) == (language == DOTNET)
 
 
 async def test_a_message_that_stays_compressed_comes_alone(tmp_path: Path) -> None:

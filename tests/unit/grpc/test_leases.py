@@ -157,15 +157,57 @@ async def test_the_answer_to_a_ping_does_not_cover_a_response_that_the_client_ha
         assert bodies(await push_receive(await consumer(rig, "c", language=GO), attempt_id="b")) == [body]
 
 
-async def test_a_client_that_asks_no_more_does_not_keep_its_last_response_for_ever(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("place", ["leader", "follower", NAME_SERVER])
+async def test_a_receive_that_follows_a_reset_is_no_evidence_of_the_reset_response(tmp_path: Path, place: str) -> None:
+    """The client's deadline is earlier than the broker's, by the time that the request took to arrive."""
+    async with grpc_rig(tmp_path, 3) as rig:
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", getattr(rig, place, place), GO)
+        await rig.create_group("Other")
+        assert await push_receive(client, group="Other")
+        call = client.start("ReceiveMessage", receive_request(auto_renew=True, attempt_id="a"), timeout=8)
+        await wait_until(lambda: call.received)
+        await client.stream.send_parts([RstStreamFrame(call.id, error_code=8).serialize()])
+        assert await push_receive(client, group="Other") == [], "the PING covers the connection's other response"
+        assert bodies(await push_receive(client, attempt_id="b")) == [b"1"]
+
+
+async def test_consumers_that_share_a_connection_each_keep_their_response(tmp_path: Path) -> None:
+    """Node's consumers in one process do."""
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1", b"2")
+        client = await consumer(rig, "a")
+        for name in "ab":
+            client.headers = {**client.headers, "x-mq-client-id": name}
+            assert await push_receive(client, batch_size=1)
+        await trio.sleep(5)
+        for name in "ab":
+            client.headers = {**client.headers, "x-mq-client-id": name}
+            assert await push_receive(client) == []
+
+
+async def test_an_acknowledgement_of_a_read_response_outranks_a_repeated_attempt_id(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send_bodies(rig, b"1", b"2")
+        client = await consumer(rig, "c", language=PYTHON)
+        first, _running = await push_receive(client, attempt_id="a")
+        await rig.ok("AckMessage", ack_request(first))
+        await trio.sleep(5)
+        assert await push_receive(client, 3, attempt_id="a") == []
+
+
+@pytest.mark.parametrize("language", CLIENTS)
+async def test_only_a_client_that_drops_responses_loses_its_last_one_in_a_long_pause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, language: str
+) -> None:
     monkeypatch.setattr(lease_service, "PAUSE_MAX_S", 60.0)
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
-        client = await consumer(rig, "has dropped its queue")
+        client = await consumer(rig, "has dropped its queue", language=language)
         assert await push_receive(client)
         await pause(client, 58)
-        (again,) = await push_receive(await consumer(rig, "other"), 6)
-        assert again.system_properties.delivery_attempt == 1
+        again = await push_receive(await consumer(rig, "other"), 6)
+        assert [each.system_properties.delivery_attempt for each in again] == ([1] if language == CPP else [])
 
 
 @pytest.mark.parametrize(
