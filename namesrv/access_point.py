@@ -35,12 +35,13 @@ from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
+from quorate.access.windows import Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import qualified_name
-from quorate.grpc.relay import RENEW_S, TELEMETRY, RelayedCall, Sender, decode_call
+from quorate.grpc.relay import RENEW_S, TELEMETRY, RelayedCall, Sender, decode_call, needs_window
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
 from quorate.grpc.status import status_response, stream_error
@@ -58,6 +59,7 @@ TIMEOUT_S: Final = 5.0
 POLL_TIMEOUT_S: Final = 33.0
 """The same for a long poll. The first broker gets two thirds of it, which covers the longest wait."""
 
+_TOO_MANY: Final = "too many calls wait for a broker: try again later"
 _SEND: Final = "SendMessage"
 _SESSION: Final = (TELEMETRY, "Heartbeat", "NotifyClientTermination")
 _LOOKUPS: Final = ("QueryRoute", "QueryAssignment", *_SESSION)
@@ -134,6 +136,7 @@ class AccessPoint:
             **dict.fromkeys(_LOOKUPS, _Budget(GRPC_RELAYED_CALLS)),
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
+        self._windows = Windows[trio.Event]()
         self._call_ids = count(1)
         self._streams: dict[int, _Stream] = {}
         """The open Telemetry streams, by call id."""
@@ -207,7 +210,7 @@ class AccessPoint:
         if budget.take(user, len(relayed.body), is_authenticated=call.connection.is_authenticated):
             self._nursery.start_soon(run)
         else:
-            _reject(call, pb.Code.TOO_MANY_REQUESTS, "too many calls wait for a broker: try again later")
+            _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
 
     async def _contained(self, call: Call, step: Callable[[], Awaitable[None]]) -> None:
         fail = partial(_reject, call, pb.Code.INTERNAL_SERVER_ERROR)
@@ -223,7 +226,22 @@ class AccessPoint:
         topic, broker_name = _destination(relayed)
         name = qualified_name(topic, relayed.sender.namespace, self._has_namespaces)
         addresses = self._relay.brokers_for(name, broker_name)
-        _respond(call, await self._relay.ask(addresses, relayed, partial(_note_loss, call)))
+        # Each broker has windows of its own, so that a silent one holds up no calls to another.
+        user, admitted = call.connection.connection.user, trio.Event()
+        window = user and f"{user} {addresses[:1]}"
+        try:
+            if needs_window(call.method, relayed.body) and not self._windows.enter(window, admitted, len(relayed.body)):
+                began = self._clock.monotonic()
+                with self._clock.move_on_after(max(relayed.timeout_s, 0)):
+                    await admitted.wait()
+                if call.is_done or not admitted.is_set():
+                    _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
+                    return
+                relayed = replace(relayed, timeout_s=began + relayed.timeout_s - self._clock.monotonic())
+            _respond(call, await self._relay.ask(addresses, relayed, partial(_note_loss, call)))
+        finally:
+            for event in self._windows.leave(window, admitted):
+                event.set()
 
     async def _ask_all_groups(self, call: Call, relayed: RelayedCall, respond: Callable[[list[bytes]], None]) -> None:
         """Relay a call to every Raft group. Pass the first success to `respond`, or else the last error."""

@@ -84,6 +84,8 @@ CONNECTION_GROUPS: Final = 10_000
 """The consumer groups that one connection has joined, and likewise its producer groups."""
 RESERVE_PERCENT: Final = 25
 """How far a full table may exceed its limit for the users that have little in it, if access control is on."""
+FORWARDED_BYTES: Final = 1024 * 1024
+"""One user's unanswered sends and large requests that a node has passed to another. Further ones wait."""
 CATALOG_BYTES: Final = 256 * 1024 * 1024
 """The estimated memory of the topics, queues, groups, offsets and locks that users other than administrators add to."""
 WAITING_POLLS: Final = 100_000

@@ -6,6 +6,7 @@ turn, in that user's order of arrival. A node that does not lead returns them.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -193,7 +194,9 @@ class ForwardServer:
             conn.bounce()
         else:
             nbytes = header_length + body_length
-            held = _Held(conn, operation, nbytes, now + LEADER_WAIT_S, self.served_total)
+            # A ready leader returns nothing for being late: that would drop a one-way send.
+            until = math.inf if raft.takes_requests else now + LEADER_WAIT_S
+            held = _Held(conn, operation, nbytes, until, self.served_total)
             self._held.setdefault(user, deque()).append(held)
             self.held += 1
             self._held_bytes += nbytes

@@ -8,6 +8,7 @@ forwarded again or fails with "outcome unknown".
 Consecutive sends of one client travel as a `Batch`, which costs little more than a single request. If a batch cannot be
 sent, or must be retried or failed, it is split into its unanswered requests. The rules above then apply to each.
 
+With access control, each user has a window (`quorate.access.windows`), beyond which its connections pause.
 One-way sends have no response that could report an overload, so they are slowed down instead (`oneway_window`).
 The leader's side is in `forward_server`.
 """
@@ -42,6 +43,7 @@ from broker.peer_versions import BARRIERS_SINCE, FORWARDED_BATCHES_SINCE
 from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from quorate.access.control import Principal
+from quorate.access.windows import LARGE_BYTES, is_full
 
 if TYPE_CHECKING:
     from broker.counters import SendCounters
@@ -238,7 +240,7 @@ class Forwarder:
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self._in_flight_count = Shares()
         self._sends_in_flight, self._send_bytes_in_flight = Shares(), Shares()
-        self._in_flight_bytes = Shares()
+        self._in_flight_bytes, self._bulk_bytes = Shares(), Shares()
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
         self._work = trio.Event()
@@ -300,18 +302,19 @@ class Forwarder:
     # ------------------------------------------------------------------------------------- on the client's node
 
     def is_congested(self, user: str, is_oneway: bool) -> bool:
-        """Return whether a user's next send must pause because too many requests wait for the leader."""
+        """Return whether a user's next send or large request must pause, because too many wait for the leader."""
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
+            or is_full(self._bulk_bytes, user)
             or not self._sends_in_flight.room(user, IN_FLIGHT_MAX // 2)
             or not self._send_bytes_in_flight.room(user, QUEUED_BYTES_MAX // 2 - self._queued_bytes.total)
         ):
             return True
-        if not is_oneway or not self._window.is_full:
+        if not is_oneway or not self._window.is_full(user):
             return False
         self._follow_leader()  # a new leader gets a new window
-        self._send_barrier_if_due()
-        return self._window.is_full
+        self._send_barrier_if_due(user)
+        return self._window.is_full(user)
 
     def is_caught_up(self) -> bool:
         """On a ready leader, execute the waiting requests. Return False if a new send would still overtake one."""
@@ -319,8 +322,8 @@ class Forwarder:
             self.pump()
         return self._former_until is None
 
-    def _send_barrier_if_due(self) -> None:
-        if self._window.take_barrier(self._clock.monotonic()):
+    def _send_barrier_if_due(self, user: str) -> None:
+        if self._window.take_barrier(user, self._clock.monotonic()):
             self._send_barrier()
 
     def _send_barrier(self) -> None:
@@ -429,9 +432,9 @@ class Forwarder:
             return False
         if not operation.is_oneway:
             self._await_response(request_id, pending)
-        elif operation.is_ordered or not self._window.is_full:  # no backpressure bounds the others
-            self._window.add(request_id, pending, pending.nbytes)
-            self._send_barrier_if_due()
+        elif operation.is_ordered or not self._window.is_full(_user(pending)):  # no backpressure bounds the others
+            self._window.add(request_id, pending, _user(pending), pending.nbytes)
+            self._send_barrier_if_due(_user(pending))
         return True
 
     def _send_request(self, leader: str, request: Operation | Batch, payload: Payload) -> bool:
@@ -469,6 +472,8 @@ class Forwarder:
         user, count, nbytes = _user(sent), sign * sent.count, sign * sent.nbytes
         self._in_flight_count.add(user, count)
         self._in_flight_bytes.add(user, nbytes)
+        if _is_send(sent) or sent.nbytes > LARGE_BYTES:
+            self._bulk_bytes.add(user, nbytes)
         if _is_send(sent):
             self._sends_in_flight.add(user, count)
             self._send_bytes_in_flight.add(user, nbytes)

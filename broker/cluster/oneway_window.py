@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from typing import Final, Generic, TypeVar
 
+from quorate.access.shares import Shares
+from quorate.access.windows import is_full
+
 SENDS_MAX: Final = 768
 """Maximum number of one-way sends that a follower may have forwarded without the leader's confirmation.
 
@@ -28,8 +31,8 @@ class OnewayWindow(Generic[_Send]):
     """Keeps the one-way sends that this follower has forwarded until the leader confirms or returns them."""
 
     def __init__(self) -> None:
-        self._sends: dict[int, tuple[_Send, int]] = {}
-        self._bytes = 0
+        self._sends: dict[int, tuple[_Send, str, int]] = {}
+        self._count, self._bytes = Shares(), Shares()
         self._new_sends = 0
         """The number of sends forwarded since the leader was last asked for confirmation."""
         self._new_bytes = 0
@@ -38,25 +41,26 @@ class OnewayWindow(Generic[_Send]):
     def __len__(self) -> int:
         return len(self._sends)
 
-    @property
-    def is_full(self) -> bool:
-        return len(self._sends) >= SENDS_MAX or self._bytes >= BYTES_MAX
+    def is_full(self, user: str) -> bool:
+        has_room = self._count.room(user, SENDS_MAX) and self._bytes.room(user, BYTES_MAX)
+        return not has_room or is_full(self._bytes, user)
 
-    def add(self, request_id: int, send: _Send, nbytes: int) -> None:
-        self._sends[request_id] = send, nbytes
-        self._bytes += nbytes
+    def add(self, request_id: int, send: _Send, user: str, nbytes: int) -> None:
+        self._sends[request_id] = send, user, nbytes
+        self._count.add(user, 1)
+        self._bytes.add(user, nbytes)
         self._new_sends += 1
         self._new_bytes += nbytes
 
-    def take_barrier(self, now_s: float) -> bool:
-        """Return whether it is time to ask the leader to confirm the sends forwarded so far.
+    def take_barrier(self, user: str, now_s: float) -> bool:
+        """Return whether it is time to ask the leader to confirm the sends forwarded so far, as `user` sends another.
 
         After a result of True, the caller must send that request (a barrier message).
         """
         if (
             self._new_sends < SENDS_MAX // BARRIERS_PER_WINDOW
             and self._new_bytes < BYTES_MAX // BARRIERS_PER_WINDOW
-            and not (self.is_full and now_s >= self._barrier_s + BARRIER_AGAIN_S)
+            and not (self.is_full(user) and (self._new_sends or now_s >= self._barrier_s + BARRIER_AGAIN_S))
         ):
             return False
         self._new_sends = self._new_bytes = 0
@@ -65,11 +69,14 @@ class OnewayWindow(Generic[_Send]):
 
     def confirm_before(self, request_id: int) -> None:
         """Stop tracking all sends with an id below `request_id`, because the leader has confirmed them."""
-        self._sends = {sent: each for sent, each in self._sends.items() if sent >= request_id}
-        self._bytes = sum(nbytes for _send, nbytes in self._sends.values())
+        for sent in [each for each in self._sends if each < request_id]:
+            self.remove(sent)
 
     def remove(self, request_id: int) -> _Send | None:
         """Stop tracking one send, and return it if it was being tracked."""
-        send, nbytes = self._sends.pop(request_id, (None, 0))
-        self._bytes -= nbytes
+        if request_id not in self._sends:
+            return None
+        send, user, nbytes = self._sends.pop(request_id)
+        self._count.add(user, -1)
+        self._bytes.add(user, -nbytes)
         return send

@@ -12,13 +12,16 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure
 from broker.shares import Shares, user_of
+from quorate.access.windows import Windows
 from quorate.grpc import messages as pb
+from quorate.grpc.relay import needs_window
 
 CALLS_MAX: Final = 50_000
 """The most calls that are queued or await a response. Further calls are rejected as overload."""
 DEADLINE_MARGIN_S: Final = 0.1
 """A queued call fails this long before its deadline, so that the client learns the reason."""
 _OVERHEAD_BYTES: Final = 128
+_TOO_MANY: Final = "too many calls are being forwarded; nothing was stored, try again"
 _LOST: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the broker that had the request did not respond")
 
 Withdrawn = Callable[[Rpc], Failure | None]
@@ -49,6 +52,7 @@ class Pending:
 class Backlog:
     """The calls for one destination. A call is *queued* until it can be sent, and is then *in flight*.
 
+    A call that finds its user's window full (`quorate.access.windows`) is *held* before that.
     Queued calls are sent in order of arrival, even if they have been in flight before. `on_abandoned` is called with
     the id of a call in flight whose response is no longer wanted.
     """
@@ -61,6 +65,8 @@ class Backlog:
         self._on_abandoned = on_abandoned
         self.queued: dict[int, Pending] = {}
         self.in_flight: dict[int, Pending] = {}
+        self._held: dict[int, Pending] = {}
+        self._windows = Windows[Pending]()
         self._count, self._bytes = Shares(), Shares()
         self._arrivals = 0
         self._losses = 0
@@ -76,16 +82,20 @@ class Backlog:
         pending = Pending(self, rpc, self._arrivals)
         user = pending.user
         if not self._count.room(user, CALLS_MAX) or pending.nbytes > self._bytes.room(user, IN_FLIGHT_BYTES_MAX):
-            rpc.reject(pb.Code.TOO_MANY_REQUESTS, "too many calls are being forwarded; nothing was stored, try again")
+            rpc.reject(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
             return
         self._count.add(user, 1)
         self._bytes.add(user, pending.nbytes)
-        self.queued[pending.order] = pending
+        is_held = needs_window(rpc.method, rpc.body) and not self._windows.enter(user, pending, pending.nbytes)
+        (self._held if is_held else self.queued)[pending.order] = pending
         rpc.on_cancel = pending.cancel
 
     def in_order(self) -> list[Pending]:
         """Return the queued calls in order of arrival."""
         return sorted(self.queued.values(), key=attrgetter("order"))
+
+    def _unsent(self) -> list[Pending]:
+        return [*self.queued.values(), *self._held.values()]
 
     def sent(self, pending: Pending, number: int) -> None:
         """Record that a queued call is now in flight under the id `number`."""
@@ -97,8 +107,10 @@ class Backlog:
         """Take a call out of the backlog, and return it."""
         if pending.number:
             del self.in_flight[pending.number]
-        else:
+        elif self._held.pop(pending.order, None) is None:
             del self.queued[pending.order]
+        for admitted in self._windows.leave(pending.user, pending):
+            self.queued[admitted.order] = self._held.pop(admitted.order)
         self._count.add(pending.user, -1)
         self._bytes.add(pending.user, -pending.nbytes)
         pending.rpc.on_cancel = None
@@ -146,15 +158,18 @@ class Backlog:
 
     def expire(self, now: float, why_queued: Callable[[], str]) -> None:
         """Fail the queued calls that are about to reach their deadline, and the calls in flight that have passed it."""
-        for pending in [each for each in self.queued.values() if each.rpc.deadline - DEADLINE_MARGIN_S <= now]:
-            self.give_up(pending, pb.Code.HA_NOT_AVAILABLE, f"{why_queued()}; nothing was stored, try again")
+        for pending in [each for each in self._unsent() if each.rpc.deadline - DEADLINE_MARGIN_S <= now]:
+            if pending.order in self._held:
+                self.give_up(pending, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
+            else:
+                self.give_up(pending, pb.Code.HA_NOT_AVAILABLE, f"{why_queued()}; nothing was stored, try again")
         for pending in [each for each in self.in_flight.values() if each.rpc.deadline <= now]:
             self._note_loss()
             self.abandon(pending).fail(_LOST)
 
     def reject_withdrawn(self) -> None:
         """Fail the queued calls that are no longer authorized. Call this when permissions change."""
-        for pending in list(self.queued.values()):
+        for pending in self._unsent():
             self._reject_if_withdrawn(pending)
 
     def _reject_if_withdrawn(self, pending: Pending) -> None:

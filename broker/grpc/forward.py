@@ -256,6 +256,8 @@ class LeaderForwarder:
                 parts += messages
                 if len(parts) >= count:
                     backlog.remove(pending).reply(*self._parts.pop(number))
+        if backlog.queued:
+            self._loop.flush_later(self)
 
     def pump(self) -> None:
         """Retry the calls that were sent to a former leader, and send, execute or fail the queued calls."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, cast
 
 from broker.cluster.forward_wire import LEADER_WAIT_S
-from broker.cluster.forwarding import BUDGET_S, BUNDLE_BYTES, CONGESTED_AT, Operation, Retry
+from broker.cluster.forwarding import BUDGET_S, CONGESTED_AT, Operation, Retry
 from broker.remoting.responses import Client, failure_response
 from broker.remoting.send_back import is_withheld
 from broker.remoting.stale_offsets import stale_offset_response
@@ -143,7 +143,7 @@ def parse_frames(data: bytes) -> list[Frame]:
     return FrameReader(cut_frames=None if hot is None else hot.cut_frames).parse(data)
 
 
-def leading_sends(frames: list[Frame], at: int) -> dict[int, Frame]:
+def leading_sends(frames: list[Frame], at: int, bytes_max: int) -> dict[int, Frame]:
     """Return the consecutive sends from `frames[at]` on that fit into one `SendBatch`, by request id.
 
     One-way sends and sends that expect a reply need the follower's attention, so they are forwarded alone. Responses
@@ -155,7 +155,7 @@ def leading_sends(frames: list[Frame], at: int) -> dict[int, Frame]:
         frame = frames[index]
         header = frame[1]
         nbytes += len(header) + len(frame[2])
-        if peek_code(frame) not in _SENDS or header.find(b"REPLY_TO_CLIENT") >= 0 or (nbytes > BUNDLE_BYTES and sends):
+        if peek_code(frame) not in _SENDS or header.find(b"REPLY_TO_CLIENT") >= 0 or (nbytes > bytes_max and sends):
             break
         head = peek_head(frame)
         if head.flag & FLAG_ONEWAY or head.opaque in sends:

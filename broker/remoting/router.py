@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from broker.cluster.forward_server import BatchConnection
 from broker.cluster.forward_wire import BATCH_ENCODING, Payload
-from broker.cluster.forwarding import Retry
+from broker.cluster.forwarding import BUNDLE_BYTES, Retry
 from broker.errors import LogUnreadable
 from broker.remoting.forward import ORDERED, RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
@@ -38,6 +38,7 @@ from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import LOG_UNAVAILABLE, Done, Failure, failure_of
 from broker.shares import user_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.access.windows import LARGE_BYTES
 from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.errors import BodyError, HeaderError, RemoteProtocolError
@@ -58,6 +59,8 @@ PULLED_AT_ONCE_BYTES: Final = 65_536
 """If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 SIGNED_AT_ONCE: Final = 256
 """The most requests whose signatures are verified together."""
+_SHARED_BATCH_BYTES: Final = BUNDLE_BYTES // 4
+"""The leader serves a forwarded batch in one step, for which other users wait."""
 _COMMIT_CODE: Final = int(RequestCode.UPDATE_CONSUMER_OFFSET)
 _QUERY_OFFSET_CODE: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)
 
@@ -81,6 +84,11 @@ class _RequestBoundary:
             return False
         self._router.respond_to_error(*self._request, error)
         return True
+
+
+def _is_large(frame: Frame, conn: Client) -> bool:
+    """Return whether a user's request counts toward its window, although it is no send."""
+    return len(frame[1]) + len(frame[2]) > LARGE_BYTES and bool(user_of(conn.principal))
 
 
 def _is_first_signed(gate: Gate, frame: Frame, conn: Client) -> bool:
@@ -206,6 +214,8 @@ class Router:
                     count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
                 elif code in self._sends:
                     count = self._handle_sends(code, frames, at, conn, can_pause)
+                elif not is_leader and can_pause and _is_large(frames[at], conn) and self._pauses(frames[at], conn):
+                    count = 0
                 else:
                     count = self._handle_others(code, frames, at, conn, is_leader)
             if not count:
@@ -247,14 +257,19 @@ class Router:
 
     def _handle_sends_on_follower(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
         """Forward sends to the leader, as one batch if possible, or the end of a transaction."""
-        if can_pause and self._forwarder.is_congested(user_of(conn.principal), is_oneway(frames[at])):
-            cast(DirectClient, conn).pause(PAUSE_S)
+        if can_pause and self._pauses(frames[at], conn):
             return 0
-        if sends := leading_sends(frames, at):
+        if sends := leading_sends(frames, at, BUNDLE_BYTES if self._gate is None else _SHARED_BATCH_BYTES):
             self._forward_sends(sends, conn)
             return len(sends)
         self._dispatch(code, frames[at], conn, False)
         return 1
+
+    def _pauses(self, frame: Frame, conn: Client) -> bool:
+        """Pause the connection and return True if its request must wait before it is forwarded."""
+        if is_congested := self._forwarder.is_congested(user_of(conn.principal), is_oneway(frame)):
+            cast(DirectClient, conn).pause(PAUSE_S)
+        return is_congested
 
     def _handle_others(self, code: int, frames: list[Frame], at: int, conn: Client, is_leader: bool) -> int:
         serve_run, gate = self._runs.get(code) if is_leader else None, self._gate

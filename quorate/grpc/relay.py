@@ -14,6 +14,8 @@ from typing import Final
 
 import msgspec
 
+from quorate.access.windows import LARGE_BYTES
+from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, Signature
 from quorate.remoting.codes import VERSION, RequestCode
 from quorate.remoting.command import Command
@@ -99,3 +101,8 @@ def decode_responses(body: bytes) -> list[bytes]:
         return _RESPONSES.decode(body)
     except DECODE_ERRORS as error:
         raise BodyError(f"the response to a relayed gRPC call is malformed: {error}") from None
+
+
+def needs_window(method: str, body: bytes) -> bool:
+    """Return whether a call counts toward its user's window. A long poll would occupy it for too long."""
+    return method == "SendMessage" or (len(body) > LARGE_BYTES and method != RECEIVE)

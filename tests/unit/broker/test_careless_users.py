@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -17,7 +17,10 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from broker.cluster import forwarding
+from broker.cluster.forward_server import ForwardServer
+from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.grpc.incoming import read_send
+from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
 from broker.produce.validation import SendValidator
@@ -27,6 +30,7 @@ from broker.steps import SLICE_S
 from broker.turns import BUSY, WAITING_BYTES_MAX
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
+from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
@@ -36,7 +40,8 @@ from tests.support.broker.node_rig import LOG
 from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import G, H, Request, Secured, T, U, pop, secured, send
 from tests.support.env import wait_until
-from tests.support.grpc.rig import grpc_rig, headers_of, send_request
+from tests.support.grpc.client import GrpcError
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, send_request, status_in
 
 
 async def test_a_report_on_a_group_shows_messages_only_to_readers_of_their_topic(tmp_path: Path) -> None:
@@ -247,6 +252,74 @@ async def test_one_users_forwarded_sends_do_not_pause_those_of_another(tmp_path:
             await trio.sleep(0.1)
         with trio.fail_after(1):
             await rig.ok("other", send(U), rig.follower, via="other")
+
+
+@pytest.mark.parametrize("kind", ["sends", "one-way sends", "lock requests"])
+async def test_a_follower_forwards_no_more_than_a_users_window(tmp_path: Path, monkeypatch, kind: str) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10_000)
+    monkeypatch.setattr("broker.remoting.router._SHARED_BATCH_BYTES", 1)
+    async with secured(tmp_path) as rig:
+        server, address = rig.broker().forwarder.server, rig.cluster.address(rig.follower)
+        connection = await (await rig.client()).connect(address)
+        lock = Request(
+            RequestCode.LOCK_BATCH_MQ, body={"consumerGroup": G, "clientId": "c", "mqSet": [], "": " " * 4_000}
+        )
+        request = ("consumer", lock) if kind == "lock requests" else ("producer", send(body=bytes(4_000)))
+        before = server.served_total
+        with patch.object(ForwardServer, "_has_time_for", lambda _self, user: user == "other"):
+            for _ in range(20):
+                command = await rig.signed(*request)
+                if kind == "one-way sends":
+                    connection.send_oneway(command)
+                else:
+                    connection.ask(command, trio.Event())
+            await trio.sleep(0.5)
+            assert server.served_total - before == 3
+            other = await (await rig.client("other")).connect(address)
+            other.send_oneway(await rig.signed("other", send(U)))
+            await wait_until(lambda: server.served_total - before == 4, limit=0.5)
+        await wait_until(lambda: server.served_total - before == 21)
+
+
+async def test_one_way_sends_that_wait_long_for_their_turn_at_the_leader_are_stored(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        stored = partial(rig.broker().state.queues.max_offset, T, 0)
+        before = stored()
+        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+            connection.send_oneway(await rig.signed("producer", send()))
+            await trio.sleep(2 * LEADER_WAIT_S)
+        await wait_until(lambda: stored() == before + 1)
+
+
+@pytest.mark.parametrize("place", ["follower", NAME_SERVER])
+async def test_grpc_sends_beyond_a_users_window_wait_where_they_have_arrived(
+    tmp_path: Path, monkeypatch, place: str
+) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10_000)
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        await rig.create_topic(U)
+        client, other = [await rig.connect(getattr(rig, place, place), headers_of(who)) for who in ("producer", "root")]
+        held, handle = [], SendHandler._submit
+
+        def hold(handler: SendHandler, rpc: Any, request: Any, *rest: Any) -> None:
+            held.append(partial(handle, handler, rpc, request, *rest))
+            if request.topic == U:
+                held.pop()()
+
+        with patch.object(SendHandler, "_submit", hold):
+            request = partial(send_request, body=bytes(4_000), message_group="one")
+            calls = [client.start("SendMessage", request(), timeout=3) for _ in range(20)]
+            late = client.start("SendMessage", request(), timeout=0.5)
+            assert status_in(await other.call("SendMessage", send_request(U), timeout=0.5)).code == pb.Code.OK
+            with suppress(GrpcError):
+                await late.responses()
+            assert len(held) == 3
+        for call in held:
+            call()
+        rig.broker().loop.flush_responses()
+        offsets = [(await each.responses())[0].entries[0].offset for each in calls]
+        assert sorted(offsets) == list(range(20)) and (offsets == sorted(offsets) or place == NAME_SERVER)
 
 
 async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path) -> None:

@@ -581,7 +581,7 @@ async def test_an_older_leader_gets_each_send_alone(two: Two) -> None:
 
 
 async def test_sends_that_end_a_batch_keep_their_place(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.remoting.forward.BUNDLE_BYTES", 2 * len(keyed(two, "a")[0][1]) + 10)
+    monkeypatch.setattr("broker.remoting.router.BUNDLE_BYTES", 2 * len(keyed(two, "a")[0][1]) + 10)
     frames = keyed(two, "a", "b", "c") + keyed(two, "d", oneway=True) + keyed(two, "e")
     same_id = decode_frame(frames[-1])
     same_id.ext, same_id.serialize = same_id.ext | {"i": "UNIQ_KEY\x01f\x02"}, SERIALIZE_ROCKETMQ

@@ -1,0 +1,55 @@
+"""Limits what one user has in transit on a connection between nodes, which carries the requests of all users.
+
+Whatever is in transit delays the requests behind it. So a user's further requests wait at the node that has received
+them. Without access control the user is "", who has no limit.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Final, Generic, TypeVar
+
+from quorate._limits import FORWARDED_BYTES
+from quorate.access.shares import Shares
+
+T = TypeVar("T", bound=Hashable)
+LARGE_BYTES: Final = 2_048
+"""Besides sends, only requests above this size count. Smaller ones cannot be forwarded fast enough to pile up."""
+
+
+def is_full(in_transit: Shares, user: str) -> bool:
+    return bool(user) and in_transit.by_user.get(user, 0) >= FORWARDED_BYTES
+
+
+class Windows(Generic[T]):
+    """Admits each user's requests in their order of arrival. The caller bounds those that wait."""
+
+    def __init__(self) -> None:
+        self._bytes = Shares()
+        self._admitted: dict[T, int] = {}
+        self._waiting: dict[str, OrderedDict[T, int]] = {}
+
+    def enter(self, user: str, request: T, nbytes: int) -> bool:
+        """Return whether the request is admitted now. Otherwise a later `leave` returns it."""
+        if is_full(self._bytes, user):
+            self._waiting.setdefault(user, OrderedDict())[request] = nbytes
+            return False
+        self._admitted[request] = nbytes
+        self._bytes.add(user, nbytes)
+        return True
+
+    def leave(self, user: str, request: T) -> list[T]:
+        """Forget a request, whether it was admitted or not. Return those that are admitted in its place."""
+        self._bytes.add(user, -self._admitted.pop(request, 0))
+        if (waiting := self._waiting.get(user)) is None:
+            return []
+        waiting.pop(request, None)
+        admitted = []
+        while waiting and not is_full(self._bytes, user):
+            request, nbytes = waiting.popitem(last=False)
+            self.enter(user, request, nbytes)
+            admitted.append(request)
+        if not waiting:
+            del self._waiting[user]
+        return admitted
