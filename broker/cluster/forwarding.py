@@ -645,7 +645,11 @@ class Forwarder:
 
     def _retry(self, pending: _Pending, response: bytes) -> None:
         pending.last_response = response
-        self._queue_again(pending)
+        # A malformed query is retried until it expires, so only a send may exceed its user's share of the queue.
+        if pending.operation.is_ordered or self._queued_count.room(_user(pending), QUEUED_REQUESTS_MAX):
+            self._queue_again(pending)
+        else:
+            self._give_up(pending)
 
     def _bounced(self, request_id: int) -> None:
         if request_id in self._in_flight:

@@ -24,6 +24,7 @@ from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
 from broker.produce.validation import SendValidator
+from broker.remoting.forward import OFFSET_QUERY_S
 from broker.service import Failure, ignore_result
 from broker.state.locks import QueueLocks
 from broker.steps import SLICE_S
@@ -328,6 +329,16 @@ async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path
         with costly_sends(), at_most_per_pass(2, SendValidator, "validate_message"):
             responses = await burst(rig, rig.leader, *requests)
         assert [each.ext["queueOffset"] for each in responses] == [str(number % 10) for number in range(40)]
+
+
+async def test_retried_queries_keep_to_their_users_share_of_the_queue(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(forwarding, "QUEUED_REQUESTS_MAX", 8)
+    query = Request(RequestCode.QUERY_CONSUMER_OFFSET, {"consumerGroup": G, "topic": T, "queueId": "null"})
+    async with secured(tmp_path) as rig:
+        server = rig.broker().forwarder.server
+        before = server.served_total
+        await burst(rig, rig.follower, *[("consumer", query)] * 100)
+        assert server.served_total - before <= 100 + 8 * OFFSET_QUERY_S / forwarding.RETRY_INTERVAL_S
 
 
 async def test_one_user_cannot_take_all_room_for_forwarded_requests(
