@@ -11,6 +11,7 @@ from attrs import Factory, define
 
 from quorate import Credentials
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import CONFIRM
 from quorate.grpc.clients import JAVA
 from quorate.grpc.http2 import (
     SERVICE_PATH,
@@ -30,6 +31,7 @@ from quorate.runtime.tls.net import client_net
 TIMEOUT_S: Final = 3.0
 """The default deadline of a call in the stock clients."""
 DIAL_S: Final = 1.0
+_RESPONSES: Final = {"Telemetry": pb.TelemetryCommand, CONFIRM: pb.ReceiveMessageResponse}
 RESPONSE_BYTES_MAX: Final = 32 << 20
 
 
@@ -149,7 +151,7 @@ class GrpcClient:
         with self._clock.move_on_after(timeout):
             connection = await self._connection_to(tuple(endpoints))
             received = await connection.call(self._headers(method, timeout), request.SerializeToString())
-            responses, kind = [], pb.TelemetryCommand if method == "Telemetry" else getattr(pb, f"{method}Response")
+            responses, kind = [], _RESPONSES.get(method) or getattr(pb, f"{method}Response")
             try:
                 while (message := take_message(received, RESPONSE_BYTES_MAX)) is not None:
                     responses.append(kind.FromString(message))
