@@ -93,7 +93,10 @@ func (c *channel) start(method string, request []byte) error {
 			"user-agent", "grpc-java-netty/1.50.0", "x-mq-language", "JAVA", "x-mq-protocol", "v2",
 			"x-mq-request-id", fmt.Sprintf("%036x", keys.Add(1)), "x-mq-client-version", "5.2.2",
 			"x-mq-client-id", c.clientID, "x-mq-namespace", "", "x-mq-date-time", c.date,
-			"grpc-accept-encoding", "gzip", "grpc-timeout", fmt.Sprintf("%du", 22_999_999-c.stream%1000),
+			"grpc-accept-encoding", "gzip",
+		}
+		if method != "Telemetry" { // that stream lasts for the whole load
+			fields = append(fields, "grpc-timeout", fmt.Sprintf("%du", 22_999_999-c.stream%1000))
 		}
 		if c.user != "" {
 			fields = append(fields, "authorization", c.signature)
@@ -126,6 +129,10 @@ func (c *channel) next() (method string, messages [][]byte, err error) {
 		case *http2.SettingsFrame:
 			if !frame.IsAck() {
 				err = c.write(func() { c.framer.WriteSettingsAck() })
+			}
+		case *http2.PingFrame:
+			if !frame.IsAck() {
+				err = c.write(func() { c.framer.WritePing(true, frame.Data) })
 			}
 		case *http2.DataFrame:
 			current.data, hasEnded = append(current.data, frame.Data()...), current.method == "Telemetry"
