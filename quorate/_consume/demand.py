@@ -7,11 +7,14 @@ from typing import Final
 
 import trio
 
+from quorate._consume.core import Dispatcher
 from quorate.runtime.env import Clock
 
 RATE_WINDOW_S: Final = 0.1
 MAX_PER_POP: Final = 32
 """Maximum number of messages that brokers allow in one POP request."""
+WAITING_FOR_KEYS_MAX: Final = 1_000
+"""Idle handlers pop no more once this many messages wait for their key, in `run_handler(order_by=...)`."""
 
 
 class Demand:
@@ -21,13 +24,16 @@ class Demand:
     finished in the last `RATE_WINDOW_S` seconds.
     """
 
-    def __init__(self, clock: Clock, receivers: trio.lowlevel.ParkingLot, batch_size: int) -> None:
+    def __init__(
+        self, clock: Clock, receivers: trio.lowlevel.ParkingLot, batch_size: int, dispatcher: Dispatcher
+    ) -> None:
         self.ready = 0
         """Number of popped messages that are ready for delivery."""
         self.per_receiver = 1
         """How many messages a waiting task wants."""
         self._clock = clock
         self._receivers = receivers
+        self._dispatcher = dispatcher
         self._batch_size = min(batch_size, MAX_PER_POP)
         self._finished = self._finished_before = 0
         self._window_start = 0.0
@@ -37,6 +43,10 @@ class Demand:
 
     def count(self) -> int:
         """Return how many messages to request from a broker. The result may be 0."""
+        tickets = self._dispatcher.tickets
+        may_be_full = self._dispatcher.has_ordered_handler and len(tickets) >= WAITING_FOR_KEYS_MAX
+        if may_be_full and sum(each.started_at is None for each in tickets.copy()) >= WAITING_FOR_KEYS_MAX:
+            return 0
         now = self._clock.monotonic()
         if now >= self._window_start + RATE_WINDOW_S:
             is_next = now < self._window_start + 2 * RATE_WINDOW_S

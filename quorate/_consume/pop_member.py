@@ -221,7 +221,7 @@ class PopMember(Member):
         self.owner = Owner(client, options.group, invisible_s, max_pause_s)
         self._max_reconsume_times = max_reconsume_times
         self._dispatcher = dispatcher
-        self.demand = Demand(client.clock, receivers, options.batch_size)
+        self.demand = Demand(client.clock, receivers, options.batch_size, dispatcher)
         self.is_stopped = False
         self._pollers: dict[tuple[str, str], PopPoller] = {}
         self._running_pollers = 0

@@ -190,6 +190,25 @@ async def test_a_busy_worker_keeps_the_order_of_its_handler(tmp_path):
         assert got[9:] == [b"%d" % number for number in range(20)]
 
 
+async def test_idle_handlers_do_not_pop_the_whole_backlog_of_a_busy_key(tmp_path, monkeypatch):
+    monkeypatch.setattr("quorate._consume.demand.WAITING_FOR_KEYS_MAX", 10)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        for number in range(60):
+            await mq.send("jobs", str(number), order_key=7)
+        got, in_flight = [], []
+
+        async def handle(message):
+            await trio.sleep(1)
+            got.append(int(message.body))
+            batches = cluster.nodes["n0"].state.tables.pop.of_topic("g", "jobs")
+            in_flight.append(sum(batch.bits.bit_count() for _key, batch in batches))
+
+        async with mq.subscribe("jobs", group="g", start="earliest", pop=True) as inbox:
+            with trio.move_on_after(70):
+                await inbox.run_handler(handle, order_by="key", concurrency=4)
+        assert got == list(range(60)) and 10 <= max(in_flight) <= 15
+
+
 @pytest.mark.parametrize("way", ["send", "batch"])
 @pytest.mark.parametrize("earlier_s", [2, 20])
 async def test_the_wait_for_buffered_messages_counts_toward_the_timeout(tmp_path, way, earlier_s):
