@@ -28,7 +28,7 @@ BUSY: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many requests of this
 
 
 class FairQueue:
-    """Makes one waiting call of each user in turn."""
+    """Makes the waiting calls of each user in turn. A turn lasts until they are made, or the time slice ends."""
 
     def __init__(self, clock: Clock, slice_s: float) -> None:
         self._monotonic = clock.monotonic
@@ -52,16 +52,19 @@ class FairQueue:
                 self._added = trio.Event()
             await self._added.wait()
             until = self._monotonic() + self._slice_s
+            user = None
             while self._calls and self._monotonic() < until:
-                calls = self._calls.pop(user := next(iter(self._calls)))
-                if len(calls) > 1:
-                    self._calls[user] = calls
+                calls = self._calls[user := next(iter(self._calls))]
+                if len(calls) == 1:
+                    del self._calls[user]
                 calls.popleft()()
+            if user in self._calls:
+                self._calls[user] = self._calls.pop(user)
             flush()
 
 
 class Turns:
-    """Serves requests at once until a time slice is used up, and then one of each user in turn."""
+    """Serves requests at once until a time slice is used up, and then those of each user in turn."""
 
     def __init__(self, clock: Clock, boundary: Boundary) -> None:
         self._monotonic = clock.monotonic

@@ -7,7 +7,7 @@ access point. The name server therefore keeps such a client registered in every 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -137,6 +137,8 @@ class AccessPoint:
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
         self._windows = Windows[trio.Event]()
+        self._last_ordered: dict[Hashable, trio.Event] = {}
+        """By `_order_key`, the end of the last send. Such sends go one at a time, because tasks run in any order."""
         self._call_ids = count(1)
         self._streams: dict[int, _Stream] = {}
         """The open Telemetry streams, by call id."""
@@ -192,13 +194,30 @@ class AccessPoint:
 
     def _start_call(self, call: Call) -> None:
         relayed = self._describe(call, call.body, next(self._call_ids) if call.method == RECEIVE else 0)
-        serve = self._poll if call.method == RECEIVE else self._ask
-        self._start(call, relayed, self._budgets[call.method], serve)
+        budget, key = self._budgets[call.method], _order_key(call)
+        if key is None:
+            self._start(call, relayed, budget, self._poll if call.method == RECEIVE else self._ask)
+            return
+        previous, done = self._last_ordered.get(key), trio.Event()
+
+        async def ask_in_order(call: Call, relayed: RelayedCall) -> None:
+            try:
+                if previous is not None:
+                    await previous.wait()
+                if not call.is_done:
+                    await self._ask(call, self._describe(call, relayed.body))
+            finally:
+                done.set()
+                if self._last_ordered[key] is done:
+                    del self._last_ordered[key]
+
+        if self._start(call, relayed, budget, ask_in_order):
+            self._last_ordered[key] = done
 
     def _start(
         self, call: Call, relayed: RelayedCall, budget: _Budget, serve: Callable[[Call, RelayedCall], Awaitable[None]]
-    ) -> None:
-        """Run `serve` in a task of its own, within `budget` and within the call's failure boundary."""
+    ) -> bool:
+        """Run `serve` in a task of its own, within the call's failure boundary. Return False if `budget` is full."""
         user = call.connection.connection.user
 
         async def run() -> None:
@@ -207,10 +226,11 @@ class AccessPoint:
             finally:
                 budget.release(user, len(relayed.body))
 
-        if budget.take(user, len(relayed.body), is_authenticated=call.connection.is_authenticated):
+        if has_room := budget.take(user, len(relayed.body), is_authenticated=call.connection.is_authenticated):
             self._nursery.start_soon(run)
         else:
             _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
+        return has_room
 
     async def _contained(self, call: Call, step: Callable[[], Awaitable[None]]) -> None:
         fail = partial(_reject, call, pb.Code.INTERNAL_SERVER_ERROR)
@@ -376,6 +396,14 @@ def _destination(call: RelayedCall) -> tuple[Any, str]:
     if call.method == _SEND:
         return next((message.topic for message in request.messages), pb.Resource()), ""
     return request.topic, ""
+
+
+def _order_key(call: Call) -> Hashable | None:
+    """Return the connection, topic and message group of a send that has a message group."""
+    for message in _parse(pb.SendMessageRequest, call.body).messages[:1] if call.method == _SEND else ():
+        if group := message.system_properties.message_group:
+            return call.connection, message.topic.name, group
+    return None
 
 
 def _via(call: Call) -> str:

@@ -1,7 +1,7 @@
 """The leader's side of `broker.cluster.forwarding`: executes the requests that followers forward.
 
-A leader holds them while it is not ready, or has used up its time slice. It then serves one request of each user in
-turn, in that user's order of arrival. A node that does not lead returns them.
+A leader holds them while it is not ready, or has used up its time slice. It then gives each user a time slice in
+turn, and keeps that user's order of arrival. A node that does not lead returns them.
 """
 
 from __future__ import annotations
@@ -139,6 +139,13 @@ class _Held(NamedTuple):
     """The value of `served_total` at the request's arrival."""
 
 
+class _Barrier(NamedTuple):
+    number: int
+    peer_id: str
+    request_id: int
+    user: str
+
+
 class ForwardServer:
     """Serves forwarded requests. After a call of `on_held`, call `release_held` regularly while any is `held`."""
 
@@ -153,8 +160,7 @@ class ForwardServer:
         self._held: dict[str, deque[_Held]] = {}
         """The held requests by user, in the order of the users' turns."""
         self.held = self._held_bytes = 0
-        self._held_barriers: deque[tuple[int, str, int]] = deque()
-        """The `served_total` at each barrier's arrival, its follower and its request id."""
+        self._held_barriers: list[_Barrier] = []
         self._slices = TimeSlices()
         self.served_total = 0
         self.flush_later: Callable[[Flushable], None] = loop.flush_later
@@ -232,16 +238,15 @@ class ForwardServer:
         """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
         raft, held = self._raft, self._held
         self._slices.begin(now)
-        users = deque(held)
-        while users:
-            requests = held.get(user := users.popleft())
-            is_due = raft.takes_requests and self._has_time_for(user)
-            if requests and (is_due or raft.leader_id != raft.node_id or requests[0].until <= now):
+        for user in list(held):
+            while requests := held.get(user):
+                is_due = raft.takes_requests and self._has_time_for(user)
+                if not (is_due or raft.leader_id != raft.node_id or requests[0].until <= now):
+                    break
                 request = requests.popleft()
                 del held[user]
                 if requests:
                     held[user] = requests
-                    users.append(user)
                 self.held -= 1
                 self._held_bytes -= request.nbytes
                 if is_due and now < request.until:
@@ -250,15 +255,19 @@ class ForwardServer:
                     request.conn.bounce()
         self._pass_barriers()
 
-    def pass_barrier(self, peer_id: str, request_id: int) -> None:
-        """Echo a follower's barrier, once each of its earlier sends is committed or has been returned."""
-        self._held_barriers.append((self.served_total, peer_id, request_id))
+    def pass_barrier(self, peer_id: str, request_id: int, user: str) -> None:
+        """Echo a follower's barrier, once its earlier sends are committed or returned: those of `user`, or else all."""
+        self._held_barriers.append(_Barrier(self.served_total, peer_id, request_id, user))
         self._pass_barriers()
 
     def _pass_barriers(self) -> None:
-        barriers = self._held_barriers
-        while barriers and all(requests[0].number > barriers[0][0] for requests in self._held.values()):
-            self._state.proposer.after_in_flight(partial(self._echo, *barriers.popleft()[1:]))
+        barriers, self._held_barriers = self._held_barriers, []
+        for barrier in barriers:
+            waiting = [self._held.get(barrier.user)] if barrier.user else self._held.values()
+            if any(requests and requests[0].number <= barrier.number for requests in waiting):
+                self._held_barriers.append(barrier)
+            else:
+                self._state.proposer.after_in_flight(partial(self._echo, barrier))
 
-    def _echo(self, peer_id: str, request_id: int, _failure: object) -> None:
-        self._raft.send_app(peer_id, head(BARRIER_PASSED, request_id))
+    def _echo(self, barrier: _Barrier, _failure: object) -> None:
+        self._raft.send_app(barrier.peer_id, head(BARRIER_PASSED, barrier.request_id) + barrier.user.encode())

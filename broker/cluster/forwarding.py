@@ -96,6 +96,9 @@ class Operation(Protocol):
     def is_send(self) -> bool: ...
 
     @property
+    def is_long_poll(self) -> bool: ...
+
+    @property
     def is_ordered(self) -> bool:
         """Whether it is a send, or another request that no later send may overtake."""
 
@@ -212,6 +215,17 @@ def _user(sent: _Pending | _SentBatch) -> str:
     return user_of((sent.batch if isinstance(sent, _SentBatch) else sent.operation).principal)
 
 
+def _user_named(barrier: bytes | memoryview) -> str:
+    return str(barrier[HEAD.size :], "ascii", "replace")
+
+
+def _needs_window(sent: _Pending | _SentBatch) -> bool:
+    """A long poll would occupy its user's window for too long."""
+    if isinstance(sent, _SentBatch) or sent.operation.is_send:
+        return True
+    return sent.nbytes > LARGE_BYTES and not sent.operation.is_long_poll
+
+
 class Forwarder:
     """Forwards client requests to the leader, and passes those that other nodes forward here to `server`.
 
@@ -323,15 +337,15 @@ class Forwarder:
         return self._former_until is None
 
     def _send_barrier_if_due(self, user: str) -> None:
-        if self._window.take_barrier(user, self._clock.monotonic()):
-            self._send_barrier()
+        if (name := self._window.take_barrier(user, self._clock.monotonic())) is not None:
+            self._send_barrier(name)
 
-    def _send_barrier(self) -> None:
+    def _send_barrier(self, user: str = "") -> None:
         leader = self._route[0]
         if leader in self._raft.older_members(BARRIERS_SINCE):
-            self._window.confirm_before(self._next_id)
+            self._window.confirm_before(self._next_id, user)
         else:
-            self._raft.send_app(leader, head(BARRIER, self._next_id))
+            self._raft.send_app(leader, head(BARRIER, self._next_id) + user.encode())
 
     @property
     def _leader(self) -> str | None:
@@ -472,7 +486,7 @@ class Forwarder:
         user, count, nbytes = _user(sent), sign * sent.count, sign * sent.nbytes
         self._in_flight_count.add(user, count)
         self._in_flight_bytes.add(user, nbytes)
-        if _is_send(sent) or sent.nbytes > LARGE_BYTES:
+        if _needs_window(sent):
             self._bulk_bytes.add(user, nbytes)
         if _is_send(sent):
             self._sends_in_flight.add(user, count)
@@ -616,9 +630,9 @@ class Forwarder:
         elif kind == RESPONSE:
             self._deliver(request_id, bytes(payload[HEAD.size :]))
         elif kind == BARRIER:
-            self.server.pass_barrier(peer_id, request_id)
+            self.server.pass_barrier(peer_id, request_id, _user_named(payload))
         elif kind == BARRIER_PASSED:
-            self._window.confirm_before(request_id)
+            self._window.confirm_before(request_id, _user_named(payload))
         else:
             self._bounced(request_id)
         if self._former_until is not None:

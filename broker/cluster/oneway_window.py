@@ -3,6 +3,8 @@
 One-way sends have no responses, so the follower cannot tell how far behind the leader is. To find out, the follower
 periodically sends a marker message, called a barrier. The leader echoes the barrier once all earlier sends are
 committed, which confirms those sends. While too many sends are unconfirmed, the follower accepts no more.
+A barrier may name a user after its head. It then covers only that user's sends, and waits for no others. A release
+before 0.7.0 ignores the name, and echoes a barrier for all.
 Other one-way requests are kept here too, so that the next leader gets those that a transfer returns.
 """
 
@@ -37,6 +39,8 @@ class OnewayWindow(Generic[_Send]):
         """The number of sends forwarded since the leader was last asked for confirmation."""
         self._new_bytes = 0
         self._barrier_s = 0.0
+        self._unasked: set[str] = set()
+        """The users with unconfirmed sends that no barrier in their name follows."""
 
     def __len__(self) -> int:
         return len(self._sends)
@@ -49,27 +53,29 @@ class OnewayWindow(Generic[_Send]):
         self._sends[request_id] = send, user, nbytes
         self._count.add(user, 1)
         self._bytes.add(user, nbytes)
+        self._unasked.add(user)
         self._new_sends += 1
         self._new_bytes += nbytes
 
-    def take_barrier(self, user: str, now_s: float) -> bool:
-        """Return whether it is time to ask the leader to confirm the sends forwarded so far, as `user` sends another.
-
-        After a result of True, the caller must send that request (a barrier message).
-        """
+    def take_barrier(self, user: str, now_s: float) -> str | None:
+        """Return the name for a barrier that the caller must send now, or None. "" stands for all users."""
+        is_blocked = self.is_full(user)
+        if is_blocked and user in self._unasked:
+            self._unasked.remove(user)
+            return user
         if (
             self._new_sends < SENDS_MAX // BARRIERS_PER_WINDOW
             and self._new_bytes < BYTES_MAX // BARRIERS_PER_WINDOW
-            and not (self.is_full(user) and (self._new_sends or now_s >= self._barrier_s + BARRIER_AGAIN_S))
+            and not (is_blocked and now_s >= self._barrier_s + BARRIER_AGAIN_S)
         ):
-            return False
+            return None
         self._new_sends = self._new_bytes = 0
         self._barrier_s = now_s
-        return True
+        return ""
 
-    def confirm_before(self, request_id: int) -> None:
-        """Stop tracking all sends with an id below `request_id`, because the leader has confirmed them."""
-        for sent in [each for each in self._sends if each < request_id]:
+    def confirm_before(self, request_id: int, user: str) -> None:
+        """Stop tracking the sends that the leader has confirmed with the echo of a barrier."""
+        for sent in [at for at, each in self._sends.items() if at < request_id and user in ("", each[1])]:
             self.remove(sent)
 
     def remove(self, request_id: int) -> _Send | None:
@@ -79,4 +85,6 @@ class OnewayWindow(Generic[_Send]):
         send, user, nbytes = self._sends.pop(request_id)
         self._count.add(user, -1)
         self._bytes.add(user, -nbytes)
+        if user not in self._count.by_user:
+            self._unasked.discard(user)
         return send

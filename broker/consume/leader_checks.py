@@ -58,6 +58,7 @@ class _Check:
     """Implements `broker.cluster.forwarding.Operation` for one check. A check that fails moves no consumer."""
 
     principal = None
+    is_long_poll = False
     is_oneway = False
     is_ordered = False
     is_send = False

@@ -32,6 +32,7 @@ _SENDS: Final = frozenset(
 )
 ORDERED: Final = _SENDS | {int(RequestCode.END_TRANSACTION)}
 """The requests that must keep their connection's order. Stock producers do not wait for the result of a commit."""
+_LONG_POLLS: Final = frozenset(map(int, (RequestCode.POP_MESSAGE, RequestCode.NOTIFICATION)))
 _WITH_SEND_FIELDS: Final = _SENDS | {RequestCode.SEND_REPLY_MESSAGE, RequestCode.SEND_REPLY_MESSAGE_V2}
 """The request codes whose responses must carry the header fields of a send response, even for an error.
 
@@ -76,6 +77,7 @@ class RemotingOperation:
         "_retry",
         "_state",
         "caller",
+        "is_long_poll",
         "is_oneway",
         "is_ordered",
         "is_send",
@@ -103,6 +105,7 @@ class RemotingOperation:
         self.principal = conn.principal
         self.payload = frame
         self.is_oneway = request.is_oneway
+        self.is_long_poll = request.code in _LONG_POLLS
         self.is_ordered = request.code in ORDERED
         self.is_send = request.code in _SENDS
         self.time_limits_s = (

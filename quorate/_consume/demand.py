@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 import trio
 
-from quorate._consume.core import Dispatcher
 from quorate.runtime.env import Clock
 
 RATE_WINDOW_S: Final = 0.1
 MAX_PER_POP: Final = 32
 """Maximum number of messages that brokers allow in one POP request."""
-WAITING_FOR_KEYS_MAX: Final = 1_000
-"""Idle handlers pop no more once this many messages wait for their key, in `run_handler(order_by=...)`."""
 
 
 class Demand:
@@ -25,7 +23,7 @@ class Demand:
     """
 
     def __init__(
-        self, clock: Clock, receivers: trio.lowlevel.ParkingLot, batch_size: int, dispatcher: Dispatcher
+        self, clock: Clock, receivers: trio.lowlevel.ParkingLot, batch_size: int, is_full: Callable[[], bool] = bool
     ) -> None:
         self.ready = 0
         """Number of popped messages that are ready for delivery."""
@@ -33,7 +31,7 @@ class Demand:
         """How many messages a waiting task wants."""
         self._clock = clock
         self._receivers = receivers
-        self._dispatcher = dispatcher
+        self._is_full = is_full
         self._batch_size = min(batch_size, MAX_PER_POP)
         self._finished = self._finished_before = 0
         self._window_start = 0.0
@@ -43,9 +41,7 @@ class Demand:
 
     def count(self) -> int:
         """Return how many messages to request from a broker. The result may be 0."""
-        tickets = self._dispatcher.tickets
-        may_be_full = self._dispatcher.has_ordered_handler and len(tickets) >= WAITING_FOR_KEYS_MAX
-        if may_be_full and sum(each.started_at is None for each in tickets.copy()) >= WAITING_FOR_KEYS_MAX:
+        if self._is_full():
             return 0
         now = self._clock.monotonic()
         if now >= self._window_start + RATE_WINDOW_S:

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
 
 RENEW_CHECK_S: Final = 1.0
+WAITING_FOR_KEYS_MAX: Final = 1_000
+"""Idle handlers pop no more once this many messages wait for their key, in `run_handler(order_by=...)`."""
 EXCESS_S: Final = 5.0
 """How long a busy member keeps a message that it has not started."""
 DETACHED_S: Final = 2.0
@@ -221,7 +223,7 @@ class PopMember(Member):
         self.owner = Owner(client, options.group, invisible_s, max_pause_s)
         self._max_reconsume_times = max_reconsume_times
         self._dispatcher = dispatcher
-        self.demand = Demand(client.clock, receivers, options.batch_size, dispatcher)
+        self.demand = Demand(client.clock, receivers, options.batch_size, self._is_full)
         self.is_stopped = False
         self._pollers: dict[tuple[str, str], PopPoller] = {}
         self._running_pollers = 0
@@ -538,6 +540,11 @@ class PopMember(Member):
                 self.owner.confirm_soon()
             for broker_name in self.owner.take_due():
                 nursery.start_soon(self._confirm, broker_name)
+
+    def _is_full(self) -> bool:
+        tickets = self._dispatcher.tickets
+        may_be_full = self._dispatcher.has_ordered_handler and len(tickets) >= WAITING_FOR_KEYS_MAX
+        return may_be_full and sum(each.started_at is None for each in tickets.copy()) >= WAITING_FOR_KEYS_MAX
 
     def _release_excess(self) -> None:
         """Give other members the messages that have waited while this member was busy with others."""

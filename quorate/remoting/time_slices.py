@@ -22,6 +22,8 @@ RESET_AFTER_S: Final = 0.005
 """The time budget for serving clients is renewed once the event loop has spent this many seconds idle or on other
 tasks."""
 WAKEUPS_PER_PASS: Final = 4
+USER_WAKEUPS_MAX: Final = 64
+"""A quarter of a user's clients are resumed, up to this many. Those that find the time slice used up wait again."""
 
 
 class TimeSlices:
@@ -78,6 +80,6 @@ class TimeSlices:
                 self.reset()
                 self._has_resumed = False
                 clients = self._waiting.pop(user := next(iter(self._waiting)))
-                clients.unpark(count=WAKEUPS_PER_PASS)
+                clients.unpark(count=max(WAKEUPS_PER_PASS, min(len(clients) // 4, USER_WAKEUPS_MAX) if user else 0))
                 if clients:
                     self._waiting[user] = clients

@@ -28,14 +28,14 @@ from broker.remoting.forward import OFFSET_QUERY_S
 from broker.service import Failure, ignore_result
 from broker.state.locks import QueueLocks
 from broker.steps import SLICE_S
-from broker.turns import BUSY, WAITING_BYTES_MAX
+from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
-from quorate.remoting.time_slices import SOFT_LIMIT_S
+from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.passes import at_most_per_pass
@@ -309,8 +309,9 @@ async def test_grpc_sends_beyond_a_users_window_wait_where_they_have_arrived(
                 held.pop()()
 
         with patch.object(SendHandler, "_submit", hold):
-            request = partial(send_request, body=bytes(4_000), message_group="one")
+            request = partial(send_request, body=bytes(4_000), message_group="one" * (place != NAME_SERVER))
             calls = [client.start("SendMessage", request(), timeout=3) for _ in range(20)]
+            await wait_until(lambda: held)
             late = client.start("SendMessage", request(), timeout=0.5)
             assert status_in(await other.call("SendMessage", send_request(U), timeout=0.5)).code == pb.Code.OK
             with suppress(GrpcError):
@@ -320,7 +321,77 @@ async def test_grpc_sends_beyond_a_users_window_wait_where_they_have_arrived(
             call()
         rig.broker().loop.flush_responses()
         offsets = [(await each.responses())[0].entries[0].offset for each in calls]
-        assert sorted(offsets) == list(range(20)) and (offsets == sorted(offsets) or place == NAME_SERVER)
+        assert offsets == list(range(20)) or place == NAME_SERVER
+
+
+async def test_a_name_server_keeps_the_order_of_a_message_groups_pipelined_sends(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        client = await rig.connect(NAME_SERVER)
+        calls = [client.start("SendMessage", send_request(message_group="one"), timeout=3) for _ in range(30)]
+        assert [(await each.responses())[0].entries[0].offset for each in calls] == list(range(30))
+
+
+async def test_a_turn_at_forwarded_requests_lasts_for_a_time_and_not_for_one_request(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("broker.remoting.router.leading_sends", lambda *_: {})
+    async with secured(tmp_path) as rig:
+        with costly_sends() as served:
+            await burst(rig, rig.follower, *[("producer", send(j=1))] * 20, *[("other", send(U, j=1))] * 20)
+        assert served[:24].count(U) == 20
+
+
+async def test_a_turn_in_a_fair_queue_lasts_for_a_time_and_not_for_one_call() -> None:
+    served: list[str] = []
+    clock: Any = SimpleNamespace(monotonic=lambda: served.count("costly"))
+    queue = FairQueue(clock, 1)
+    for user in ["costly"] * 3 + ["cheap"] * 3:
+        queue.add(user, partial(served.append, user))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(queue.run, lambda: None)
+        await wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert served == ["costly", "cheap", "cheap", "cheap", "costly", "costly"]
+
+
+async def test_many_cheap_connections_need_few_turns_beside_a_costly_one() -> None:
+    slices, served = TimeSlices(), []
+
+    async def serve(user: str, times: int) -> None:
+        for _ in range(times):
+            await slices.wait(user)
+            slices.spent += SOFT_LIMIT_S * (user == "costly")
+            served.append(user)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve, "costly", 100)
+        for _ in range(400):
+            nursery.start_soon(serve, "cheap", 1)
+        nursery.start_soon(slices.run)
+        await wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert served[:440].count("cheap") == 400
+
+
+async def test_one_way_sends_are_confirmed_while_another_users_wait_for_their_turn(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.cluster.oneway_window.SENDS_MAX", 12)
+    async with secured(tmp_path) as rig:
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        stored = partial(rig.broker().state.queues.max_offset, U, 0)
+        before = stored()
+        with patch.object(ForwardServer, "_has_time_for", lambda _self, user: user == "other"):
+            for request in [("producer", send()), *[("other", send(U))] * 100]:
+                connection.send_oneway(await rig.signed(*request))
+            await wait_until(lambda: stored() == before + 100, limit=0.4)
+
+
+async def test_waiting_pops_with_long_filters_do_not_fill_their_users_window(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10_000)
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", pop())
+        rig.in_background("consumer", pop(pollTime=20_000, exp="t" * 20_000, expType="TAG"), rig.follower)
+        await wait_until(lambda: rig.broker().pop_waits)
+        assert not rig.broker(rig.follower).forwarder.is_congested("consumer", False)
 
 
 async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path) -> None:

@@ -191,7 +191,7 @@ async def test_a_busy_worker_keeps_the_order_of_its_handler(tmp_path):
 
 
 async def test_idle_handlers_do_not_pop_the_whole_backlog_of_a_busy_key(tmp_path, monkeypatch):
-    monkeypatch.setattr("quorate._consume.demand.WAITING_FOR_KEYS_MAX", 10)
+    monkeypatch.setattr("quorate._consume.pop_member.WAITING_FOR_KEYS_MAX", 10)
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         for number in range(60):
             await mq.send("jobs", str(number), order_key=7)
