@@ -59,7 +59,7 @@ PULLED_AT_ONCE_BYTES: Final = 65_536
 """If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 SIGNED_AT_ONCE: Final = 256
 """The most requests whose signatures are verified together."""
-_SHARED_BATCH_BYTES: Final = BUNDLE_BYTES // 4
+_SHARED_BATCH_BYTES: Final = BUNDLE_BYTES // 8
 """The leader serves a forwarded batch in one step, for which other users wait."""
 _COMMIT_CODE: Final = int(RequestCode.UPDATE_CONSUMER_OFFSET)
 _QUERY_OFFSET_CODE: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)

@@ -39,8 +39,8 @@ class TimeSlices:
         self._since = 0.0
         self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
         """The waiting clients by user, in the order of the users' turns."""
-        self._has_resumed = False
-        """Whether a client has been resumed in this event loop iteration."""
+        self._resumed: str | None = None
+        """The user whose clients have been resumed since `run` last renewed the time slice."""
         self._has_waiters = trio.Event()
 
     def begin(self, now: float) -> None:
@@ -62,8 +62,10 @@ class TimeSlices:
         while True:
             self._has_waiters.set()
             await self._waiting.setdefault(user, trio.lowlevel.ParkingLot()).park()
-            if not (user and self._has_resumed and self.spent >= SOFT_LIMIT_S):
-                self._has_resumed = True
+            if self._resumed not in (None, user):
+                self.reset()  # tasks run in any order, so `run` may not have ended the previous user's turn yet
+            if not (user and self._resumed == user and self.spent >= SOFT_LIMIT_S):
+                self._resumed = user
                 return
 
     def reset(self) -> None:
@@ -78,7 +80,7 @@ class TimeSlices:
             while self._waiting:
                 await trio.lowlevel.checkpoint()
                 self.reset()
-                self._has_resumed = False
+                self._resumed = None
                 clients = self._waiting.pop(user := next(iter(self._waiting)))
                 clients.unpark(count=max(WAKEUPS_PER_PASS, min(len(clients) // 4, USER_WAKEUPS_MAX) if user else 0))
                 if clients:
