@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from namesrv.access import NamesrvAccess
 from namesrv.config import NamesrvConfig
-from namesrv.relay import Relay
+from namesrv.relay import Place, Relay
 from namesrv.route_manager import RouteManager
 from quorate._limits import (
     GRPC_CLIENT_TOPICS,
@@ -35,7 +35,7 @@ from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
-from quorate.access.windows import Windows
+from quorate.access.windows import LargePolls, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
@@ -136,9 +136,9 @@ class AccessPoint:
             **dict.fromkeys(_LOOKUPS, _Budget(GRPC_RELAYED_CALLS)),
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
-        self._windows = Windows[trio.Event]()
-        self._last_ordered: dict[Hashable, trio.Event] = {}
-        """By `_order_key`, the end of the last send. Such sends go one at a time, because tasks run in any order."""
+        self._windows, self._polls = Windows[trio.Event](), LargePolls()
+        self._last_sends: dict[Hashable, Place] = {}
+        """The place of the last unfinished send of each `_order_key`."""
         self._call_ids = count(1)
         self._streams: dict[int, _Stream] = {}
         """The open Telemetry streams, by call id."""
@@ -195,24 +195,24 @@ class AccessPoint:
     def _start_call(self, call: Call) -> None:
         relayed = self._describe(call, call.body, next(self._call_ids) if call.method == RECEIVE else 0)
         budget, key = self._budgets[call.method], _order_key(call)
-        if key is None:
+        user, now = call.connection.connection.user, self._clock.monotonic()
+        if call.method == RECEIVE and not self._polls.admit(user, len(call.body), now):
+            _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
+        elif key is None:
             self._start(call, relayed, budget, self._poll if call.method == RECEIVE else self._ask)
-            return
-        previous, done = self._last_ordered.get(key), trio.Event()
+        else:
+            place = Place(self._last_sends.get(key))
+            if self._start(call, relayed, budget, partial(self._ask_in_order, key, place)):
+                self._last_sends[key] = place
 
-        async def ask_in_order(call: Call, relayed: RelayedCall) -> None:
-            try:
-                if previous is not None:
-                    await previous.wait()
-                if not call.is_done:
-                    await self._ask(call, self._describe(call, relayed.body))
-            finally:
-                done.set()
-                if self._last_ordered[key] is done:
-                    del self._last_ordered[key]
-
-        if self._start(call, relayed, budget, ask_in_order):
-            self._last_ordered[key] = done
+    async def _ask_in_order(self, key: Hashable, place: Place, call: Call, relayed: RelayedCall) -> None:
+        try:
+            await self._ask(call, relayed, place)
+            call.connection.flush()
+        finally:
+            await place.leave()
+            if self._last_sends[key] is place:
+                del self._last_sends[key]
 
     def _start(
         self, call: Call, relayed: RelayedCall, budget: _Budget, serve: Callable[[Call, RelayedCall], Awaitable[None]]
@@ -238,7 +238,7 @@ class AccessPoint:
             await step()
         call.connection.flush()
 
-    async def _ask(self, call: Call, relayed: RelayedCall) -> None:
+    async def _ask(self, call: Call, relayed: RelayedCall, place: Place | None = None) -> None:
         """Relay a call, and pass the response to the client."""
         if relayed.sender.is_proxied and call.method in _SESSION:
             await self._ask_all_groups(call, relayed, partial(_respond, call))
@@ -247,18 +247,20 @@ class AccessPoint:
         name = qualified_name(topic, relayed.sender.namespace, self._has_namespaces)
         addresses = self._relay.brokers_for(name, broker_name)
         # Each broker has windows of its own, so that a silent one holds up no calls to another.
-        user, admitted = call.connection.connection.user, trio.Event()
+        user, admitted, began = call.connection.connection.user, trio.Event(), self._clock.monotonic()
         window = user and f"{user} {addresses[:1]}"
         try:
-            if needs_window(call.method, relayed.body) and not self._windows.enter(window, admitted, len(relayed.body)):
-                began = self._clock.monotonic()
-                with self._clock.move_on_after(max(relayed.timeout_s, 0)):
+            with self._clock.move_on_after(max(relayed.timeout_s, 0)) as waiting:
+                if place is not None:
+                    await place.wait(addresses[:1])
+                nbytes = len(relayed.body)
+                if needs_window(call.method, relayed.body) and not self._windows.enter(window, admitted, nbytes):
                     await admitted.wait()
-                if call.is_done or not admitted.is_set():
-                    _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
-                    return
-                relayed = replace(relayed, timeout_s=began + relayed.timeout_s - self._clock.monotonic())
-            _respond(call, await self._relay.ask(addresses, relayed, partial(_note_loss, call)))
+            if waiting.cancelled_caught or (call.is_done and call.method == _SEND):
+                _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
+                return
+            relayed = replace(relayed, timeout_s=began + relayed.timeout_s - self._clock.monotonic())
+            _respond(call, await self._relay.ask(addresses, relayed, partial(_note_loss, call), place))
         finally:
             for event in self._windows.leave(window, admitted):
                 event.set()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+import trio
 from msgspec.structs import replace
 
 from namesrv.route_manager import RouteManager
@@ -19,6 +20,35 @@ from quorate.remoting.pool import RemotingClient
 from quorate.runtime.env import Env
 
 ATTEMPTS: Final = 3
+
+
+class Place:
+    """A send's place among those that must keep their order, although their tasks run in any order."""
+
+    def __init__(self, previous: Place | None) -> None:
+        self._previous = previous
+        self._first_choice: list[str] | None = None
+        self._written, self._done = trio.Event(), trio.Event()
+
+    async def wait(self, first_choice: list[str]) -> None:
+        """Wait until the earlier sends are on their way to the same broker, or have ended."""
+        if (previous := self._previous) is not None:
+            await previous._written.wait()
+            if previous._first_choice != first_choice:
+                await previous._done.wait()
+        self._first_choice = first_choice
+
+    def writes_to(self, address: str) -> None:
+        if [address] == self._first_choice:
+            self._written.set()
+
+    async def leave(self) -> None:
+        """Note the end of the send, once the earlier ones have ended too."""
+        if self._previous is not None:
+            await self._previous._done.wait()
+        self._previous = None
+        self._written.set()
+        self._done.set()
 
 
 class Relay:
@@ -45,7 +75,9 @@ class Relay:
     def _all_groups(self) -> list[BrokerData]:
         return list(self._routes.cluster_info().broker_addr_table.values())
 
-    async def ask(self, addresses: list[str], call: RelayedCall, lost: Callable[[], str]) -> list[bytes]:
+    async def ask(
+        self, addresses: list[str], call: RelayedCall, lost: Callable[[], str], place: Place | None = None
+    ) -> list[bytes]:
         """Return the response messages of the first broker that serves the call, or a response with an error.
 
         `lost` is called when a response may have been lost, and returns the `via` for further attempts.
@@ -54,7 +86,7 @@ class Relay:
         # Only the broker knows whether it would recognise a repeated send.
         is_repeatable = call.method != "SendMessage"
         addresses = addresses[:ATTEMPTS]
-        problem = "no broker has registered with this name server"
+        problem = "the call has timed out" if addresses else "no broker has registered with this name server"
         for address in addresses:
             left_s = deadline - self._clock.monotonic()
             if left_s <= 0:
@@ -68,6 +100,8 @@ class Relay:
                     problem = f"the call timed out before it reached the broker at {address}"
                     break
                 request = relay_request(replace(call, timeout_s=timeout_s))
+                if place is not None:
+                    place.writes_to(address)
                 response = await self._client.invoke(address, request, timeout_s)
                 if response.code == ResponseCode.SUCCESS:
                     return decode_responses(bytes(response.body))

@@ -38,9 +38,9 @@ HELD_MAX: Final = 4 * IN_FLIGHT_MAX
 HELD_BYTES_MAX: Final = 2 * IN_FLIGHT_BYTES_MAX
 """A leader that is not ready holds what four followers forward before backpressure stops them."""
 
-Execute = Callable[[Any, Payload], None]
+Execute = Callable[[Any, Payload], bool | None]
 """A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
-parse the payload."""
+parse the payload. It returns False for a user's one-way send that must wait, because the log is overloaded."""
 
 
 class ForwardedConnection:
@@ -194,9 +194,10 @@ class ForwardServer:
         self._slices.begin(now)
         if self._held:
             self.release_held(now)
-        if raft.takes_requests and user not in self._held and self._has_time_for(user):
-            self._execute_in_slice(conn, operation)
-        elif self.held >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
+        is_due = raft.takes_requests and user not in self._held and self._has_time_for(user)
+        if is_due and self._execute_in_slice(conn, operation):
+            return
+        if self.held >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
             conn.bounce()
         else:
             nbytes = header_length + body_length
@@ -212,19 +213,22 @@ class ForwardServer:
         """Without access control, there is nobody to take turns with."""
         return not user or self._slices.spent < SOFT_LIMIT_S
 
-    def _execute_in_slice(self, caller: Caller, payload: Payload) -> None:
+    def _execute_in_slice(self, caller: Caller, payload: Payload) -> bool:
         began = self._clock.monotonic()
-        self.execute(caller, payload)
+        is_done = self.execute(caller, payload)
         self._slices.spent += self._clock.monotonic() - began
+        return is_done
 
-    def execute(self, caller: Caller, payload: Payload) -> None:
+    def execute(self, caller: Caller, payload: Payload) -> bool:
+        """Return False if the request must be executed later, but before its user's other requests."""
         try:
             execute = self.fronts.get(payload[0])
             if execute is None:
                 raise ValueError(f"unknown serialization {payload[0]}")
-            execute(caller, payload)
+            return execute(caller, payload) is not False
         except ValueError as error:
             self._log.warning("forwarded request cannot be read", peer=caller.peer_text, reason=str(error))
+            return True
 
     def send_bounce(self, peer_id: str, request_id: int) -> None:
         """Tell the forwarding node that its request was not executed here."""
@@ -249,10 +253,13 @@ class ForwardServer:
                     held[user] = requests
                 self.held -= 1
                 self._held_bytes -= request.nbytes
-                if is_due and now < request.until:
-                    self._execute_in_slice(request.conn, request.payload)
-                else:
+                if not (is_due and now < request.until):
                     request.conn.bounce()
+                elif not self._execute_in_slice(request.conn, request.payload):
+                    held.setdefault(user, requests).appendleft(request._replace(until=math.inf))
+                    self.held += 1
+                    self._held_bytes += request.nbytes
+                    break
         self._pass_barriers()
 
     def pass_barrier(self, peer_id: str, request_id: int, user: str) -> None:

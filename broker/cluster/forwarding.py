@@ -43,7 +43,8 @@ from broker.peer_versions import BARRIERS_SINCE, FORWARDED_BATCHES_SINCE
 from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from quorate.access.control import Principal
-from quorate.access.windows import LARGE_BYTES, is_full
+from quorate.access.windows import LARGE_BYTES, LargePolls, is_full
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.counters import SendCounters
@@ -220,7 +221,6 @@ def _user_named(barrier: bytes | memoryview) -> str:
 
 
 def _needs_window(sent: _Pending | _SentBatch) -> bool:
-    """A long poll would occupy its user's window for too long."""
     if isinstance(sent, _SentBatch) or sent.operation.is_send:
         return True
     return sent.nbytes > LARGE_BYTES and not sent.operation.is_long_poll
@@ -255,6 +255,7 @@ class Forwarder:
         self._in_flight_count = Shares()
         self._sends_in_flight, self._send_bytes_in_flight = Shares(), Shares()
         self._in_flight_bytes, self._bulk_bytes = Shares(), Shares()
+        self._polls = LargePolls()
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
         self._work = trio.Event()
@@ -320,6 +321,8 @@ class Forwarder:
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
             or is_full(self._bulk_bytes, user)
+            or is_full(self._queued_bytes, user)
+            or (user in self._queued_count.by_user and self._raft.takes_requests)  # or the queue might never empty
             or not self._sends_in_flight.room(user, IN_FLIGHT_MAX // 2)
             or not self._send_bytes_in_flight.room(user, QUEUED_BYTES_MAX // 2 - self._queued_bytes.total)
         ):
@@ -334,7 +337,7 @@ class Forwarder:
         """On a ready leader, execute the waiting requests. Return False if a new send would still overtake one."""
         if self._queued or self._former_until is not None:
             self.pump()
-        return self._former_until is None
+        return self._former_until is None and not self._queued
 
     def _send_barrier_if_due(self, user: str) -> None:
         if (name := self._window.take_barrier(user, self._clock.monotonic())) is not None:
@@ -475,6 +478,8 @@ class Forwarder:
     def _has_capacity(self, sent: _Pending | _SentBatch) -> bool:
         user = _user(sent)
         has_place = sent.count <= self._in_flight_count.room(user, IN_FLIGHT_MAX)
+        if isinstance(sent, _Pending) and sent.operation.is_long_poll:
+            has_place = has_place and self._polls.admit(user, sent.nbytes, self._clock.monotonic())
         return has_place and sent.nbytes <= self._in_flight_bytes.room(user, IN_FLIGHT_BYTES_MAX)
 
     def _await_response(self, request_id: int, sent: _Pending | _SentBatch) -> None:
@@ -559,16 +564,10 @@ class Forwarder:
         now, leader = self._clock.monotonic(), self._leader
         self.server.release_held(now)
         self._expire_queued(now)
-        while self._queued:
-            pending = self._queued[0]
-            if leader == self._raft.node_id:
-                self._is_failing = False
-                self._take_first()
-                self.server.execute(pending.caller, pending.payload)
-            elif self._send(leader, pending):
-                self._take_first()
-            else:
-                break
+        if leader == self._raft.node_id and self._queued:
+            self._execute_queued(now)
+        while self._queued and self._send(leader, self._queued[0]):
+            self._count_queued(self._queued.popleft(), -1)
         late = [request_id for request_id, sent in self._in_flight.items() if sent.respond_until <= now]
         for _pending, operation in self._take_in_flight(*late):
             self._is_failing |= operation.is_send
@@ -585,8 +584,20 @@ class Forwarder:
                 self._count_queued(pending, -1)
                 self._give_up(pending)
 
-    def _take_first(self) -> None:
-        self._count_queued(self._queued.popleft(), -1)
+    def _execute_queued(self, now: float) -> None:
+        """As the new leader, execute queued requests for one time slice, first those of the user with the fewest."""
+        self._is_failing, by_user, postponed = False, self._queued_bytes.by_user, set[str]()
+        until = now + SOFT_LIMIT_S
+        while (users := by_user.keys() - postponed) and self._raft.takes_requests and self._clock.monotonic() < until:
+            user = min(users, key=lambda each: (by_user[each], each))
+            pending = next(each for each in self._queued if _user(each) == user)
+            self._queued.remove(pending)
+            self._count_queued(pending, -1)
+            if not self.server.execute(pending.caller, pending.payload):
+                self._queue_again(pending)
+                postponed.add(user)
+        for pending in self._queued:
+            pending.wait_until = now + pending.wait_s  # it has found its leader
 
     def _give_up(self, pending: _Pending) -> None:
         """Stop waiting for a leader, and fail the request."""

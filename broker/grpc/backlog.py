@@ -12,8 +12,9 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure
 from broker.shares import Shares, user_of
-from quorate.access.windows import Windows
+from quorate.access.windows import LargePolls, Windows
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.relay import needs_window
 
 CALLS_MAX: Final = 50_000
@@ -66,7 +67,7 @@ class Backlog:
         self.queued: dict[int, Pending] = {}
         self.in_flight: dict[int, Pending] = {}
         self._held: dict[int, Pending] = {}
-        self._windows = Windows[Pending]()
+        self._windows, self._polls = Windows[Pending](), LargePolls()
         self._count, self._bytes = Shares(), Shares()
         self._arrivals = 0
         self._losses = 0
@@ -76,12 +77,13 @@ class Backlog:
     def __len__(self) -> int:
         return len(self.queued) + len(self.in_flight)
 
-    def add(self, rpc: Rpc) -> None:
+    def add(self, rpc: Rpc, now: float) -> None:
         """Queue a call, or reject it if the backlog is full."""
         self._arrivals += 1
         pending = Pending(self, rpc, self._arrivals)
         user = pending.user
-        if not self._count.room(user, CALLS_MAX) or pending.nbytes > self._bytes.room(user, IN_FLIGHT_BYTES_MAX):
+        has_room = self._count.room(user, CALLS_MAX) and pending.nbytes <= self._bytes.room(user, IN_FLIGHT_BYTES_MAX)
+        if not has_room or (rpc.method == RECEIVE and not self._polls.admit(user, len(rpc.body), now)):
             rpc.reject(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
             return
         self._count.add(user, 1)

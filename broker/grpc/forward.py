@@ -177,7 +177,7 @@ class LeaderForwarder:
         if len(rpc.body) > MESSAGE_BYTES_MAX:
             rpc.reject(pb.Code.MESSAGE_BODY_TOO_LARGE, f"the request has more than {MESSAGE_BYTES_MAX} bytes")
             return
-        self.backlog.add(rpc)
+        self.backlog.add(rpc, self._clock.monotonic())
         self._loop.flush_later(self)
         self._work.set()
 

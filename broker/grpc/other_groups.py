@@ -229,10 +229,10 @@ class OtherGroups:
             link = self._links[broker_name] = _Link(self._state, self._loop, self._registration, broker_name, backlog)
             self._loop.failures.start_soon(self._nursery, self._run, broker_name, link, user)
             self._opened.add(user, 1)
-        link.backlog.add(rpc)
+        link.backlog.add(rpc, now := self._state.env.clock.monotonic())
         link.wake.set()
         if rpc.method == _SEND:
-            link.health.sent(self._state.env.clock.monotonic())
+            link.health.sent(now)
 
     def takes_sends(self, broker_name: str) -> bool:
         """Return False if the Raft group `broker_name` has recently failed to serve sends."""

@@ -247,10 +247,12 @@ class Router:
             handler, reason = self._sends[code], stored.reason
         busy = self._counters.busy
         handler(frames[at], conn)
-        if self._counters.busy != busy and can_pause and is_oneway(frames[at]):
-            # Clients do not retry one-way sends, so it waits instead of being dropped.
+        if self._counters.busy != busy and (can_pause or user_of(conn.principal)) and is_oneway(frames[at]):
+            # Clients do not retry one-way sends, so it waits instead of being dropped. A forwarded one without a user
+            # would hold up the requests of all.
             self._counters.retract_busy_oneway()
-            cast(DirectClient, conn).pause(PAUSE_S)
+            if can_pause:
+                cast(DirectClient, conn).pause(PAUSE_S)
             return 0
         self._send_paths[reason] += 1
         return 1
@@ -296,16 +298,18 @@ class Router:
             conn.principal is None or self._broker.state.log_reserve.has_room(conn.principal.user)
         )
 
-    def execute(self, conn: Client, frame: Frame) -> None:
+    def execute(self, conn: Client, frame: Frame) -> bool:
         """Serve a request that another node forwarded here, or that was waiting when this node became the leader.
 
-        Raises ValueError if the request is malformed.
+        Returns False if it must wait. Raises ValueError if the request is malformed.
         """
         try:
-            if peek_code(frame) in ORDERED:
-                self._execute(conn, frame, None)
-            else:
+            if peek_code(frame) not in ORDERED:
                 self._turns.take(conn.principal, partial(self._execute, conn, frame), len(frame[1]) + len(frame[2]))
+                return True
+            if not conn.is_forwarded:
+                self._broker.loop.flush_later(conn)
+            return self._handle_all(conn, [frame], can_pause=False) is None
         except RemoteProtocolError as error:
             raise ValueError(str(error)) from error
 

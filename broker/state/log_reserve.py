@@ -43,8 +43,9 @@ class LogReserve:
         if self._is_in_use or not (self.has_room(user) and self._raft.is_overloaded):
             return _UNUSED
         of_limit = max(count() / limits.waiting_records_max, nbytes / limits.uncommitted_bytes_max)
-        # Even the largest request leaves some for other users.
-        return self._taking(user, min(ceil(of_limit * 100 / RESERVE_PERCENT * _PARTS), _PARTS // 3))
+        # Even the largest requests of several users leave some for others.
+        parts_max = ceil((_PARTS - self.shares.total) / 3)
+        return self._taking(user, min(ceil(of_limit * 100 / RESERVE_PERCENT * _PARTS), parts_max))
 
     @contextmanager
     def _taking(self, user: str, parts: int) -> Iterator[None]:

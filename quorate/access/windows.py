@@ -10,8 +10,9 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-from quorate._limits import FORWARDED_BYTES
+from quorate._limits import FORWARDED_BYTES, FORWARDED_POLL_BYTES
 from quorate.access.shares import Shares
+from quorate.access.token_buckets import Rate
 
 T = TypeVar("T", bound=Hashable)
 LARGE_BYTES: Final = 2_048
@@ -20,6 +21,21 @@ LARGE_BYTES: Final = 2_048
 
 def is_full(in_transit: Shares, user: str) -> bool:
     return bool(user) and in_transit.by_user.get(user, 0) >= FORWARDED_BYTES
+
+
+class LargePolls:
+    """Limits the rate of each user's large long polls, which would occupy its window for too long."""
+
+    def __init__(self) -> None:
+        self._rate = Rate()
+        self._rate.per_second, self._rate.burst_s = FORWARDED_POLL_BYTES, 0.5
+
+    def admit(self, user: str, nbytes: int, now: float) -> bool:
+        if not user or nbytes <= LARGE_BYTES:
+            return True
+        if is_allowed := self._rate.allows(user, nbytes, now):
+            self._rate.take(user, nbytes, now)
+        return is_allowed
 
 
 class Windows(Generic[T]):

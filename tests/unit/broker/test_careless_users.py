@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -27,8 +27,10 @@ from broker.produce.validation import SendValidator
 from broker.remoting.forward import OFFSET_QUERY_S
 from broker.service import Failure, ignore_result
 from broker.state.locks import QueueLocks
+from broker.state.log_reserve import LogReserve
 from broker.steps import SLICE_S
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
+from namesrv.relay import Place
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
@@ -42,7 +44,7 @@ from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import G, H, Request, Secured, T, U, pop, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
-from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, send_request, status_in
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
 
 
 async def test_a_report_on_a_group_shows_messages_only_to_readers_of_their_topic(tmp_path: Path) -> None:
@@ -329,6 +331,82 @@ async def test_a_name_server_keeps_the_order_of_a_message_groups_pipelined_sends
         client = await rig.connect(NAME_SERVER)
         calls = [client.start("SendMessage", send_request(message_group="one"), timeout=3) for _ in range(30)]
         assert [(await each.responses())[0].entries[0].offset for each in calls] == list(range(30))
+
+
+async def test_a_name_server_relays_a_message_groups_sends_without_awaiting_their_responses(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        client = await rig.connect(NAME_SERVER)
+        with patch.object(SendHandler, "_submit") as submit:
+            for _ in range(30):
+                client.start("SendMessage", send_request(message_group="one"), timeout=3)
+            await wait_until(lambda: submit.call_count == 30, limit=1)
+
+
+async def test_a_send_to_another_broker_waits_for_the_end_of_all_earlier_ones() -> None:
+    first = Place(None)
+    second = Place(first)
+    for place in first, second:
+        await place.wait(["old"])
+        place.writes_to("old")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Place(second).wait, ["new"])
+        nursery.start_soon(second.leave)
+        await wait_all_tasks_blocked()
+        assert len(nursery.child_tasks) == 2
+        await first.leave()
+
+
+async def test_a_new_leader_executes_its_queue_in_slices_and_light_users_first(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        raft, requests = rig.broker().raft, [*[("producer", send(j=1))] * 70, ("other", send(U, j=1))]
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.leader))
+        with patch.object(type(raft), "takes_requests", False):
+            asked = [connection.ask(await rig.signed(*each), trio.Event()) for each in requests]
+            await wait_until(lambda: rig.broker().forwarder.queued == len(requests))
+        with costly_sends() as served, at_most_per_pass(2, SendValidator, "validate_message"):
+            await wait_until(lambda: all(each.response for each in asked))
+        assert served[0] == U
+        assert [each.response.ext["queueOffset"] for each in asked[:-1]] == [str(number) for number in range(1, 71)]
+
+
+async def test_a_users_forwarded_one_way_sends_wait_for_an_overloaded_log(tmp_path: Path, monkeypatch) -> None:
+    async with secured(tmp_path, group={"waiting_records_max": 8}) as rig:
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        stored = partial(rig.broker().state.queues.max_offset, T, 0)
+        before = stored()
+        for _ in range(100):
+            connection.send_oneway(await rig.signed("producer", send()))
+        await wait_until(lambda: stored() == before + 100)
+        assert rig.broker().send_counters.last_busy_at > 0
+
+
+async def test_the_largest_sends_of_several_users_leave_a_part_of_the_logs_reserve() -> None:
+    raft: Any = SimpleNamespace(is_overloaded=True, using_reserve=nullcontext)
+    limits: Any = SimpleNamespace(waiting_records_max=10, uncommitted_bytes_max=10)
+    reserve = LogReserve(raft, limits, ignore_result)
+    for user in "aaabbbccc":
+        with reserve.share(Principal(user, ""), 10):
+            pass
+    assert reserve.shares.total and reserve.has_room("light") and not reserve.has_room("a")
+
+
+async def test_a_follower_limits_the_rate_of_a_users_large_pops(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_POLL_BYTES", 50_000)
+    async with secured(tmp_path) as rig:
+        large = pop(exp="t" * 10_000, expType="TAG")
+        responses = await burst(rig, rig.follower, *[("consumer", large)] * 5, ("consumer", pop()))
+        assert ["OVERLOAD" in (each.remark or "") for each in responses] == [False, False, True, True, True, False]
+
+
+@pytest.mark.parametrize("place", ["follower", NAME_SERVER])
+async def test_the_rate_of_a_users_large_receives_is_limited_too(tmp_path: Path, monkeypatch, place: str) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_POLL_BYTES", 50_000)
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.connect(getattr(rig, place, place), headers_of("consumer"))
+        request = receive_request(wait_s=0, filter_expression=pb.FilterExpression(expression="t" * 10_000))
+        calls = [client.start("ReceiveMessage", request, timeout=3) for _ in range(5)]
+        codes = [status_in(await each.responses()).code for each in calls]
+        assert codes == [pb.Code.MESSAGE_NOT_FOUND] * 2 + [pb.Code.TOO_MANY_REQUESTS] * 3
 
 
 async def test_a_turn_at_forwarded_requests_lasts_for_a_time_and_not_for_one_request(

@@ -142,6 +142,7 @@ class Echo:
 
     caller: Caller
     payload: Payload = (ENCODING, b"", b"ping")
+    is_long_poll: bool = False
     is_oneway: bool = False
     is_send: bool = False
     is_ordered: bool = False
