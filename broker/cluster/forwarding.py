@@ -681,4 +681,5 @@ class Forwarder:
             for pending, _operation in self._take_in_flight(request_id):
                 self._queue_again(pending)
         elif (oneway := self._window.remove(request_id)) is not None:
+            oneway.wait_until = self._clock.monotonic() + oneway.wait_s  # it may have waited long for its turn
             self._queue_again(oneway)

@@ -284,7 +284,8 @@ async def test_a_follower_forwards_no_more_than_a_users_window(tmp_path: Path, m
         await wait_until(lambda: server.served_total - before == 21)
 
 
-async def test_one_way_sends_that_wait_long_for_their_turn_at_the_leader_are_stored(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_transferred", [False, True])
+async def test_one_way_sends_that_wait_long_for_their_turn_are_stored(tmp_path: Path, is_transferred: bool) -> None:
     async with secured(tmp_path) as rig:
         connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
         stored = partial(rig.broker().state.queues.max_offset, T, 0)
@@ -292,6 +293,8 @@ async def test_one_way_sends_that_wait_long_for_their_turn_at_the_leader_are_sto
         with patch.object(ForwardServer, "_has_time_for", return_value=False):
             connection.send_oneway(await rig.signed("producer", send()))
             await trio.sleep(2 * LEADER_WAIT_S)
+            if is_transferred:
+                assert await rig.broker().raft.transfer_and_wait(rig.follower) is None
         await wait_until(lambda: stored() == before + 1)
 
 
