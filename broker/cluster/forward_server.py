@@ -1,7 +1,8 @@
 """The leader's side of `broker.cluster.forwarding`: executes the requests that followers forward.
 
 A leader holds them while it is not ready, or has used up its time slice. It then gives each user a time slice in
-turn, and keeps that user's order of arrival. A node that does not lead returns them.
+turn, first those who have not used one up lately, and keeps each user's order of arrival. A node that does not lead
+returns them.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ if TYPE_CHECKING:
 HELD_MAX: Final = 4 * IN_FLIGHT_MAX
 HELD_BYTES_MAX: Final = 2 * IN_FLIGHT_BYTES_MAX
 """A leader that is not ready holds what four followers forward before backpressure stops them."""
+
+COSTLY_S: Final = 1.0
+"""For this long after a user has used up a time slice, the others go first."""
+NOT_LEADING: Final = b"not leading"
+"""Follows the head of a returned request if all later ones are returned too, so that it may be repeated in order."""
 
 Execute = Callable[[Any, Payload], bool | None]
 """A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
@@ -162,6 +168,9 @@ class ForwardServer:
         self.held = self._held_bytes = 0
         self._held_barriers: list[_Barrier] = []
         self._slices = TimeSlices()
+        self._costly_until: dict[str, float] = {}
+        self._ready_at = math.inf
+        """When this node last became ready. A request that had not expired by then never does."""
         self.served_total = 0
         self.flush_later: Callable[[Flushable], None] = loop.flush_later
 
@@ -202,7 +211,9 @@ class ForwardServer:
         else:
             nbytes = header_length + body_length
             # A ready leader returns nothing for being late: that would drop a one-way send.
-            until = math.inf if raft.takes_requests else now + LEADER_WAIT_S
+            until = math.inf
+            if not raft.takes_requests:
+                until, self._ready_at = now + LEADER_WAIT_S, math.inf
             held = _Held(conn, operation, nbytes, until, self.served_total)
             self._held.setdefault(user, deque()).append(held)
             self.held += 1
@@ -216,7 +227,10 @@ class ForwardServer:
     def _execute_in_slice(self, caller: Caller, payload: Payload) -> bool:
         began = self._clock.monotonic()
         is_done = self.execute(caller, payload)
-        self._slices.spent += self._clock.monotonic() - began
+        self._slices.spent += (now := self._clock.monotonic()) - began
+        if self._slices.spent >= SOFT_LIMIT_S:
+            self._costly_until = {user: until for user, until in self._costly_until.items() if until > now}
+            self._costly_until[user_of(caller.principal)] = now + COSTLY_S
         return is_done
 
     def execute(self, caller: Caller, payload: Payload) -> bool:
@@ -232,7 +246,8 @@ class ForwardServer:
 
     def send_bounce(self, peer_id: str, request_id: int) -> None:
         """Tell the forwarding node that its request was not executed here."""
-        self._raft.send_app(peer_id, head(BOUNCED, request_id))
+        raft = self._raft
+        raft.send_app(peer_id, head(BOUNCED, request_id) + NOT_LEADING * (raft.leader_id != raft.node_id))
 
     def send_response(self, peer_id: str, request_id: int, data: Buffer) -> None:
         """Send a response to the forwarding node, or drop it if that node is unreachable."""
@@ -242,10 +257,12 @@ class ForwardServer:
         """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
         raft, held = self._raft, self._held
         self._slices.begin(now)
-        for user in list(held):
+        self._ready_at = min(self._ready_at, now) if raft.takes_requests else math.inf
+        for user in sorted(held, key=lambda each: self._costly_until.get(each, now) > now):
             while requests := held.get(user):
                 is_due = raft.takes_requests and self._has_time_for(user)
-                if not (is_due or raft.leader_id != raft.node_id or requests[0].until <= now):
+                is_expired = requests[0].until <= min(now, self._ready_at)
+                if not (is_due or is_expired or raft.leader_id != raft.node_id):
                     break
                 request = requests.popleft()
                 del held[user]
@@ -253,7 +270,7 @@ class ForwardServer:
                     held[user] = requests
                 self.held -= 1
                 self._held_bytes -= request.nbytes
-                if not (is_due and now < request.until):
+                if is_expired or not is_due:
                     request.conn.bounce()
                 elif not self._execute_in_slice(request.conn, request.payload):
                     held.setdefault(user, requests).appendleft(request._replace(until=math.inf))

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from broker.cluster.forward_server import Execute, ForwardedConnection, ForwardServer
+from broker.cluster.forward_server import NOT_LEADING, Execute, ForwardedConnection, ForwardServer
 from broker.cluster.forward_wire import (
     BATCH_ENCODING,
     HEAD,
@@ -596,6 +596,11 @@ class Forwarder:
             if not self.server.execute(pending.caller, pending.payload):
                 self._queue_again(pending)
                 postponed.add(user)
+        # New requests wait only if they are ordered, so the others must not be left. They take turns by themselves.
+        others = [each for each in self._queued if not each.operation.is_ordered]
+        self._drop_queued(lambda each: not each.operation.is_ordered)
+        for pending in others:
+            self.server.execute(pending.caller, pending.payload)
         for pending in self._queued:
             pending.wait_until = now + pending.wait_s  # it has found its leader
 
@@ -645,7 +650,7 @@ class Forwarder:
         elif kind == BARRIER_PASSED:
             self._window.confirm_before(request_id, _user_named(payload))
         else:
-            self._bounced(request_id)
+            self._bounced(request_id, is_deposed=payload[HEAD.size :] == NOT_LEADING)
         if self._former_until is not None:
             self._follow_leader()
             if self._leader is not None:
@@ -670,16 +675,17 @@ class Forwarder:
 
     def _retry(self, pending: _Pending, response: bytes) -> None:
         pending.last_response = response
-        # A malformed query is retried until it expires, so only a send may exceed its user's share of the queue.
+        # A rejected query is retried until it expires, so only a send may exceed its user's share of the queue.
         if pending.operation.is_ordered or self._queued_count.room(_user(pending), QUEUED_REQUESTS_MAX):
             self._queue_again(pending)
         else:
             self._give_up(pending)
 
-    def _bounced(self, request_id: int) -> None:
+    def _bounced(self, request_id: int, *, is_deposed: bool) -> None:
         if request_id in self._in_flight:
             for pending, _operation in self._take_in_flight(request_id):
                 self._queue_again(pending)
         elif (oneway := self._window.remove(request_id)) is not None:
-            oneway.wait_until = self._clock.monotonic() + oneway.wait_s  # it may have waited long for its turn
+            if is_deposed:  # it may have waited long for its turn
+                oneway.wait_until = self._clock.monotonic() + oneway.wait_s
             self._queue_again(oneway)

@@ -9,11 +9,12 @@ from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.forwarding import BUDGET_S, CONGESTED_AT, Operation, Retry
 from broker.remoting.responses import Client, failure_response
 from broker.remoting.send_back import is_withheld
-from broker.remoting.stale_offsets import stale_offset_response
+from broker.remoting.stale_offsets import queried_queue, stale_offset_response
 from broker.service import DISK_FULL, ErrorCode, Failure
 from quorate._native import hot
 from quorate.remoting.codes import FLAG_ONEWAY, RequestCode, ResponseCode
 from quorate.remoting.command import Command
+from quorate.remoting.errors import HeaderError
 from quorate.remoting.frames import Frame, FrameReader, encode_frames, peek_code, peek_head
 
 if TYPE_CHECKING:
@@ -123,6 +124,10 @@ class RemotingOperation:
 
     def is_retryable(self, response: bytes) -> bool:
         if self._request.code == _OFFSET_QUERY:
+            try:
+                queried_queue(self._request)
+            except HeaderError:
+                return False
             return any(peek_code(frame) not in _OFFSET_RESPONSES for frame in FrameReader().parse(response))
         return response.startswith(_NEVER_LOGGED, 8) and _DISK_FULL not in response[:_HEADER_SCAN_BYTES]
 

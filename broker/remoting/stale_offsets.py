@@ -21,15 +21,19 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 
+def queried_queue(request: Command) -> tuple[str, str, int]:
+    """Return the group, topic and queue id of a QUERY_CONSUMER_OFFSET. Raises HeaderError."""
+    ext = request.ext
+    return require(ext, "consumerGroup", str), require(ext, "topic", str), require(ext, "queueId", int, bits=32)
+
+
 def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
     """Build a QUERY_CONSUMER_OFFSET response from this node's copy of the consumer offset, which may be stale.
 
     Returns None if this node has no copy.
     """
-    ext = request.ext
     try:
-        group, topic = require(ext, "consumerGroup", str), require(ext, "topic", str)
-        queue_id = require(ext, "queueId", int, bits=32)
+        group, topic, queue_id = queried_queue(request)
     except HeaderError as error:
         return encode_response(request, ResponseCode.SYSTEM_ERROR, {}, remark=str(error))
     if not state.raft.is_serving:

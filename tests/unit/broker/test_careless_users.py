@@ -41,7 +41,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.passes import at_most_per_pass
-from tests.support.broker.secured import G, H, Request, Secured, T, U, pop, secured, send
+from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, pop, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
@@ -483,14 +483,68 @@ async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path
         assert [each.ext["queueOffset"] for each in responses] == [str(number % 10) for number in range(40)]
 
 
-async def test_retried_queries_keep_to_their_users_share_of_the_queue(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("is_malformed", [False, True])
+async def test_retried_queries_keep_to_their_users_share_of_the_queue(
+    tmp_path: Path, monkeypatch, is_malformed
+) -> None:
     monkeypatch.setattr(forwarding, "QUEUED_REQUESTS_MAX", 8)
-    query = Request(RequestCode.QUERY_CONSUMER_OFFSET, {"consumerGroup": G, "topic": T, "queueId": "null"})
+    queue = {"consumerGroup": G, "topic": T, "queueId": "null" if is_malformed else 0}
     async with secured(tmp_path) as rig:
+        await rig.ok(
+            "consumer", Request(RequestCode.UPDATE_CONSUMER_OFFSET, {**queue, "queueId": 0, "commitOffset": 0})
+        )
+        await rig.settle()
         server = rig.broker().forwarder.server
         before = server.served_total
-        await burst(rig, rig.follower, *[("consumer", query)] * 100)
-        assert server.served_total - before <= 100 + 8 * OFFSET_QUERY_S / forwarding.RETRY_INTERVAL_S
+        monkeypatch.setattr("broker.remoting.forward._OFFSET_RESPONSES", ())  # every response counts as an error
+        await burst(rig, rig.follower, *[("consumer", Request(RequestCode.QUERY_CONSUMER_OFFSET, queue))] * 100)
+        retries = server.served_total - before - 100
+        assert retries == 0 if is_malformed else 0 < retries <= 8 * OFFSET_QUERY_S / forwarding.RETRY_INTERVAL_S
+
+
+async def test_a_new_leaders_queued_commit_does_not_overwrite_a_later_one(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        raft, forwarder = rig.broker().raft, rig.broker().forwarder
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.leader))
+        with patch.object(type(raft), "takes_requests", False):
+            for request in [*[send(j=1)] * 20, commit(offset=1)]:
+                connection.send_oneway(await rig.signed("root", request))
+            await wait_until(lambda: forwarder.queued == 21)
+        with costly_sends() as served:
+            await wait_until(lambda: served)
+            await rig.ok("root", commit(offset=2), via="other")
+            await wait_until(lambda: len(served) == 20 and not forwarder.queued)
+        await rig.settle()
+        assert rig.broker().state.offsets.query(G, T, 0) == 2
+
+
+async def test_requests_that_were_held_for_a_leader_do_not_expire_once_it_is_ready(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        raft, server = rig.broker().raft, rig.broker().forwarder.server
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+            with patch.object(type(raft), "takes_requests", False):
+                connection.send_oneway(await rig.signed("producer", send()))
+                await wait_until(lambda: server.held)
+            with patch.object(server, "send_bounce") as bounce:
+                await trio.sleep(2 * LEADER_WAIT_S)
+        assert server.held == 1 and not bounce.called
+
+
+async def test_a_light_user_goes_before_those_who_have_used_up_a_time_slice(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.remoting.router.leading_sends", lambda *_: {})
+    async with secured(tmp_path) as rig:
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        with costly_sends() as served:
+            for who in ["producer", "root", "topic-owner"] * 10:
+                connection.send_oneway(await rig.signed(who, send(j=1)))
+            await wait_until(lambda: len(served) >= 6)
+            with patch.object(ForwardServer, "_has_time_for", return_value=False):
+                connection.send_oneway(await rig.signed("other", send(U, j=1)))
+                await wait_until(lambda: "other" in rig.broker().forwarder.server._held)
+                served.clear()
+            await wait_until(lambda: served)
+        assert served[0] == U
 
 
 async def test_one_user_cannot_take_all_room_for_forwarded_requests(
