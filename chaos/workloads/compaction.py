@@ -62,7 +62,8 @@ class Compaction(Workload):
         self._delay_s = ROLLING_S / 2 if self._is_rolling else DELAY_S
         self._is_released = False
         self._sent_at: dict[int, float] = {}
-        self._running: set[int] = set()
+        self._running: list[int] = []
+        """The long tasks in progress. A send that was repeated after the deduplication window runs twice."""
 
     async def run(self) -> None:
         async with self.context.connect("operator") as self._client, trio.open_nursery() as self._nursery:
@@ -162,9 +163,9 @@ class Compaction(Workload):
         if GROUPS[group] != TASKS:
             await self._grow_old(self._sent_at[number])
         elif message.body.endswith(LONG):
-            self._running.add(number)
+            self._running.append(number)
             await self._grow_old(self._sent_at[number])
-            self._running.discard(number)
+            self._running.remove(number)
         history.add(Acknowledging(history.now(), group, number, group))
         message.ack()
         history.add(Acknowledged(history.now(), group, number, group, "unknown"))
