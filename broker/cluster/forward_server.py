@@ -2,13 +2,13 @@
 
 A leader holds them while it is not ready, or has used up its time slice. It then gives each user a time slice in
 turn, first those who have not used one up lately, and keeps each user's order of arrival. A node that does not lead
-returns them.
+returns them. The sends of its own clients that have waited for a leader take the same turns.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -46,7 +46,7 @@ NOT_LEADING: Final = b"not leading"
 
 Execute = Callable[[Any, Payload], bool | None]
 """A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
-parse the payload. It returns False for a user's one-way send that must wait, because the log is overloaded."""
+parse the payload. It returns False for a user's send that must wait, for an overloaded log or for its topic."""
 
 
 class ForwardedConnection:
@@ -137,9 +137,9 @@ class BatchConnection(ForwardedConnection):
 
 
 class _Held(NamedTuple):
-    conn: ForwardedConnection
+    conn: Caller
     payload: Payload
-    nbytes: int
+    give_back: Callable[[], None]
     until: float
     number: int
     """The value of `served_total` at the request's arrival."""
@@ -166,6 +166,8 @@ class ForwardServer:
         self._held: dict[str, deque[_Held]] = {}
         """The held requests by user, in the order of the users' turns."""
         self.held = self._held_bytes = 0
+        self.own_clients: Counter[Caller] = Counter()
+        """The number of held requests of each client that is connected to this node."""
         self._held_barriers: list[_Barrier] = []
         self._slices = TimeSlices()
         self._costly_until: dict[str, float] = {}
@@ -203,34 +205,53 @@ class ForwardServer:
         self._slices.begin(now)
         if self._held:
             self.release_held(now)
-        is_due = raft.takes_requests and user not in self._held and self._has_time_for(user)
-        if is_due and self._execute_in_slice(conn, operation):
+        # Without access control, there is nobody to take turns with.
+        is_due = raft.takes_requests and user not in self._held and (not user or self._has_time_for(user))
+        if is_due and self._execute_in_slice(conn, operation, user):
             return
         if self.held >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
             conn.bounce()
         else:
-            nbytes = header_length + body_length
-            # A ready leader returns nothing for being late: that would drop a one-way send.
-            until = math.inf
-            if not raft.takes_requests:
-                until, self._ready_at = now + LEADER_WAIT_S, math.inf
-            held = _Held(conn, operation, nbytes, until, self.served_total)
-            self._held.setdefault(user, deque()).append(held)
-            self.held += 1
-            self._held_bytes += nbytes
-            self._on_held()
+            self.hold(conn, operation, user, conn.bounce)
 
-    def _has_time_for(self, user: str) -> bool:
-        """Without access control, there is nobody to take turns with."""
-        return not user or self._slices.spent < SOFT_LIMIT_S
+    def hold(self, conn: Caller, payload: Payload, user: str, give_back: Callable[[], None]) -> None:
+        """Execute a request in its user's turn, or call `give_back` if this node cannot."""
+        until = math.inf  # a ready leader returns nothing for being late: that would drop a one-way send
+        if not self._raft.takes_requests:
+            until, self._ready_at = self._clock.monotonic() + LEADER_WAIT_S, math.inf
+        request = _Held(conn, payload, give_back, until, self.served_total)
+        self._held.setdefault(user, deque()).append(request)
+        self._count(request, 1)
+        self._on_held()
 
-    def _execute_in_slice(self, caller: Caller, payload: Payload) -> bool:
+    def give_back(self, client: Caller) -> None:
+        """Give back the held requests of one of `own_clients`."""
+        for user, requests in list(self._held.items()) if client in self.own_clients else ():
+            self._held[user] = deque(each for each in requests if each.conn is not client)
+            if not self._held[user]:
+                del self._held[user]
+            for request in (each for each in requests if each.conn is client):
+                self._count(request, -1)
+                request.give_back()
+
+    def _count(self, request: _Held, sign: int) -> None:
+        self.held += sign
+        self._held_bytes += sign * (len(request.payload[1]) + len(request.payload[2]))
+        if not (conn := request.conn).is_forwarded:
+            self.own_clients[conn] += sign
+            if not self.own_clients[conn]:
+                del self.own_clients[conn]
+
+    def _has_time_for(self, _user: str) -> bool:
+        return self._slices.spent < SOFT_LIMIT_S
+
+    def _execute_in_slice(self, caller: Caller, payload: Payload, user: str) -> bool:
         began = self._clock.monotonic()
         is_done = self.execute(caller, payload)
         self._slices.spent += (now := self._clock.monotonic()) - began
         if self._slices.spent >= SOFT_LIMIT_S:
-            self._costly_until = {user: until for user, until in self._costly_until.items() if until > now}
-            self._costly_until[user_of(caller.principal)] = now + COSTLY_S
+            self._costly_until = {each: until for each, until in self._costly_until.items() if until > now}
+            self._costly_until[user] = now + COSTLY_S
         return is_done
 
     def execute(self, caller: Caller, payload: Payload) -> bool:
@@ -268,14 +289,12 @@ class ForwardServer:
                 del held[user]
                 if requests:
                     held[user] = requests
-                self.held -= 1
-                self._held_bytes -= request.nbytes
+                self._count(request, -1)
                 if is_expired or not is_due:
-                    request.conn.bounce()
-                elif not self._execute_in_slice(request.conn, request.payload):
+                    request.give_back()
+                elif not self._execute_in_slice(request.conn, request.payload, user):
                     held.setdefault(user, requests).appendleft(request._replace(until=math.inf))
-                    self.held += 1
-                    self._held_bytes += request.nbytes
+                    self._count(request, 1)
                     break
         self._pass_barriers()
 

@@ -19,6 +19,7 @@ from bisect import insort
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -44,7 +45,6 @@ from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from quorate.access.control import Principal
 from quorate.access.windows import LARGE_BYTES, LargePolls, is_full
-from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.counters import SendCounters
@@ -253,7 +253,7 @@ class Forwarder:
         self._queued_count, self._queued_bytes = Shares(), Shares()
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self._in_flight_count = Shares()
-        self._sends_in_flight, self._send_bytes_in_flight = Shares(), Shares()
+        self._sends_in_flight = Shares()
         self._in_flight_bytes, self._bulk_bytes = Shares(), Shares()
         self._polls = LargePolls()
         self._next_id = first_request_id(state.env.ids)
@@ -322,9 +322,8 @@ class Forwarder:
             len(self._queued) >= CONGESTED_AT
             or is_full(self._bulk_bytes, user)
             or is_full(self._queued_bytes, user)
-            or (user in self._queued_count.by_user and self._raft.takes_requests)  # or the queue might never empty
             or not self._sends_in_flight.room(user, IN_FLIGHT_MAX // 2)
-            or not self._send_bytes_in_flight.room(user, QUEUED_BYTES_MAX // 2 - self._queued_bytes.total)
+            or not self._bulk_bytes.room(user, QUEUED_BYTES_MAX // 2 - self._queued_bytes.total)
         ):
             return True
         if not is_oneway or not self._window.is_full(user):
@@ -333,11 +332,12 @@ class Forwarder:
         self._send_barrier_if_due(user)
         return self._window.is_full(user)
 
-    def is_caught_up(self) -> bool:
-        """On a ready leader, execute the waiting requests. Return False if a new send would still overtake one."""
+    def is_caught_up(self, caller: Caller | None = None) -> bool:
+        """On a ready leader, return whether a new send of `caller`, or of any client, would overtake no waiting one."""
         if self._queued or self._former_until is not None:
             self.pump()
-        return self._former_until is None and not self._queued
+        held = self.server.own_clients
+        return self._former_until is None and not self._queued and not (held and (caller is None or caller in held))
 
     def _send_barrier_if_due(self, user: str) -> None:
         if (name := self._window.take_barrier(user, self._clock.monotonic())) is not None:
@@ -362,8 +362,8 @@ class Forwarder:
     def _follow_leader(self) -> None:
         """After a change of leader, turn to the new one, and retry or fail what the former one has left unanswered.
 
-        The former leader is awaited first. One that has failed is disconnected, or has been silent for an election
-        timeout, so it delays nothing.
+        The former leader is awaited first, for as long as it keeps answering. One that has failed is disconnected, or
+        has been silent for an election timeout, so it delays nothing.
         """
         raft = self._raft
         leader = raft.leader_id
@@ -375,7 +375,7 @@ class Forwarder:
             return
         if self._awaits_former_leader():
             if self._former_until is None:
-                self._former_until = raft.heard_at(self._route[0]) + raft.config.election_timeout_ms_min / 1000
+                self._former_until = self._former_deadline()
                 self._send_barrier()
             if self._clock.monotonic() < self._former_until:
                 return
@@ -389,6 +389,10 @@ class Forwarder:
             else:
                 pending.maybe_done |= retry is Retry.DEDUPLICATED
                 self._queue_again(pending)
+
+    def _former_deadline(self) -> float:
+        raft = self._raft
+        return raft.heard_at(self._route[0]) + raft.config.election_timeout_ms_min / 1000
 
     def _awaits_former_leader(self) -> bool:
         """Return whether the former leader may still answer or return sends, which later ones must not overtake, or
@@ -495,7 +499,6 @@ class Forwarder:
             self._bulk_bytes.add(user, nbytes)
         if _is_send(sent):
             self._sends_in_flight.add(user, count)
-            self._send_bytes_in_flight.add(user, nbytes)
 
     def _take_in_flight(self, *request_ids: int) -> list[tuple[_Pending, Operation]]:
         """Stop waiting for the responses to these forwarded messages, and return their unanswered requests."""
@@ -585,24 +588,22 @@ class Forwarder:
                 self._give_up(pending)
 
     def _execute_queued(self, now: float) -> None:
-        """As the new leader, execute queued requests for one time slice, first those of the user with the fewest."""
-        self._is_failing, by_user, postponed = False, self._queued_bytes.by_user, set[str]()
-        until = now + SOFT_LIMIT_S
-        while (users := by_user.keys() - postponed) and self._raft.takes_requests and self._clock.monotonic() < until:
-            user = min(users, key=lambda each: (by_user[each], each))
-            pending = next(each for each in self._queued if _user(each) == user)
-            self._queued.remove(pending)
-            self._count_queued(pending, -1)
-            if not self.server.execute(pending.caller, pending.payload):
-                self._queue_again(pending)
-                postponed.add(user)
-        # New requests wait only if they are ordered, so the others must not be left. They take turns by themselves.
-        others = [each for each in self._queued if not each.operation.is_ordered]
-        self._drop_queued(lambda each: not each.operation.is_ordered)
-        for pending in others:
-            self.server.execute(pending.caller, pending.payload)
-        for pending in self._queued:
-            pending.wait_until = now + pending.wait_s  # it has found its leader
+        """As the new leader, pass the queued requests to `server`."""
+        self._is_failing, queued = False, self._queued
+        self._drop_queued(lambda _pending: True)
+        for each in queued:
+            if each.operation.is_ordered:
+                self.server.hold(each.caller, each.payload, _user(each), partial(self._wait_again, each))
+        self.server.release_held(now)
+        # New requests wait only if they are ordered, so the others must not be held. They take turns by themselves.
+        for each in queued:
+            if not each.operation.is_ordered:
+                self.server.execute(each.caller, each.payload)
+
+    def _wait_again(self, pending: _Pending) -> None:
+        """Queue a request that a former leader has returned. It may have waited there long for its turn."""
+        pending.wait_until = self._clock.monotonic() + pending.wait_s
+        self._queue_again(pending)
 
     def _give_up(self, pending: _Pending) -> None:
         """Stop waiting for a leader, and fail the request."""
@@ -619,6 +620,7 @@ class Forwarder:
 
     def forget(self, caller: Caller) -> None:
         """Drop the waiting requests of a closed connection. One-way requests are kept, as they need no response."""
+        self.server.give_back(caller)
         self._drop_queued(lambda pending: pending.caller is caller and not pending.operation.is_oneway)
 
     async def run(self) -> None:
@@ -652,6 +654,8 @@ class Forwarder:
         else:
             self._bounced(request_id, is_deposed=payload[HEAD.size :] == NOT_LEADING)
         if self._former_until is not None:
+            if peer_id == self._route[0] and kind != REQUEST:
+                self._former_until = self._former_deadline()
             self._follow_leader()
             if self._leader is not None:
                 self.pump()
@@ -686,6 +690,4 @@ class Forwarder:
             for pending, _operation in self._take_in_flight(request_id):
                 self._queue_again(pending)
         elif (oneway := self._window.remove(request_id)) is not None:
-            if is_deposed:  # it may have waited long for its turn
-                oneway.wait_until = self._clock.monotonic() + oneway.wait_s
-            self._queue_again(oneway)
+            (self._wait_again if is_deposed else self._queue_again)(oneway)

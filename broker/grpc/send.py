@@ -79,7 +79,9 @@ class SendHandler:
         elif (route := self._routes.get(rpc, request.topic)) is not None:
             self._place(rpc, call, request, ids, group, route)
         elif is_usable_topic(rpc, request.topic, self._config):
-            self._routes.fetch(rpc, request.topic, lambda found: self._place(rpc, call, request, ids, group, found))
+            # In a transfer, later sends would reach the next leader first.
+            place = partial(rpc.resume, self._place, rpc, call, request, ids, group)
+            self._routes.fetch(rpc, request.topic, self._state.raft.before_transfer(place))
 
     def _decompress_for(self, user: str, step: Callable[[], bytes]) -> bytes:
         """Run one step of decompressing the current call, or raise InvalidMessage if that would delay other users."""

@@ -24,6 +24,8 @@ SEND_BYTES: Final = 1_024
 RELEASED_SENDS: Final = 1_024
 RELEASED_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of waiting sends to append at once, so that neither the event loop nor the log is overloaded."""
+USER_BYTES: Final = 64 * 1024
+"""Beyond this, a user's further sends wait before they are parked, because a transfer cannot wait for many."""
 
 
 class ParkedSends:
@@ -44,6 +46,9 @@ class ParkedSends:
 
     def __contains__(self, topic: str) -> bool:
         return topic in self._parked
+
+    def is_full(self, user: str) -> bool:
+        return bool(user) and self._bytes.by_user.get(user, 0) >= USER_BYTES
 
     def park(self, send: IncomingSend) -> bool:
         """Make the send wait if its topic is missing or being changed, or if earlier sends to the topic are waiting.

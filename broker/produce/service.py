@@ -88,7 +88,7 @@ class SendService:
         """The size limit for a client's own properties."""
         self._validator = SendValidator(state, due_times)
         self.deferral = Deferral(state, due_times, self._validator, self.max_properties)
-        self._parked = ParkedSends(state, self.process)
+        self.parked = ParkedSends(state, self.process)
         self._destinations = Destinations(state, due_times, self.completer)
         self.duplicates = Duplicates(state, loop, self.process)
         self.plain_topics: dict[str, SendPolicy] = {}
@@ -135,7 +135,7 @@ class SendService:
         """Add the topic to `plain_topics` if ordinary sends to it need no decision of this service."""
         topics = self._state.topics
         # Sends to these topics depend on the consumer group and its redelivery limit.
-        if name.startswith(_COPY_PREFIXES) or name in self._parked or topics.is_pending(name):
+        if name.startswith(_COPY_PREFIXES) or name in self.parked or topics.is_pending(name):
             return
         config = topics.get(name)
         if config is None or self._validator.validate_topic(name) is not None:
@@ -156,7 +156,7 @@ class SendService:
         if failure is not None:
             send.done(failure)
             return
-        if self._parked.park(send):
+        if self.parked.park(send):
             return
         policy = self.policy_of(self._state.topics.committed[request.topic])
         failure = self._validator.validate_message(send, policy)

@@ -115,6 +115,7 @@ class Router:
         self._pulls = {code: self._guarded(code, each.handler) for code, each in hot.items() if each.node is ANY}
         self._sends = {code: self._guarded(code, each.handler) for code, each in hot.items() if each.node is LEADER}
         self._send = send
+        self._parked = broker.sends.parked
         self._counters = broker.send_counters
         self._send_paths = broker.paths.sends
         self._overload = Overload(self._counters, send.responses)
@@ -210,7 +211,7 @@ class Router:
                     count = 0  # the server can now give the request its user's turn
                 elif code in self._pulls:
                     count = self._handle_pull(self._pulls[code], frames[at], cast(DirectClient, conn))
-                elif code in ORDERED and not (is_leader and (not can_pause or self._forwarder.is_caught_up())):
+                elif code in ORDERED and not (is_leader and (not can_pause or self._forwarder.is_caught_up(conn))):
                     count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
                 elif code in self._sends:
                     count = self._handle_sends(code, frames, at, conn, can_pause)
@@ -235,6 +236,10 @@ class Router:
 
     def _handle_sends(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
         """Store sends on the fast path. Pass the first one to the send service if that path does not store it."""
+        if self._parked.is_full(user_of(conn.principal)) and not isinstance(conn, BatchConnection):
+            if can_pause:
+                cast(DirectClient, conn).pause(PAUSE_S)
+            return 0
         handler: HotHandler = self._overload.reject
         reason = "overload"
         if not self._is_overloaded() or self._may_have_share(conn):
@@ -269,9 +274,10 @@ class Router:
 
     def _pauses(self, frame: Frame, conn: Client) -> bool:
         """Pause the connection and return True if its request must wait before it is forwarded."""
-        if is_congested := self._forwarder.is_congested(user_of(conn.principal), is_oneway(frame)):
+        forwarder, user = self._forwarder, user_of(conn.principal)
+        if must_wait := conn in forwarder.server.own_clients or forwarder.is_congested(user, is_oneway(frame)):
             cast(DirectClient, conn).pause(PAUSE_S)
-        return is_congested
+        return must_wait
 
     def _handle_others(self, code: int, frames: list[Frame], at: int, conn: Client, is_leader: bool) -> int:
         serve_run, gate = self._runs.get(code) if is_leader else None, self._gate
@@ -323,13 +329,15 @@ class Router:
         if not conn.is_forwarded:
             self._broker.loop.flush_later(conn)
 
-    def _execute_batch(self, conn: BatchConnection, payload: Payload) -> None:
-        """Serve the sends of a forwarded `SendBatch`, like those of a socket read. Raises ValueError like `execute`."""
+    def _execute_batch(self, conn: BatchConnection, payload: Payload) -> bool:
+        """Like `execute`, for the sends of a forwarded `SendBatch`. They are served like those of a socket read."""
+        if self._parked.is_full(user_of(conn.principal)):
+            return False
         if self._gate is not None and self._gate.may_turn_away(conn):
             conn.bounce()  # the follower forwards them again, one by one
-            return
+            return True
         try:
-            self._handle_all(conn, parse_frames(payload[2]), can_pause=False)
+            return self._handle_all(conn, parse_frames(payload[2]), can_pause=False) is None
         except RemoteProtocolError as error:
             conn.close(str(error))
             raise ValueError(str(error)) from error

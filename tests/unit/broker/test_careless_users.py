@@ -248,11 +248,11 @@ async def test_forwarded_grpc_sends_take_turns_by_user_and_keep_their_order(tmp_
 async def test_one_users_forwarded_sends_do_not_pause_those_of_another(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(forwarding, "IN_FLIGHT_MAX", 40)
     async with secured(tmp_path) as rig:
-        with patch.object(rig.broker().forwarder.server, "execute"):  # the leader responds to none
+        with patch.object(rig.broker().forwarder.server, "execute") as execute:  # the leader responds to none
             for _ in range(20):
                 rig.in_background("producer", send(), rig.follower)
             await wait_until(lambda: rig.broker(rig.follower).forwarder.is_congested("producer", False))
-            await trio.sleep(0.1)
+            await wait_until(lambda: execute.called)
         with trio.fail_after(1):
             await rig.ok("other", send(U), rig.follower, via="other")
 
@@ -276,11 +276,11 @@ async def test_a_follower_forwards_no_more_than_a_users_window(tmp_path: Path, m
                     connection.send_oneway(command)
                 else:
                     connection.ask(command, trio.Event())
-            await trio.sleep(0.5)
-            assert server.served_total - before == 3
+            await wait_until(lambda: server.served_total - before == 3)
             other = await (await rig.client("other")).connect(address)
             other.send_oneway(await rig.signed("other", send(U)))
-            await wait_until(lambda: server.served_total - before == 4, limit=0.5)
+            await wait_until(lambda: rig.broker().state.queues.max_offset(U, 0) == 2, limit=0.5)
+            assert server.served_total - before == 4
         await wait_until(lambda: server.served_total - before == 21)
 
 
@@ -296,6 +296,25 @@ async def test_one_way_sends_that_wait_long_for_their_turn_are_stored(tmp_path: 
             if is_transferred:
                 assert await rig.broker().raft.transfer_and_wait(rig.follower) is None
         await wait_until(lambda: stored() == before + 1)
+
+
+async def test_a_follower_awaits_a_former_leader_that_returns_sends_slowly(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        raft, delays = rig.broker().raft, count(0.6, 0.6)
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        stored, send_app = partial(rig.broker().state.queues.max_offset, T, 0), raft.send_app
+        before = stored()
+
+        def send_late(*message: Any) -> None:
+            trio.lowlevel.current_clock().call_after(next(delays), partial(send_app, *message))
+
+        with patch.object(raft, "send_app", send_late):
+            with patch.object(ForwardServer, "_has_time_for", return_value=False):
+                for _ in range(3):
+                    connection.send_oneway(await rig.signed("producer", send()))
+                await wait_until(lambda: rig.broker().forwarder.server.held == 3)
+                assert await raft.transfer_and_wait(rig.follower) is None
+            await wait_until(lambda: stored() == before + 3)
 
 
 @pytest.mark.parametrize("place", ["follower", NAME_SERVER])
@@ -359,7 +378,7 @@ async def test_a_send_to_another_broker_waits_for_the_end_of_all_earlier_ones() 
         await first.leave()
 
 
-async def test_a_new_leader_executes_its_queue_in_slices_and_light_users_first(tmp_path: Path) -> None:
+async def test_a_new_leader_executes_its_queue_in_turns(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         raft, requests = rig.broker().raft, [*[("producer", send(j=1))] * 70, ("other", send(U, j=1))]
         connection = await (await rig.client()).connect(rig.cluster.address(rig.leader))
@@ -368,7 +387,7 @@ async def test_a_new_leader_executes_its_queue_in_slices_and_light_users_first(t
             await wait_until(lambda: rig.broker().forwarder.queued == len(requests))
         with costly_sends() as served, at_most_per_pass(2, SendValidator, "validate_message"):
             await wait_until(lambda: all(each.response for each in asked))
-        assert served[0] == U
+        assert served.index(U) == 1
         assert [each.response.ext["queueOffset"] for each in asked[:-1]] == [str(number) for number in range(1, 71)]
 
 

@@ -21,7 +21,7 @@ async def test_sends_that_create_topics_succeed_in_order_across_a_transfer(tmp_p
             asked.append(connection.ask(send_request(f"new{number // 4}", b"x"), trio.Event()))
             await trio.lowlevel.checkpoint()
             if number == 41:
-                while "new10" not in leader.broker.sends._parked:  # noqa: ASYNC110 - no event to wait for
+                while "new10" not in leader.broker.sends.parked:  # noqa: ASYNC110 - no event to wait for
                     await trio.sleep(0.00002)
                 leader.group.transfer_leadership(names[1])
         for each in asked:
