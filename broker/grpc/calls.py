@@ -10,18 +10,12 @@ from broker.grpc.rpc import Deliver, Dispatcher, Rpc
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.relay import RelayedCall, Sender
-from quorate.grpc.signature import SENDER_HEADERS
 from quorate.grpc.status import status_response, stream_error
 
 if TYPE_CHECKING:
     from broker.service import Caller, Flushable
     from quorate.access.control import Principal
     from quorate.grpc.server import Call
-
-
-def sender_headers(call: Call) -> tuple[bytes | None, ...]:
-    """Return the headers that say who has made a call."""
-    return tuple(map(call.headers.get, SENDER_HEADERS))
 
 
 class ClientRpc(Rpc):
@@ -49,9 +43,9 @@ class ClientRpc(Rpc):
 
     def followers(self) -> Iterator[Call]:
         """Yield the first of the `unhandled` calls, as long as they have this call's method and sender."""
-        headers = sender_headers(self.call) if self.unhandled else ()
+        method, headers = self.method, self.call.headers
         for call in self.unhandled or ():
-            if call.method != self.method or sender_headers(call) != headers:
+            if call.method != method or call.headers is not headers:
                 return
             yield call
 

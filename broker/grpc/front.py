@@ -7,7 +7,7 @@ checks its rights. It is then served, served once this node has confirmed its le
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -15,7 +15,7 @@ import msgspec
 import trio
 from google.protobuf.message import DecodeError
 
-from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc, sender_headers
+from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc
 from broker.grpc.forward import LeaderForwarder
 from broker.grpc.gate import Gate
 from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
@@ -58,7 +58,7 @@ class _Client:
     __slots__ = ("headers", "principal", "sender")
 
     def __init__(self) -> None:
-        self.headers: tuple[bytes | None, ...] = ()
+        self.headers: Mapping[bytes, bytes] = {}
         self.sender = Sender("", 0, "", "")
         self.principal: Principal | None = None
 
@@ -133,9 +133,8 @@ class Front:
             if method is None:
                 call.finish(GrpcCode.UNIMPLEMENTED, f"the RPC {name} is not supported")
                 continue
-            headers = sender_headers(call)
-            if headers != client.headers:
-                client.headers, client.principal = headers, None
+            if call.headers is not client.headers:
+                client.headers, client.principal = call.headers, None
                 client.sender = Sender.of(connection.peer, call.headers)
             kind = _KINDS.get(name, ClientRpc)
             rpc = kind(self, call, client.sender, client.principal, call.deadline or default_deadline, flush_later)

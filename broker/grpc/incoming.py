@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import call
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.grpc.outgoing import TIMESTAMP_MAX_MS
 from broker.produce.request import SendRequest
@@ -24,6 +24,7 @@ from quorate._limits import (
     GRPC_SEND_VALUES,
     GRPC_USER_PROPERTIES,
 )
+from quorate._native import hot
 from quorate.grpc import messages as pb
 from quorate.grpc.namespaces import NameOf, qualified_name
 from quorate.remoting.inflate import INPUT_BYTES
@@ -50,6 +51,35 @@ class InvalidMessage(Exception):
     def __init__(self, code: pb.Code, text: str) -> None:
         super().__init__(text)
         self.code = code
+
+
+class AlikeSends(NamedTuple):
+    """Converts the requests that have the shape (`hot.split_send`) of one that `read_send` has converted."""
+
+    shape: bytes
+    before_key: bytes
+    before_id: bytes
+    body_bytes_max: int
+
+    @classmethod
+    def of(cls, data: bytes, message: pb.Message, converted: SendRequest, body_bytes_max: int) -> AlikeSends | None:
+        """Return None if the request is unusual. `data` is the encoded request, and `message` its only message."""
+        if (parts := hot.split_send(data)) is None or message.system_properties.body_encoding == _GZIP:
+            return None
+        shape, message_id, key, _born_ms, _body = parts
+        properties = converted.properties[: -len(message_id) - 1]
+        key_at = properties.index(b"KEYS\x01") + len(b"KEYS\x01") if key else 0
+        return cls(shape, properties[:key_at], properties[key_at + len(key) :], body_bytes_max)
+
+    def read(self, data: bytes) -> tuple[bytes, int, bytes, bytes] | None:
+        """Return a request's message id, born time, properties and body, or None if it needs `read_send`."""
+        shape, before_key, before_id, body_bytes_max = self
+        if (parts := hot.split_send(data)) is None or parts[0] != shape:
+            return None
+        _shape, message_id, key, born_ms, body = parts
+        # A shape and a key are too short to exceed `GRPC_PROPERTIES_BYTES`.
+        properties = b"".join((before_key, key, before_id, message_id, b"\x02"))
+        return (message_id, born_ms, properties, body) if len(body) <= body_bytes_max else None
 
 
 def check_values(messages: Sequence[pb.Message]) -> None:

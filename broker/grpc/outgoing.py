@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import lru_cache, partial
 from hashlib import md5
 from typing import Any, Final
 
 from broker.steps import Steps
 from broker.storage.records import Record, decode_record, time_of
 from quorate._limits import LARGE_POP_BYTES, MESSAGE_BYTES
+from quorate._native import hot
 from quorate.grpc import messages as pb
 from quorate.remoting.errors import BodyError
 from quorate.remoting.inflate import inflate_body, inflated_pieces
@@ -42,6 +44,7 @@ _MD5: Final = pb.DigestType.MD5.value
 """The only digest that all stock clients format alike."""
 _SYS_FLAG_LOW_BYTE: Final = 39
 _INT32_MAX: Final = 2**31 - 1
+_SHAPES_CACHED: Final = 1_024
 
 
 def message_of(record: Record, topic: str, namespace: str = "") -> pb.Message:
@@ -62,6 +65,7 @@ class MessageEncoder:
     __slots__ = (
         "_born_ms",
         "_digest",
+        "_fields_of",
         "_message",
         "_namespace",
         "_response",
@@ -76,6 +80,7 @@ class MessageEncoder:
     def __init__(self, topic: str, namespace: str = "") -> None:
         self._topic = topic
         self._namespace = namespace
+        self._fields_of = partial(_fields_of, topic, namespace)
         self.bodies: dict[int, tuple[bytes, int]] = {}
         """What to deliver for compressed records instead of `_body_of`, by log position."""
         self._shared: tuple[Any, ...] = ()
@@ -100,6 +105,17 @@ class MessageEncoder:
             if (left := left - sum(map(len, pieces))) <= 0:
                 return
 
+    def encode_stored(self, data: bytes, receipt_handle: str, redeliveries: int) -> bytes:
+        """Like `encode` for an encoded record, but faster."""
+        if (
+            hot is None
+            or redeliveries
+            or not (done := hot.encode_delivery(data, receipt_handle, self._fields_of, _md5))
+        ):
+            return self.encode(decode_record(data), receipt_handle, redeliveries)
+        self.is_compressed = False
+        return done
+
     def encode(self, record: Record, receipt_handle: str = "", redeliveries: int = 0) -> bytes:
         """Return an encoded `pb.ReceiveMessageResponse` that holds the message.
 
@@ -113,14 +129,14 @@ class MessageEncoder:
             known = self.bodies.pop(record.physical_offset, None)
             body, encoding = known or _body_of(record)
         self.is_compressed = encoding != _IDENTITY
-        attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, RECONSUME_TIMES_MAX)
+        attempt = _attempt(record, redeliveries)
         shared = properties, record.born_host, record.store_host, record.queue_id, attempt, encoding, keys is None
         if shared != self._shared or record.topic.startswith(_DEAD_LETTERS):
             self._shared = shared
             self._begin(record, properties, message_id, attempt, encoding)
         system = self._system
         self._message.body = body
-        self._digest.checksum = md5(body, usedforsecurity=False).hexdigest().upper()
+        self._digest.checksum = _md5(body).hex().upper()
         system.message_id = message_id
         system.queue_offset = record.queue_offset
         if receipt_handle:
@@ -161,6 +177,27 @@ class MessageEncoder:
             system.dead_letter_queue.message_id = message_id
         for name in properties.keys() - SYSTEM_PROPERTIES:
             message.user_properties[name] = properties[name]
+
+
+@lru_cache(maxsize=_SHAPES_CACHED)
+def _fields_of(topic: str, namespace: str, shape: bytes) -> tuple[bytes, bytes] | None:
+    """Encode the fields that all records of a shape share. See `hot.encode_delivery`."""
+    record, encoder = decode_record(shape), MessageEncoder(topic, namespace)
+    if record.topic.startswith(_DEAD_LETTERS):
+        return None
+    properties = string_to_properties(record.properties.decode(errors="replace"))
+    encoder._begin(record, properties, "", _attempt(record, 0), _IDENTITY)
+    of_system = encoder._system.SerializeToString()
+    encoder._message.ClearField("system_properties")
+    return encoder._message.SerializeToString(), of_system
+
+
+def _attempt(record: Record, redeliveries: int) -> int:
+    return min(max(record.reconsume_times, 0) + redeliveries + 1, RECONSUME_TIMES_MAX)
+
+
+def _md5(body: bytes) -> bytes:
+    return md5(body, usedforsecurity=False).digest()
 
 
 def compressed_among(records: list[bytes]) -> list[bytes]:

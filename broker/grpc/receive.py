@@ -29,7 +29,7 @@ from broker.shares import user_of
 from broker.state.pop_leases import Receiver
 from broker.state.topics import is_forbidden_to_send
 from broker.steps import Steps
-from broker.storage.records import Record, decode_record, find_property
+from broker.storage.records import decode_record, find_property
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RESPONSES_MAX
@@ -230,8 +230,8 @@ class ReceiveHandler:
         for key, records, redeliveries in popped.batches:
             prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)
             for offset, data in records.items():
-                record, times = decode_record(data), redeliveries.get(offset, 0)
-                if hashes and key.topic == pop.topic and not times and _only_hash_matches(record, tags, hashes):
+                times = redeliveries.get(offset, 0)
+                if hashes and key.topic == pop.topic and not times and _only_hash_matches(data, tags, hashes):
                     withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._acks.ack, rpc)
                 elif bytes_left <= 0:
                     # The client has gone, or decompression has no more room. This does not count as an attempt.
@@ -239,7 +239,7 @@ class ReceiveHandler:
                 elif group is not None and times > group.retry_max_times:
                     withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._dead_letters.move, rpc)
                 else:
-                    response = encoder.encode(record, f"{prefix}{offset}", times)
+                    response = encoder.encode_stored(data, f"{prefix}{offset}", times)
                     size = len(response) + encoder.is_compressed * INFLATED_BYTES_MAX
                     if size > RESPONSE_BYTES and responses:  # a client that cannot read it would fail those too
                         withheld[Receipt(key, offset, pop.is_ordered)] = partial(self._release, rpc)
@@ -255,9 +255,9 @@ class ReceiveHandler:
             done(None)
 
 
-def _only_hash_matches(record: Record, tags: frozenset[str], hashes: frozenset[int]) -> bool:
+def _only_hash_matches(record: bytes, tags: frozenset[str], hashes: frozenset[int]) -> bool:
     """The queue's index has only a tag's hash, and gRPC clients do not compare the text."""
-    tag = (find_property(record.properties, b"TAGS\x01") or b"").decode(errors="replace")
+    tag = (find_property(decode_record(record).properties, b"TAGS\x01") or b"").decode(errors="replace")
     return tag not in tags and java_hash(tag) & 0xFFFFFFFF in hashes
 
 

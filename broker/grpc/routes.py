@@ -73,6 +73,15 @@ class Queues:
             number -= row[1]
         return row[0], number
 
+    def numbers_of(self, broker_name: str) -> range:
+        """Return the numbers of one Raft group's queues."""
+        start = 0
+        for name, count in self.counts:
+            if name == broker_name:
+                return range(start, start + count)
+            start += count
+        return range(0)
+
     def without(self, broker_name: str) -> Queues:
         return Queues(tuple(row for row in self.counts if row[0] != broker_name))
 

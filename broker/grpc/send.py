@@ -5,18 +5,22 @@ message is hashed by its message group, which keeps that group in order. Any oth
 retry reaches the Raft group that can recognise it as a duplicate.
 
 Consecutive plain sends of one client are gathered until the end of the socket read, and the C extension then stores
-them together. Every other send goes to the send service, after the gathered ones.
+them together. Those that are like their predecessor skip the protobuf parser and the checks that it has passed.
+Every other send goes to the send service, after the gathered ones.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 from zlib import crc32
 
-from broker.grpc.incoming import InvalidMessage, check_values, read_send
-from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
+from attrs import evolve
+
+from broker.grpc.calls import ClientRpc
+from broker.grpc.incoming import AlikeSends, InvalidMessage, check_values, read_send
+from broker.grpc.routes import NEW_TOPIC_QUEUES, Queues, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, FastSends, Responses
 from broker.service import NOT_LEADER, ErrorCode, Failure
@@ -35,9 +39,11 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
     from broker.grpc.rpc import Rpc
     from broker.produce.request import SendRequest, SendResult
+    from quorate.grpc.server import Call
 
-_Gathered = tuple["Rpc", "SendRequest", list[str]]
-"""A send that waits for the end of the socket read: its call, its request and its message id."""
+_Gathered = tuple["Rpc", "SendRequest", bytes, "Call | None"]
+"""A send that waits for the end of the socket read: its call, its request, its message id, and None. A follower of a
+call (`ClientRpc.followers`) has the first two of that call, and itself at the end."""
 _PLAIN_TYPES: Final = frozenset({NORMAL, FIFO})
 _USUAL_BYTES_PER_S: Final = 256 * 1024 * 1024
 """A body that is slower than this to decompress counts as that much larger."""
@@ -55,6 +61,8 @@ class SendHandler:
         self._routes = routes
         self._fast = None if hot is None else FastSends(broker.state, broker.loop, broker.sends)
         self._gathered: list[_Gathered] = []
+        self._decoded: list[DecodedSend] = []
+        """The message of each gathered send."""
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
         self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
@@ -78,10 +86,37 @@ class SendHandler:
             self._submit(rpc, request, ids, call.messages[0].system_properties.queue_id)
         elif (route := self._routes.get(rpc, request.topic)) is not None:
             self._place(rpc, call, request, ids, group, route)
+            if type(rpc) is ClientRpc and rpc.unhandled and self._gathered and self._gathered[-1][0] is rpc:
+                for _ in range(self._gather_followers(rpc, call.messages[0], request, route.writable)):
+                    rpc.unhandled.popleft()
         elif is_usable_topic(rpc, request.topic, self._config):
             # In a transfer, later sends would reach the next leader first.
             place = partial(rpc.resume, self._place, rpc, call, request, ids, group)
             self._routes.fetch(rpc, request.topic, self._state.raft.before_transfer(place))
+
+    def _gather_followers(self, rpc: ClientRpc, message: pb.Message, request: SendRequest, queues: Queues) -> int:
+        """Gather the sends that directly follow a gathered one and have its shape. Return their number."""
+        if (
+            self._fast is None
+            or (alike := AlikeSends.of(rpc.body, message, request, self._config.max_message_bytes)) is None
+        ):
+            return 0
+        gathered, decoded, before = self._gathered, self._decoded, len(self._gathered)
+        topic, queue_id = decoded[-1][:2]
+        is_ordered, total, own = request.message_type == FIFO, len(queues), queues.numbers_of(self._config.broker_name)
+        if not is_ordered and self._topics.queue_to_write(request.topic, len(own) - 1) != len(own) - 1:
+            return 0  # the route is out of date
+        for call in rpc.followers():
+            if (send := alike.read(call.body)) is None:
+                break
+            message_id, born_ms, properties, body = send
+            if not is_ordered:
+                if (number := crc32(message_id) % total) not in own:
+                    break
+                queue_id = number - own.start
+            gathered.append((rpc, request, message_id, call))
+            decoded.append((topic, queue_id, born_ms, properties, body))
+        return len(gathered) - before
 
     def _decompress_for(self, user: str, step: Callable[[], bytes]) -> bytes:
         """Run one step of decompressing the current call, or raise InvalidMessage if that would delay other users."""
@@ -154,7 +189,9 @@ class SendHandler:
             self.store_gathered()
         if not self._gathered:
             self._loop.flush_later(self)
-        self._gathered.append((rpc, request, ids))
+        self._gathered.append((rpc, request, ids[0].encode(), None))
+        message = request.born_timestamp, request.properties, request.body
+        self._decoded.append((request.topic.encode(), request.queue_id, *message))
 
     def flush(self) -> None:
         """Store the gathered sends that did not arrive in a socket read of this front, such as forwarded ones."""
@@ -167,28 +204,30 @@ class SendHandler:
 
         Call this before any other send, to keep the order, and before a driver iteration, which cannot take sends.
         """
-        gathered, self._gathered = self._gathered, []
-        decoded: list[DecodedSend] = [
-            (each.topic.encode(), each.queue_id, each.born_timestamp, each.properties, each.body)
-            for _rpc, each, _ids in gathered
-        ]
+        gathered, decoded, self._gathered, self._decoded = self._gathered, self._decoded, [], []
         at = 0
         while at < len(gathered):
             if self._fast is not None:
                 at += self._fast.store([(gathered[at][0], decoded, at)], partial(self._respond_to_all, gathered)).sends
             if at < len(gathered):
-                gathered[at][0].resume(self._store_alone, *gathered[at])
+                rpc, (_first, request, message_id, _call) = _rpc_of(gathered[at]), gathered[at]
+                _topic, queue_id, born_ms, properties, body = decoded[at][:5]
+                request = evolve(request, queue_id=queue_id, born_timestamp=born_ms, properties=properties, body=body)
+                rpc.resume(self._store_alone, rpc, request, [message_id.decode()])
                 at += 1
 
     def _respond_to_all(self, gathered: list[_Gathered], responses: Responses, failure: Failure | None) -> None:
         """Respond to the sends that the C extension has stored in one log entry. See `broker.produce.native`."""
         [(_caller, offsets, indexes)] = responses
         for index, offset in zip(memoryview(indexes).cast("i"), memoryview(offsets).cast("q"), strict=True):
-            rpc, _request, ids = gathered[index]
-            if failure is None:
-                rpc.reply_encoded(OK_RESPONSE + _entry(ids[0], offset, b""))
+            rpc, _request, message_id, call = gathered[index]
+            if failure is not None:
+                self._fail(_rpc_of(gathered[index]), failure)
+            elif call is None:
+                rpc.reply_encoded(OK_RESPONSE + _entry(message_id, offset, b""))
             else:
-                self._fail(rpc, failure)
+                call.respond(OK_RESPONSE + _entry(message_id, offset, b""))
+                self._loop.flush_later(call.connection)
 
     def _store_alone(self, rpc: Rpc, request: SendRequest, ids: list[str]) -> None:
         def done(result: SendResult | Failure) -> None:
@@ -213,14 +252,17 @@ class SendHandler:
             rest = pb.SendResultEntry(transaction_id=text).SerializeToString()
         elif result.recall_handle:
             rest = pb.SendResultEntry(recall_handle=result.recall_handle).SerializeToString()
-        if len(ids) == 1:
-            return OK_RESPONSE + _entry(ids[0], offset, rest)
-        return OK_RESPONSE + b"".join([_entry(each, at, rest) for at, each in enumerate(ids, offset)])
+        return OK_RESPONSE + b"".join([_entry(each.encode(), at, rest) for at, each in enumerate(ids, offset)])
 
 
-def _entry(message_id: str, offset: int, rest: bytes) -> bytes:
+def _rpc_of(send: _Gathered) -> Rpc:
+    rpc, _request, _message_id, follower = send
+    return rpc if follower is None else cast("ClientRpc", rpc).rpc_of(follower)
+
+
+def _entry(message_id: bytes, offset: int, rest: bytes) -> bytes:
     """Encode a successful result entry as field 2 of its response. `rest` holds further encoded fields of the entry.
 
     The status, message id and offset are fields 1, 2 and 4. Protobuf's classes take three times as long to encode them.
     """
-    return field(2, b"%b%b\x20%b%b" % (OK_RESPONSE, field(2, message_id.encode()), varint(offset), rest))
+    return field(2, b"%b%b\x20%b%b" % (OK_RESPONSE, field(2, message_id), varint(offset), rest))

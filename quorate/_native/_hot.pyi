@@ -270,3 +270,26 @@ def send_responses(responses: list[tuple[Any, bytes, bytes]], /) -> list[tuple[A
 
     Returns what is left for each connection, which is everything if it has no such socket or its outbox is not empty.
     """
+
+def pick_headers(fields: Any, names: tuple[bytes, ...], /) -> tuple[bytes | None, ...]:
+    """Like `tuple(map(dict(fields).get, names))`, for a tuple of HTTP/2 headers."""
+
+def split_send(request: bytes, /) -> tuple[bytes, bytes, bytes, int, bytes] | None:
+    """Split a SendMessageRequest of one message into its shape, id, key or b"", born time in milliseconds, and body.
+
+    Requests with the same shape differ only in those four and in their queue id. Returns None for an unusual request,
+    such as one with several keys, or with an id or key that is not printable ASCII without spaces.
+    """
+
+def encode_delivery(
+    record: bytes,
+    handle: str,
+    fields_of: Callable[[bytes], tuple[bytes, bytes] | None],
+    md5: Callable[[bytes], bytes],
+    /,
+) -> bytes | None:
+    """Like `MessageEncoder.encode` in broker/grpc/outgoing.py for a first delivery. Returns None for an unusual record.
+
+    `fields_of` gets the record's shape, which is a record without body, id, keys, queue, offsets and times. It returns
+    the encoded fields that follow from that, of the Message and of its SystemProperties, or None to decline.
+    """

@@ -236,6 +236,9 @@ int prepare_records(void);
 /* The functions exported to Python, in addition to `stage` in hot.c. */
 PyObject *crc32_of_buffer(PyObject *module, PyObject *args);
 PyObject *build_pull_response(PyObject *module, PyObject *args);
+PyObject *pick_headers(PyObject *module, PyObject *args);
+PyObject *split_send(PyObject *module, PyObject *request);
+PyObject *encode_delivery(PyObject *module, PyObject *args);
 PyObject *cut_frames(PyObject *module, PyObject *args);
 PyObject *decode_messages(PyObject *module, PyObject *args);
 PyObject *hash_text(PyObject *module, PyObject *args);

@@ -19,7 +19,7 @@ from quorate._limits import GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.http2 import Http2
-from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, SENDER_HEADERS
+from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE
 
 RECEIVE: Final = "ReceiveMessage"
 CONFIRM: Final = "ConfirmReceive"
@@ -59,11 +59,10 @@ class Arrivals:
         """Note that a receive was answered. `message` is the ReceiveMessageResponse with its first message."""
         if len(self.unread) >= RESPONSES_MAX or (receiver := _receiver_of(headers, request)) is None:
             return
-        sender = {name: headers[name] for name in SENDER_HEADERS if name in headers}
-        if len(receiver[-1]) + sum(map(len, sender.values())) <= _KEPT_BYTES_MAX:
+        if len(receiver[-1]) + sum(map(len, headers.values())) <= _KEPT_BYTES_MAX:
             handle = pb.ReceiveMessageResponse.FromString(message).message.system_properties.receipt_handle
             has_one_loop = traits_of(headers.get(LANGUAGE, b"").decode(errors="replace")).has_one_loop
-            response = _Response(stream_id, receiver, sender, handle, deadline - IN_TIME_S)
+            response = _Response(stream_id, receiver, headers, handle, deadline - IN_TIME_S)
             self.unread[receiver if has_one_loop else stream_id] = response
 
     def note_request(self, headers: Headers, request: bytes) -> None:

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import trio
 
+from quorate._native import hot
 from quorate.grpc.arrivals import CONFIRM, PING_AFTER_S, RECEIVE, Arrivals
 from quorate.grpc.http2 import (
     HEADER_BYTES_MAX,
@@ -29,6 +30,7 @@ from quorate.grpc.http2 import (
     message_size,
     take_message,
 )
+from quorate.grpc.signature import SENDER_HEADERS
 from quorate.remoting.connection import Connection
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.server import ServerResources
@@ -51,7 +53,9 @@ _CONTENT_TYPES: Final = frozenset({b"application/grpc", b"application/grpc+proto
 _RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
 _UNESCAPED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_HEADERS: Final = b"content-type", b":method", b":path", b"grpc-timeout", *SENDER_HEADERS
 
+_pick_headers = (lambda fields, names: tuple(map(dict(fields).get, names))) if hot is None else hot.pick_headers
 _pack_prefix = MESSAGE_PREFIX.pack
 _unpack_prefix = MESSAGE_PREFIX.unpack_from
 
@@ -109,6 +113,7 @@ class Call:
         self.connection = connection
         self._id = stream_id
         self.headers = headers
+        """The `SENDER_HEADERS` that the call has."""
         self.method = ""
         """The name of the RPC, such as "SendMessage"."""
         self.body = b""
@@ -206,6 +211,9 @@ class GrpcConnection:
         self._arrivals = Arrivals(self.http2)
         self._methods: dict[bytes | None, str] = {}
         """The name of the RPC for each path that this client has used."""
+        self._sender: list[bytes | None] = []
+        self._headers: Mapping[bytes, bytes] = {}
+        """The `SENDER_HEADERS` of the last call, which the next one usually shares. `_sender` has their values."""
         self._calls: dict[int, Call] = {}
         """The calls that have not ended, by stream id."""
         self._receiving: dict[int, Call] = {}
@@ -305,15 +313,15 @@ class GrpcConnection:
         self._unfinished.update(held if is_known else 0, made_progress=True)
 
     def on_headers(self, stream_id: int, fields: Headers, is_last: bool) -> None:
-        headers = dict(fields)
-        call = self._calls[stream_id] = Call(self, stream_id, headers)
-        self._receiving[stream_id] = call
+        content_type, http_method, path, timeout, *sender = _pick_headers(fields, _HEADERS)
+        if sender != self._sender:
+            self._sender = sender
+            self._headers = {name: each for name, each in zip(SENDER_HEADERS, sender, strict=True) if each is not None}
+        call = self._calls[stream_id] = self._receiving[stream_id] = Call(self, stream_id, self._headers)
         try:
-            if headers.get(b"content-type") not in _CONTENT_TYPES or headers.get(b":method") != b"POST":
+            if content_type not in _CONTENT_TYPES or http_method != b"POST":
                 raise BadMessage(GrpcCode.UNIMPLEMENTED, "this port serves only RocketMQ clients")
-            path = headers.get(b":path")
             call.method = method = self._methods.get(path) or self._method_of(path)
-            timeout = headers.get(b"grpc-timeout")
             if timeout is not None:
                 call.deadline = deadline = self.connection.last_activity + _seconds_of(timeout)
                 if deadline < self._next_deadline:
@@ -556,7 +564,7 @@ def _seconds_of(timeout: bytes) -> float:
     """Parse the value of a grpc-timeout header. Raises BadMessage."""
     digits = timeout[:-1]
     if digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX and timeout[-1] in _TIMEOUT_UNITS:
-        return float(digits) * _TIMEOUT_UNITS[timeout[-1]]
+        return int(digits) * _TIMEOUT_UNITS[timeout[-1]]
     raise BadMessage(GrpcCode.INTERNAL, "the grpc-timeout header must be a number followed by H, M, S, m, u or n")
 
 

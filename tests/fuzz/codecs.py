@@ -8,12 +8,19 @@ from functools import partial
 from typing import Any
 from zlib import crc32
 
+from attrs import evolve
+from google.protobuf.message import DecodeError
+
 from broker.grpc.handles import parse_handle
+from broker.grpc.incoming import AlikeSends, InvalidMessage, read_send
+from broker.grpc.outgoing import MessageEncoder, _md5
 from broker.produce.batch_retries import count_values
+from broker.produce.request import SendRequest
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import FilterCache
 from broker.storage.records import RecordError, decode_record, find_property
 from quorate._native import hot
+from quorate.grpc import messages as pb
 from quorate.grpc.relay import decode_call
 from quorate.remoting import bodies, fastjson
 from quorate.remoting.command import encode_response
@@ -119,6 +126,48 @@ def _message_seeds() -> Iterator[bytes]:
     yield from (bytes.fromhex(one["stored_hex"]) for one in vectors("store")["stored_messages"])
 
 
+def _grpc_send_seeds() -> list[bytes]:
+    born = pb.Timestamp(seconds=1_800_000_000, nanos=123_456_789)
+    systems = [{}, {"keys": ["k"], "tag": "KEYS", "born_timestamp": born, "queue_id": 3}, {"message_group": "g"}]
+    messages = [
+        pb.Message(topic={"name": "T"}, user_properties={"XKEYS": "k"}, system_properties=each, body=b"body")
+        for each in ({"message_id": "01AB", "born_host": "host", **system} for system in systems)
+    ]
+    return [pb.SendMessageRequest(messages=[each]).SerializeToString() for each in messages]
+
+
+def _converted(data: bytes) -> tuple[Any, SendRequest, list[str], str] | None:
+    with suppress(DecodeError, InvalidMessage):
+        messages = pb.SendMessageRequest.FromString(data).messages
+        request, ids, group = read_send(messages, 100)
+        return messages[0], request, ids, group
+    return None
+
+
+_GRPC_SENDS = [(each, _converted(each)) for each in _grpc_send_seeds()]
+
+
+def grpc_sends(data: bytes) -> None:
+    """Whatever C takes for a request like a converted one, protobuf and Python convert alike."""
+    expected = _converted(data)
+    for model, converted in [*_GRPC_SENDS, (data, expected)]:
+        alike = converted and AlikeSends.of(model, *converted[:2], 100)
+        if found := alike and alike.read(data):
+            message_id, born_ms, properties, body = found
+            request = evolve(converted[1], born_timestamp=born_ms, properties=properties, body=body)
+            assert expected[1:] == (request, [message_id.decode()], converted[3])
+    hot.split_send(data)
+    fields = tuple((each[:1], each[1:]) for each in data[:64].split(b"\0"))
+    assert hot.pick_headers(fields, names := (b"", b"\n", b"k")) == tuple(map(dict(fields).get, names))
+
+
+def grpc_deliveries(data: bytes) -> None:
+    """C and Python encode a stored message for a gRPC client alike."""
+    encoder, parse = MessageEncoder("T", "space"), pb.ReceiveMessageResponse.FromString
+    if found := hot.encode_delivery(data, "handle", encoder._fields_of, _md5):
+        assert parse(found) == parse(encoder.encode(decode_record(data), "handle"))
+
+
 def handles(data: bytes) -> None:
     text = data.decode(errors="replace")
     outcome(HeaderError, PopInfo.parse, text)
@@ -156,6 +205,8 @@ TARGETS = {
     ),
     "bodies": Target(body, _body_seeds, ("quorate.remoting.bodies", *_JSON)),
     "messages": Target(messages, _message_seeds, ("quorate.remoting.message_codec", "broker.storage.records")),
+    "grpc_sends": Target(grpc_sends, _grpc_send_seeds, ("broker.grpc.incoming",)),
+    "grpc_deliveries": Target(grpc_deliveries, _message_seeds, ("broker.grpc.outgoing",)),
     "handles": Target(
         handles, _handle_seeds, ("quorate.remoting.pop_info", "quorate.remoting.recall_handle", "broker.grpc.handles")
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -10,12 +11,17 @@ from unittest.mock import Mock, patch
 import pytest
 import trio
 
+from broker.grpc.incoming import read_send
+from broker.service import NOT_LEADER
+from dledger.errors import NotLeader
+from quorate._native import hot
 from quorate.access.config import AccessMode
 from quorate.access.model import User
 from quorate.grpc import messages as pb
 from tests.support.broker.secured import WRONG_KEY, G, H, T, U
 from tests.support.grpc.consumers import change_request, send_bodies
 from tests.support.grpc.rig import GrpcRig, ack_request, grpc_rig, headers_of, send_request, status_in
+from tests.support.grpc.sends import stored
 
 OK, FORBIDDEN = pb.Code.OK, pb.Code.FORBIDDEN
 
@@ -139,6 +145,48 @@ async def test_each_acknowledgement_needs_its_own_rights(tmp_path: Path) -> None
             denied = "AckMessage", request, who
             assert codes_of(await in_one_read(rig, [allowed, allowed, denied, denied])) == [OK, OK, code, code]
         assert rig.broker().state.tables.pop.shares.by_key[G] == 1
+
+
+def random_send(rng: random.Random, group: str) -> Any:
+    """Most are alike. Some repeat an id, and some are invalid."""
+    odd = [{"tag": "other"}, {"keys": ["a b"]}, {"keys": ["\x01"]}, {"keys": ["k", "l"]}, {"message_id": "a b"}]
+    system = {"message_id": f"id{rng.randrange(150)}", "keys": [f"key{rng.randrange(99)}"], "message_group": group}
+    system |= {"born_timestamp": pb.Timestamp(seconds=rng.randrange(2**31)), **rng.choice([*odd, *[{}] * 40])}
+    return send_request(T, rng.choice([b"", bytes(201), *[system["message_id"].encode()] * 40]), **system)
+
+
+@pytest.mark.parametrize(("groups", "group"), [(1, ""), (2, ""), (1, "ordered")])
+async def test_sends_are_stored_as_they_are_alone(tmp_path: Path, groups: int, group: str) -> None:
+    rng, results = random.Random(1), []
+    requests = [random_send(rng, group) for _ in range(100)]
+    for is_together in (True, False):
+        async with grpc_rig(tmp_path / str(is_together), groups=groups, max_message_bytes=200) as rig:
+            for number in range(8):  # the fast path needs a topic that has had a send
+                await rig.ok("SendMessage", send_request(message_id=f"first{number}"))
+            with patch("broker.grpc.send.read_send", wraps=read_send) as converted:
+                if is_together:
+                    responses = await in_one_read(rig, [("SendMessage", each, "") for each in requests])
+                    assert converted.call_count < 50 or groups > 1 or hot is None
+                else:
+                    responses = [await rig.call("SendMessage", each) for each in requests]
+            fields = attrgetter("queue_id", "queue_offset", "born_timestamp", "properties", "body")
+            results.append((responses, [list(map(fields, await stored(rig, name))) for name in rig.groups]))
+    assert results[0] == results[1]
+
+
+async def test_sends_that_a_transfer_rejects_are_forwarded_in_order(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        calls = [("SendMessage", send_request(message_group="one"), "") for _ in range(6)]
+        await rig.ok(*calls.pop()[:2])
+        raft, sends = rig.broker().raft, (await rig.front()).handlers.sends
+        with (
+            patch.object(raft, "packed_capacity", side_effect=NotLeader(None)),
+            patch.object(sends, "_service") as service,
+        ):
+            service.plain_topics = rig.broker().sends.plain_topics
+            service.send.side_effect = lambda _rpc, _request, done: (raft.transfer_leadership(), done(NOT_LEADER))
+            responses = await in_one_read(rig, calls)
+        assert [each[0].entries[0].offset for each in responses] == [1, 2, 3, 4, 5]
 
 
 async def test_each_send_needs_its_own_rights(tmp_path: Path) -> None:
