@@ -1,8 +1,8 @@
 """The leader's side of `broker.cluster.forwarding`: executes the requests that followers forward.
 
 A leader holds them while it is not ready, or has used up its time slice. It then gives each user a time slice in
-turn, first those who have not used one up lately, and keeps each user's order of arrival. A node that does not lead
-returns them. The sends of its own clients that have waited for a leader take the same turns.
+turn, first those who have not used one up lately, and keeps each client's order of arrival. A node that does not
+lead returns them. The sends of its own clients that have waited for a leader take the same turns.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from broker.cluster.forward_wire import (
     head,
 )
 from broker.peer_messages import BARRIER_PASSED, BOUNCED, RESPONSE
-from broker.shares import user_of
+from broker.shares import Shares, user_of
 from quorate.access.control import Principal
-from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
+from quorate.remoting.time_slices import RESET_AFTER_S, SOFT_LIMIT_S, TimeSlices
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
@@ -46,7 +46,7 @@ NOT_LEADING: Final = b"not leading"
 
 Execute = Callable[[Any, Payload], bool | None]
 """A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
-parse the payload. It returns False for a user's send that must wait, for an overloaded log or for its topic."""
+parse the payload. It returns False for a one-way send that must wait, for an overloaded log or for its topic."""
 
 
 class ForwardedConnection:
@@ -163,18 +163,25 @@ class ForwardServer:
         self._on_held = on_held
         self.fronts: dict[int, Execute] = {}
         """The handler of each encoding."""
-        self._held: dict[str, deque[_Held]] = {}
-        """The held requests by user, in the order of the users' turns."""
-        self.held = self._held_bytes = 0
+        self.is_oneway: Callable[[Payload], bool] = lambda _payload: False
+        """Recognizes the requests whose client would not learn of a failure. A follower's window bounds them."""
+        self._held: dict[str, dict[tuple[str, int], deque[_Held]]] = {}
+        """The held requests by user and by the client's address, both in the order of their turns."""
+        self._held_count, self._held_bytes = Shares(), Shares()
         self.own_clients: Counter[Caller] = Counter()
         """The number of held requests of each client that is connected to this node."""
         self._held_barriers: list[_Barrier] = []
         self._slices = TimeSlices()
         self._costly_until: dict[str, float] = {}
+        self._released_at = -math.inf
         self._ready_at = math.inf
         """When this node last became ready. A request that had not expired by then never does."""
         self.served_total = 0
         self.flush_later: Callable[[Flushable], None] = loop.flush_later
+
+    @property
+    def held(self) -> int:
+        return self._held_count.total
 
     def serve(self, peer_id: str, request_id: int, payload: bytes | memoryview) -> None:
         """Execute, hold or return the request in a follower's message."""
@@ -203,15 +210,17 @@ class ForwardServer:
         operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
         now, user = self._clock.monotonic(), user_of(conn.principal)
         self._slices.begin(now)
-        if self._held:
+        if self._held and now >= self._released_at + RESET_AFTER_S:
             self.release_held(now)
         # Without access control, there is nobody to take turns with.
-        is_due = raft.takes_requests and user not in self._held and (not user or self._has_time_for(user))
+        is_due = (
+            raft.takes_requests and conn.peer not in self._held.get(user, ()) and (not user or self._has_time_for(user))
+        )
         if is_due and self._execute_in_slice(conn, operation, user):
             return
-        if self.held >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
-            conn.bounce()
-        else:
+        # Returning the request would let the client's later ones overtake it. Without a response, it fails instead.
+        has_room = self._held_count.room(user, HELD_MAX) and len(payload) <= self._held_bytes.room(user, HELD_BYTES_MAX)
+        if has_room or (self.held < 2 * HELD_MAX and self.is_oneway(operation)):
             self.hold(conn, operation, user, conn.bounce)
 
     def hold(self, conn: Caller, payload: Payload, user: str, give_back: Callable[[], None]) -> None:
@@ -220,23 +229,29 @@ class ForwardServer:
         if not self._raft.takes_requests:
             until, self._ready_at = self._clock.monotonic() + LEADER_WAIT_S, math.inf
         request = _Held(conn, payload, give_back, until, self.served_total)
-        self._held.setdefault(user, deque()).append(request)
-        self._count(request, 1)
+        self._held.setdefault(user, {}).setdefault(conn.peer, deque()).append(request)
+        self._count(request, user, 1)
         self._on_held()
 
     def give_back(self, client: Caller) -> None:
         """Give back the held requests of one of `own_clients`."""
-        for user, requests in list(self._held.items()) if client in self.own_clients else ():
-            self._held[user] = deque(each for each in requests if each.conn is not client)
-            if not self._held[user]:
-                del self._held[user]
-            for request in (each for each in requests if each.conn is client):
-                self._count(request, -1)
-                request.give_back()
+        for user in list(self._held) if client in self.own_clients else ():
+            while client.peer in self._held.get(user, ()):
+                self._take(user, client.peer).give_back()
 
-    def _count(self, request: _Held, sign: int) -> None:
-        self.held += sign
-        self._held_bytes += sign * (len(request.payload[1]) + len(request.payload[2]))
+    def _take(self, user: str, peer: tuple[str, int]) -> _Held:
+        clients = self._held[user]
+        request = clients[peer].popleft()
+        self._count(request, user, -1)
+        if not clients[peer]:
+            del clients[peer]
+        if not clients:
+            del self._held[user]
+        return request
+
+    def _count(self, request: _Held, user: str, sign: int) -> None:
+        self._held_count.add(user, sign)
+        self._held_bytes.add(user, sign * (len(request.payload[1]) + len(request.payload[2])))
         if not (conn := request.conn).is_forwarded:
             self.own_clients[conn] += sign
             if not self.own_clients[conn]:
@@ -280,23 +295,30 @@ class ForwardServer:
         self._slices.begin(now)
         self._ready_at = min(self._ready_at, now) if raft.takes_requests else math.inf
         for user in sorted(held, key=lambda each: self._costly_until.get(each, now) > now):
-            while requests := held.get(user):
-                is_due = raft.takes_requests and self._has_time_for(user)
-                is_expired = requests[0].until <= min(now, self._ready_at)
-                if not (is_due or is_expired or raft.leader_id != raft.node_id):
+            for peer in list(held.get(user, ())):
+                if raft.takes_requests and not self._has_time_for(user):
                     break
-                request = requests.popleft()
-                del held[user]
-                if requests:
-                    held[user] = requests
-                self._count(request, -1)
-                if is_expired or not is_due:
-                    request.give_back()
-                elif not self._execute_in_slice(request.conn, request.payload, user):
-                    held.setdefault(user, requests).appendleft(request._replace(until=math.inf))
-                    self._count(request, 1)
-                    break
+                self._release(user, peer, now)
         self._pass_barriers()
+        self._released_at = self._clock.monotonic()
+
+    def _release(self, user: str, peer: tuple[str, int], now: float) -> None:
+        """Execute or return one client's requests, up to one that must wait. The client and its user then go last."""
+        raft, held = self._raft, self._held
+        while requests := held.get(user, {}).get(peer):
+            is_due = raft.takes_requests and self._has_time_for(user)
+            is_expired = requests[0].until <= min(now, self._ready_at)
+            if not (is_due or is_expired or raft.leader_id != raft.node_id):
+                return
+            held[user] = held.pop(user)
+            held[user][peer] = held[user].pop(peer)
+            request = self._take(user, peer)
+            if is_expired or not is_due:
+                request.give_back()
+            elif not self._execute_in_slice(request.conn, request.payload, user):
+                held.setdefault(user, {}).setdefault(peer, requests).appendleft(request._replace(until=math.inf))
+                self._count(request, user, 1)
+                return
 
     def pass_barrier(self, peer_id: str, request_id: int, user: str) -> None:
         """Echo a follower's barrier, once its earlier sends are committed or returned: those of `user`, or else all."""
@@ -305,9 +327,13 @@ class ForwardServer:
 
     def _pass_barriers(self) -> None:
         barriers, self._held_barriers = self._held_barriers, []
+        users = self._held.items() if barriers else ()
+        oldest: dict[str, float] = {
+            user: min(requests[0].number for requests in clients.values()) for user, clients in users
+        }
+        oldest[""] = min(oldest.values(), default=math.inf)
         for barrier in barriers:
-            waiting = [self._held.get(barrier.user)] if barrier.user else self._held.values()
-            if any(requests and requests[0].number <= barrier.number for requests in waiting):
+            if oldest.get(barrier.user, math.inf) <= barrier.number:
                 self._held_barriers.append(barrier)
             else:
                 self._state.proposer.after_in_flight(partial(self._echo, barrier))

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
+from itertools import takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -58,6 +59,8 @@ QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024
 BUDGET_S: Final = 2.5
 """Default time that a forwarded request waits for the leader's response, counted from the request's arrival."""
 RETRY_INTERVAL_S: Final = 0.02
+RETRIED_MAX: Final = 32
+"""A request that the leader has rejected is retried only while its user has fewer queued ones."""
 BUNDLE_BYTES: Final = 512 * 1024
 """Requests or responses are added to one peer message until it would exceed this size."""
 _LEADER_CHANGED: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the leader changed meanwhile")
@@ -165,6 +168,7 @@ class _Pending:
         "operation",
         "order",
         "payload",
+        "rejected_by",
         "respond_until",
         "wait_s",
         "wait_until",
@@ -183,6 +187,8 @@ class _Pending:
         self.maybe_done = False
         """True if a former leader may have executed the request. An error must then report "outcome unknown"."""
         self.last_response: bytes | None = None
+        self.rejected_by = ("", 0)
+        """The leader and term of `last_response`."""
 
 
 class _SentBatch:
@@ -242,7 +248,7 @@ class Forwarder:
         self._log = state.log
         self._leader_address = leader_address
         self._counters = counters
-        self._window = OnewayWindow[_Pending]()
+        self._window = OnewayWindow[_Pending | None]()
         self._route = ("", 0)
         """The leader, and its term, that got the requests in flight and those in the window."""
         self._former_until: float | None = None
@@ -318,15 +324,23 @@ class Forwarder:
 
     def is_congested(self, user: str, is_oneway: bool) -> bool:
         """Return whether a user's next send or large request must pause, because too many wait for the leader."""
+        if is_full(self._bulk_bytes, user):
+            return True
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
-            or is_full(self._bulk_bytes, user)
             or is_full(self._queued_bytes, user)
             or not self._sends_in_flight.room(user, IN_FLIGHT_MAX // 2)
             or not self._bulk_bytes.room(user, QUEUED_BYTES_MAX // 2 - self._queued_bytes.total)
         ):
             return True
-        if not is_oneway or not self._window.is_full(user):
+        return is_oneway and self._is_window_full(user)
+
+    def holds_back_small(self, user: str) -> bool:
+        """Like `is_congested` for a user's small request. It must not hold up its client's pulls in an outage."""
+        return self._leader is not None and self._is_window_full(user)
+
+    def _is_window_full(self, user: str) -> bool:
+        if not self._window.is_full(user):
             return False
         self._follow_leader()  # a new leader gets a new window
         self._send_barrier_if_due(user)
@@ -453,9 +467,11 @@ class Forwarder:
             return False
         if not operation.is_oneway:
             self._await_response(request_id, pending)
-        elif operation.is_ordered or not self._window.is_full(_user(pending)):  # no backpressure bounds the others
-            self._window.add(request_id, pending, _user(pending), pending.nbytes)
-            self._send_barrier_if_due(_user(pending))
+        user = _user(pending)
+        if operation.is_oneway or (user and not _needs_window(pending)):
+            if (operation.is_oneway and operation.is_ordered) or not self._window.is_full(user):
+                self._window.add(request_id, pending if operation.is_oneway else None, user, pending.nbytes)
+            self._send_barrier_if_due(user)
         return True
 
     def _send_request(self, leader: str, request: Operation | Batch, payload: Payload) -> bool:
@@ -569,8 +585,10 @@ class Forwarder:
         self._expire_queued(now)
         if leader == self._raft.node_id and self._queued:
             self._execute_queued(now)
-        while self._queued and self._send(leader, self._queued[0]):
-            self._count_queued(self._queued.popleft(), -1)
+        elif leader is not None and self._queued:
+            # Light users go first, because a request waits for all that precede it on the connection.
+            in_turn = sorted(self._queued, key=lambda each: self._queued_bytes.by_user[_user(each)])
+            self._drop_queued(set(takewhile(partial(self._send, leader), in_turn)).__contains__)
         late = [request_id for request_id, sent in self._in_flight.items() if sent.respond_until <= now]
         for _pending, operation in self._take_in_flight(*late):
             self._is_failing |= operation.is_send
@@ -678,9 +696,10 @@ class Forwarder:
             operation.respond(response)
 
     def _retry(self, pending: _Pending, response: bytes) -> None:
-        pending.last_response = response
-        # A rejected query is retried until it expires, so only a send may exceed its user's share of the queue.
-        if pending.operation.is_ordered or self._queued_count.room(_user(pending), QUEUED_REQUESTS_MAX):
+        # A user may provoke rejections, and retries take no turns. But a change of leader must fail no send.
+        is_new = pending.operation.is_ordered and pending.rejected_by != self._route
+        pending.last_response, pending.rejected_by, user = response, self._route, _user(pending)
+        if is_new or self._queued_count.by_user.get(user, 0) < (RETRIED_MAX if user else QUEUED_REQUESTS_MAX):
             self._queue_again(pending)
         else:
             self._give_up(pending)

@@ -5,7 +5,9 @@ periodically sends a marker message, called a barrier. The leader echoes the bar
 committed, which confirms those sends. While too many sends are unconfirmed, the follower accepts no more.
 A barrier may name a user after its head. It then covers only that user's sends, and waits for no others. A release
 before 0.7.0 ignores the name, and echoes a barrier for all.
-Other one-way requests are kept here too, so that the next leader gets those that a transfer returns.
+Other one-way requests are kept here too, so that the next leader gets those that a transfer returns. With access
+control, they are slowed down like sends. So are small requests and long polls, which the leader must read before it
+can read those of other users.
 """
 
 from __future__ import annotations
@@ -47,7 +49,8 @@ class OnewayWindow(Generic[_Send]):
 
     def is_full(self, user: str) -> bool:
         has_room = self._count.room(user, SENDS_MAX) and self._bytes.room(user, BYTES_MAX)
-        return not has_room or is_full(self._bytes, user)
+        is_new = bool(user) and user not in self._count.by_user  # no barrier in its name would make room
+        return not (has_room or is_new) or is_full(self._bytes, user)
 
     def add(self, request_id: int, send: _Send, user: str, nbytes: int) -> None:
         self._sends[request_id] = send, user, nbytes

@@ -12,7 +12,7 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure
 from broker.shares import Shares, user_of
-from quorate.access.windows import LargePolls, Windows
+from quorate.access.windows import LARGE_BYTES, LargePolls, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.relay import needs_window
@@ -67,8 +67,8 @@ class Backlog:
         self.queued: dict[int, Pending] = {}
         self.in_flight: dict[int, Pending] = {}
         self._held: dict[int, Pending] = {}
-        self._windows, self._polls = Windows[Pending](), LargePolls()
-        self._count, self._bytes = Shares(), Shares()
+        self._windows, self._small, self._polls = Windows[Pending](), Windows[Pending](), LargePolls()
+        self.counts, self._bytes = Shares(), Shares()
         self._arrivals = 0
         self._losses = 0
         self.via = "/0"
@@ -82,13 +82,16 @@ class Backlog:
         self._arrivals += 1
         pending = Pending(self, rpc, self._arrivals)
         user = pending.user
-        has_room = self._count.room(user, CALLS_MAX) and pending.nbytes <= self._bytes.room(user, IN_FLIGHT_BYTES_MAX)
+        has_room = self.counts.room(user, CALLS_MAX) and pending.nbytes <= self._bytes.room(user, IN_FLIGHT_BYTES_MAX)
         if not has_room or (rpc.method == RECEIVE and not self._polls.admit(user, len(rpc.body), now)):
             rpc.reject(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
             return
-        self._count.add(user, 1)
+        self.counts.add(user, 1)
         self._bytes.add(user, pending.nbytes)
-        is_held = needs_window(rpc.method, rpc.body) and not self._windows.enter(user, pending, pending.nbytes)
+        if needs_window(rpc.method, rpc.body):
+            is_held = not self._windows.enter(user, pending, pending.nbytes)
+        else:
+            is_held = bool(user) and rpc.method != RECEIVE and not self._small.enter(user, pending, LARGE_BYTES)
         (self._held if is_held else self.queued)[pending.order] = pending
         rpc.on_cancel = pending.cancel
 
@@ -111,9 +114,10 @@ class Backlog:
             del self.in_flight[pending.number]
         elif self._held.pop(pending.order, None) is None:
             del self.queued[pending.order]
-        for admitted in self._windows.leave(pending.user, pending):
+        windows = self._windows if needs_window(pending.rpc.method, pending.rpc.body) else self._small
+        for admitted in windows.leave(pending.user, pending):
             self.queued[admitted.order] = self._held.pop(admitted.order)
-        self._count.add(pending.user, -1)
+        self.counts.add(pending.user, -1)
         self._bytes.add(pending.user, -pending.nbytes)
         pending.rpc.on_cancel = None
         return pending.rpc

@@ -24,6 +24,7 @@ from quorate.grpc import messages as pb
 from quorate.grpc.relay import RelayedCall
 from quorate.grpc.status import status_response
 from quorate.remoting.fastjson import DECODE_ERRORS
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
@@ -33,6 +34,7 @@ MESSAGE_BYTES_MAX: Final = BODY_BYTES_MAX + 256 * 1024
 """The largest request or response message that fits into a peer message."""
 WATCH_INTERVAL_S: Final = 0.1
 """How often deadlines and peer connections are checked while calls are in flight."""
+_BETWEEN_SLICES_S: Final = 0.001
 
 _BOUNCED: Final = -1
 """In place of a result's message count: the call was not executed, and may be sent to another leader."""
@@ -281,15 +283,23 @@ class LeaderForwarder:
                     rpc.follower.give_back(rpc, _BOUNCED)
         backlog.expire(self._clock.monotonic(), self._why_queued)
         if raft.takes_requests:
-            for pending in backlog.in_order():
-                if not pending.rpc.is_closed:
-                    self._serve(backlog.remove(pending))
+            self._serve_queued()
         elif route is not None and is_too_old:
             text = f"the leader {route.leader} of {self._state.config.broker_name} runs a release without gRPC"
             for pending in backlog.in_order():
                 backlog.give_up(pending, pb.Code.UNSUPPORTED, f"{text}; finish the upgrade first")
         elif route is not None:
             self._send_queued(route.leader)
+
+    def _serve_queued(self) -> None:
+        """As the new leader, serve queued calls for one time slice, first those of the user with the fewest."""
+        backlog, until = self.backlog, self._clock.monotonic() + SOFT_LIMIT_S
+        counts = dict(backlog.counts.by_user)
+        for pending in sorted(backlog.in_order(), key=lambda each: counts[each.user]):
+            if not self._raft.takes_requests or (pending.user and self._clock.monotonic() > until):
+                return
+            if pending.order in backlog.queued and not (rpc := backlog.remove(pending)).is_closed:
+                self._serve(rpc)
 
     def _why_queued(self) -> str:
         return f"the Raft group {self._state.config.broker_name} has no reachable leader (term {self._raft.term})"
@@ -331,7 +341,8 @@ class LeaderForwarder:
             if not self.backlog and not any(follower.calls for follower in self._followers.values()):
                 self._work = trio.Event()
                 await self._work.wait()
-            await self._clock.sleep(RETRY_INTERVAL_S if self.backlog.queued else WATCH_INTERVAL_S)
+            pause_s = _BETWEEN_SLICES_S if self._raft.takes_requests else RETRY_INTERVAL_S
+            await self._clock.sleep(pause_s if self.backlog.queued else WATCH_INTERVAL_S)
             self._watch_followers()
             self.pump()
             self._loop.flush_responses()

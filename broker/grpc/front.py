@@ -79,7 +79,7 @@ class Front:
         self._methods = methods = handlers.methods
         self._gate = Gate(broker, methods) if broker.access_control.is_on else None
         self.forwarder = LeaderForwarder(state, loop, self, methods, self._withdrawn, self._admit, self._serve_queued)
-        self._queued = self.forwarder.backlog.queued
+        self._waiting_users = self.forwarder.backlog.counts.by_user
         self._other_groups = OtherGroups(state, loop, broker.registration, nursery, methods, self._withdrawn)
         self.relayed = RelayedCalls(state, loop, self, self._admit)
         self.connections: dict[GrpcConnection, _Client] = {}
@@ -97,7 +97,8 @@ class Front:
 
     def statistics(self) -> FrontStatistics:
         calls = tuple(sorted(self._counts.items()))
-        return FrontStatistics(len(self.connections), len(self._queued), self.forwarder.forwarded_total, calls)
+        queued = len(self.forwarder.backlog.queued)
+        return FrontStatistics(len(self.connections), queued, self.forwarder.forwarded_total, calls)
 
     # ---------------------------------------------------------------------------------------------------- CallHandler
 
@@ -236,8 +237,8 @@ class Front:
         if connection is not None:
             for listener in self.handlers.on_call:
                 listener(rpc)
-        # Calls that are still queued go first, to keep the order.
-        if method.node is ANY or (self._raft.takes_requests and not self._queued):
+        # The user's calls that are still queued go first, to keep the order.
+        if method.node is ANY or (self._raft.takes_requests and user_of(rpc.principal) not in self._waiting_users):
             self._serve(rpc, request, has_turn=connection is None)
         else:
             self.forwarder.submit(rpc)

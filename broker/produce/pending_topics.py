@@ -25,7 +25,7 @@ RELEASED_SENDS: Final = 1_024
 RELEASED_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of waiting sends to append at once, so that neither the event loop nor the log is overloaded."""
 USER_BYTES: Final = 64 * 1024
-"""Beyond this, a user's further sends wait before they are parked, because a transfer cannot wait for many."""
+"""Beyond this, a user's one-way sends wait before they are parked, because a transfer cannot wait for many."""
 
 
 class ParkedSends:

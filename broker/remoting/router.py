@@ -86,9 +86,10 @@ class _RequestBoundary:
         return True
 
 
-def _is_large(frame: Frame, conn: Client) -> bool:
-    """Return whether a user's request counts toward its window, although it is no send."""
-    return len(frame[1]) + len(frame[2]) > LARGE_BYTES and bool(user_of(conn.principal))
+def _is_oneway_request(payload: Payload) -> bool:
+    with suppress(RemoteProtocolError):
+        return payload[0] in (SERIALIZE_JSON, SERIALIZE_ROCKETMQ) and is_oneway(payload)
+    return False
 
 
 def _is_first_signed(gate: Gate, frame: Frame, conn: Client) -> bool:
@@ -123,6 +124,7 @@ class Router:
         self._forwarder = broker.forwarder
         self._forwarder.register(self.execute, SERIALIZE_JSON, SERIALIZE_ROCKETMQ)
         self._forwarder.register(self._execute_batch, BATCH_ENCODING)
+        self._forwarder.server.is_oneway = _is_oneway_request
 
     def _guarded(self, code: int, handler: HotHandler) -> HotHandler:
         """Wrap a send or pull handler in the access check. With access control off, return it unchanged."""
@@ -215,7 +217,7 @@ class Router:
                     count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
                 elif code in self._sends:
                     count = self._handle_sends(code, frames, at, conn, can_pause)
-                elif not is_leader and can_pause and _is_large(frames[at], conn) and self._pauses(frames[at], conn):
+                elif not is_leader and can_pause and user_of(conn.principal) and self._pauses(frames[at], conn, code):
                     count = 0
                 else:
                     count = self._handle_others(code, frames, at, conn, is_leader)
@@ -236,10 +238,6 @@ class Router:
 
     def _handle_sends(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
         """Store sends on the fast path. Pass the first one to the send service if that path does not store it."""
-        if self._parked.is_full(user_of(conn.principal)) and not isinstance(conn, BatchConnection):
-            if can_pause:
-                cast(DirectClient, conn).pause(PAUSE_S)
-            return 0
         handler: HotHandler = self._overload.reject
         reason = "overload"
         if not self._is_overloaded() or self._may_have_share(conn):
@@ -250,21 +248,21 @@ class Router:
                     cast(DirectClient, conn).enable_fast_path()
                 return stored.sends
             handler, reason = self._sends[code], stored.reason
-        busy = self._counters.busy
-        handler(frames[at], conn)
-        if self._counters.busy != busy and (can_pause or user_of(conn.principal)) and is_oneway(frames[at]):
-            # Clients do not retry one-way sends, so it waits instead of being dropped. A forwarded one without a user
-            # would hold up the requests of all.
+        # Clients do not retry one-way sends, so these wait instead of being dropped.
+        busy, user = self._counters.busy, user_of(conn.principal)
+        if not (self._parked.is_full(user) and is_oneway(frames[at])):
+            handler(frames[at], conn)
+            if self._counters.busy == busy or not is_oneway(frames[at]):
+                self._send_paths[reason] += 1
+                return 1
             self._counters.retract_busy_oneway()
-            if can_pause:
-                cast(DirectClient, conn).pause(PAUSE_S)
-            return 0
-        self._send_paths[reason] += 1
-        return 1
+        if can_pause:
+            cast(DirectClient, conn).pause(PAUSE_S)
+        return 0
 
     def _handle_sends_on_follower(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
         """Forward sends to the leader, as one batch if possible, or the end of a transaction."""
-        if can_pause and self._pauses(frames[at], conn):
+        if can_pause and self._pauses(frames[at], conn, code):
             return 0
         if sends := leading_sends(frames, at, BUNDLE_BYTES if self._gate is None else _SHARED_BATCH_BYTES):
             self._forward_sends(sends, conn)
@@ -272,10 +270,13 @@ class Router:
         self._dispatch(code, frames[at], conn, False)
         return 1
 
-    def _pauses(self, frame: Frame, conn: Client) -> bool:
+    def _pauses(self, frame: Frame, conn: Client, code: int) -> bool:
         """Pause the connection and return True if its request must wait before it is forwarded."""
         forwarder, user = self._forwarder, user_of(conn.principal)
-        if must_wait := conn in forwarder.server.own_clients or forwarder.is_congested(user, is_oneway(frame)):
+        must_wait = code not in ORDERED and forwarder.holds_back_small(user)
+        if not must_wait and (code in ORDERED or len(frame[1]) + len(frame[2]) > LARGE_BYTES):
+            must_wait = conn in forwarder.server.own_clients or forwarder.is_congested(user, is_oneway(frame))
+        if must_wait:
             cast(DirectClient, conn).pause(PAUSE_S)
         return must_wait
 
@@ -329,15 +330,13 @@ class Router:
         if not conn.is_forwarded:
             self._broker.loop.flush_later(conn)
 
-    def _execute_batch(self, conn: BatchConnection, payload: Payload) -> bool:
-        """Like `execute`, for the sends of a forwarded `SendBatch`. They are served like those of a socket read."""
-        if self._parked.is_full(user_of(conn.principal)):
-            return False
+    def _execute_batch(self, conn: BatchConnection, payload: Payload) -> None:
+        """Serve the sends of a forwarded `SendBatch`, like those of a socket read. Raises ValueError like `execute`."""
         if self._gate is not None and self._gate.may_turn_away(conn):
             conn.bounce()  # the follower forwards them again, one by one
-            return True
+            return
         try:
-            return self._handle_all(conn, parse_frames(payload[2]), can_pause=False) is None
+            self._handle_all(conn, parse_frames(payload[2]), can_pause=False)
         except RemoteProtocolError as error:
             conn.close(str(error))
             raise ValueError(str(error)) from error

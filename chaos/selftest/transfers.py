@@ -35,7 +35,7 @@ def former_leader_ignored(patch: Any) -> None:
 
 def window_outlives_leader(patch: Any) -> None:
     """Injected bug: One-way sends wait for ever for the confirmation of a former leader."""
-    reword(patch, Forwarder, "is_congested", ("self._follow_leader()", "pass"))
+    reword(patch, Forwarder, "_is_window_full", ("self._follow_leader()", "pass"))
 
 
 def pull_ends_backpressure(patch: Any) -> None:

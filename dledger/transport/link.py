@@ -58,6 +58,7 @@ from quorate.runtime.node_health import Health
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
 QUEUE_MESSAGES_MAX = 1024
 APP_QUEUE_BYTES_MAX = 64 * 1024 * 1024
+WRITES_PER_PASS = 4_096
 BULK_PIECE_BYTES_MAX = 256 * 1024
 """The maximum size of one piece of a fetch response. It bounds how long bulk data can delay a heartbeat."""
 BULK_QUEUE_BYTES_MAX = 256 * 1024
@@ -261,6 +262,11 @@ class Link:
                     return
                 finally:
                     self._is_writing = False
+                # Each wait takes a pass of the event loop, in which a busy node queues thousands of messages.
+                for _ in range(WRITES_PER_PASS):
+                    if self._rest or self.is_closed or not self._has_backlog:
+                        break
+                    self._send_now(list(self._next()))
             self._writer.clear()  # the queues are empty, so earlier notifications are obsolete
             await self._writer.wait()
 

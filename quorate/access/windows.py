@@ -16,7 +16,7 @@ from quorate.access.token_buckets import Rate
 
 T = TypeVar("T", bound=Hashable)
 LARGE_BYTES: Final = 2_048
-"""Besides sends, only requests above this size count. Smaller ones cannot be forwarded fast enough to pile up."""
+"""Requests up to this size, except sends, have a window of their own, which limits their number."""
 
 
 def is_full(in_transit: Shares, user: str) -> bool:

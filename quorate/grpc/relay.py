@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.access.windows import LARGE_BYTES
 from quorate.grpc.arrivals import RECEIVE
-from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, Signature
+from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, SCHEME, Signature
 from quorate.remoting.codes import VERSION, RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
@@ -55,7 +55,7 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
         client_id, language = (headers.get(name, b"").decode(errors="replace") for name in (CLIENT_ID, LANGUAGE))
         namespace = headers.get(NAMESPACE, b"")[:_NAMESPACE_BYTES].decode(errors="replace")
         signature = Signature(b"", b"") if user else Signature.of(headers)
-        return cls(*peer, client_id, language, user, *signature, namespace, False, headers.get(b":scheme") == b"https")
+        return cls(*peer, client_id, language, user, *signature, namespace, False, headers.get(SCHEME) == b"https")
 
 
 class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):

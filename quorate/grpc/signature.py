@@ -18,7 +18,8 @@ LANGUAGE: Final = b"x-mq-language"
 NAMESPACE: Final = b"x-mq-namespace"
 DATE: Final = b"x-mq-date-time"
 AUTHORIZATION: Final = b"authorization"
-SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE
+SCHEME: Final = b":scheme"
+SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE, SCHEME
 """The headers that say who has made a call. Several clients in one process may share a connection."""
 
 

@@ -35,7 +35,7 @@ ARROWS: dict[str, frozenset[str]] = {
     "quorate.runtime": frozenset({"quorate._native"}),
     "quorate.remoting": frozenset({"quorate.runtime"}),
     "quorate.access": frozenset({"quorate.remoting", "quorate.runtime"}),
-    "quorate.grpc": frozenset({"quorate.access", "quorate.remoting", "quorate.runtime"}),
+    "quorate.grpc": frozenset({"quorate._native", "quorate.access", "quorate.remoting", "quorate.runtime"}),
     "dledger": frozenset({"quorate._native", "quorate.runtime"}),
     "dledger.core": frozenset({"quorate._native"}),
     "namesrv": frozenset({"quorate.access", "quorate.grpc", "quorate.remoting", "quorate.runtime"}),

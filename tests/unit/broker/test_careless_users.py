@@ -25,7 +25,7 @@ from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
 from broker.produce.validation import SendValidator
 from broker.remoting.forward import OFFSET_QUERY_S
-from broker.service import Failure, ignore_result
+from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
 from broker.steps import SLICE_S
@@ -33,8 +33,9 @@ from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from namesrv.relay import Place
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
+from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import messages as pb
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
@@ -391,8 +392,9 @@ async def test_a_new_leader_executes_its_queue_in_turns(tmp_path: Path) -> None:
         assert [each.response.ext["queueOffset"] for each in asked[:-1]] == [str(number) for number in range(1, 71)]
 
 
-async def test_a_users_forwarded_one_way_sends_wait_for_an_overloaded_log(tmp_path: Path, monkeypatch) -> None:
-    async with secured(tmp_path, group={"waiting_records_max": 8}) as rig:
+@pytest.mark.parametrize("mode", [AccessMode.ENFORCE, AccessMode.OFF])
+async def test_forwarded_one_way_sends_wait_for_an_overloaded_log(tmp_path: Path, mode: AccessMode) -> None:
+    async with secured(tmp_path, mode, group={"waiting_records_max": 8}) as rig:
         connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
         stored = partial(rig.broker().state.queues.max_offset, T, 0)
         before = stored()
@@ -506,7 +508,7 @@ async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path
 async def test_retried_queries_keep_to_their_users_share_of_the_queue(
     tmp_path: Path, monkeypatch, is_malformed
 ) -> None:
-    monkeypatch.setattr(forwarding, "QUEUED_REQUESTS_MAX", 8)
+    monkeypatch.setattr(forwarding, "RETRIED_MAX", 8)
     queue = {"consumerGroup": G, "topic": T, "queueId": "null" if is_malformed else 0}
     async with secured(tmp_path) as rig:
         await rig.ok(
@@ -519,6 +521,105 @@ async def test_retried_queries_keep_to_their_users_share_of_the_queue(
         await burst(rig, rig.follower, *[("consumer", Request(RequestCode.QUERY_CONSUMER_OFFSET, queue))] * 100)
         retries = server.served_total - before - 100
         assert retries == 0 if is_malformed else 0 < retries <= 8 * OFFSET_QUERY_S / forwarding.RETRY_INTERVAL_S
+
+
+@pytest.mark.parametrize("kind", ["windows", "sends"])
+async def test_few_rejected_requests_of_a_user_are_retried(tmp_path: Path, monkeypatch, kind: str) -> None:
+    monkeypatch.setattr(forwarding, "RETRIED_MAX", 2)
+    monkeypatch.setattr("broker.remoting.router.leading_sends", lambda *_: {})
+    rejected = Failure(ErrorCode.UNAVAILABLE, "not now")
+    request = Request(RequestCode.OPEN_WINDOW, {**commit().ext, "clientID": "c", "writer": "w", "startOffset": 0})
+    async with secured(tmp_path) as rig:
+        server = rig.broker().forwarder.server
+        before = server.served_total
+        monkeypatch.setattr(SendValidator, "validate_message", lambda *_: rejected)
+        monkeypatch.setattr(rig.broker().windows, "open", lambda *arguments: arguments[5](rejected))
+        responses = await burst(rig, rig.follower, *[("root", request if kind == "windows" else send(j=1))] * 100)
+        assert {each.code for each in responses} == {ResponseCode.SERVICE_NOT_AVAILABLE}
+        assert server.served_total - before <= 2 * 100 + 2 * LEADER_WAIT_S / forwarding.RETRY_INTERVAL_S
+
+
+async def test_one_user_cannot_take_all_room_for_held_requests(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.cluster.forward_server.HELD_MAX", 80)
+    monkeypatch.setattr("broker.cluster.oneway_window.SENDS_MAX", 6)
+    monkeypatch.setattr("broker.remoting.router.leading_sends", lambda *_: {})
+    async with secured(tmp_path) as rig:
+        server, address = rig.broker().forwarder.server, rig.cluster.address(rig.follower)
+        connection = await (await rig.client()).connect(address)
+        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+            for _ in range(100):
+                connection.ask(await rig.signed("root", send()), trio.Event())
+            for _ in range(100):
+                connection.send_oneway(await rig.signed("root", commit()))
+            await wait_until(lambda: server.held == 80 + 6)
+            responses = rig.in_background("other", send(U), rig.follower, via="other")
+            await trio.sleep(LEADER_WAIT_S / 2)
+            assert server.held == 80 + 6 + 1
+        await wait_until(lambda: responses)
+        assert responses[0].code == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize("small", [pop(pollTime=20_000), commit()], ids=["pops", "commits"])
+async def test_a_follower_forwards_few_small_requests_that_the_leader_has_not_read(
+    tmp_path: Path, monkeypatch, small: Request
+) -> None:
+    monkeypatch.setattr("broker.cluster.oneway_window.SENDS_MAX", 12)
+    async with secured(tmp_path) as rig:
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        server, follower = rig.broker().forwarder.server, rig.broker(rig.follower).forwarder
+        before = server.served_total
+        with patch.object(server, "pass_barrier"):
+            for _ in range(100):
+                connection.ask(await rig.signed("consumer", small), trio.Event())
+            await wait_until(lambda: follower.holds_back_small("consumer"))
+            await rig.ok("other", pop(U, H), rig.follower, via="other")
+            assert server.served_total - before == 12 + 1
+        await wait_until(lambda: server.served_total - before == 100 + 1)
+
+
+async def test_a_follower_forwards_few_small_calls_of_a_user_at_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 3 * LARGE_BYTES)
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        client, front = await rig.connect(rig.follower, headers_of("consumer")), await rig.front(rig.follower)
+        request = pb.AckMessageRequest(group=pb.Resource(name=G), topic=pb.Resource(name=T))
+        with patch.object(await rig.front(), "in_turn"):  # the leader responds to none
+            for _ in range(20):
+                client.start("AckMessage", request)
+            await wait_until(lambda: front.forwarder.backlog.counts.total == 20)
+            assert len(front.forwarder.backlog) == 3
+
+
+async def test_a_one_way_send_that_waits_holds_up_only_its_own_connection(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        with patch.object(rig.broker().sends.parked, "is_full", return_value=True):
+            connection.send_oneway(await rig.signed("root", send("new")))
+            await wait_until(lambda: rig.broker().forwarder.server.held)
+            await rig.ok("root", send("newer"), rig.follower, via="other")
+        await wait_until(lambda: rig.broker().state.queues.max_offset("new", 0) == 1)
+
+
+async def test_a_new_leader_serves_queued_grpc_sends_in_slices(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        await rig.create_topic(U)
+        for topic in T, U:  # the routes are then known
+            await rig.ok("SendMessage", send_request(topic), who="root")
+        client, front, served = await rig.client(), await rig.front(), []
+
+        def read_slowly(messages: Any, *rest: Any) -> Any:
+            served.append(messages[0].topic.name)
+            trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
+            return read_send(messages, *rest)
+
+        with patch.object(type(rig.broker().raft), "takes_requests", False):
+            calls = [
+                client.start("SendMessage", send_request(topic, message_group="one"), headers=headers_of(who))
+                for who, topic in [*[("producer", T)] * 20, ("root", U)]
+            ]
+            await wait_until(lambda: front.statistics().held_calls == len(calls))
+        with patch("broker.grpc.send.read_send", read_slowly), at_most_per_pass(1, SendHandler, "_submit"):
+            offsets = [(await each.responses())[0].entries[0].offset for each in calls[:-1]]
+        assert served[0] == U and offsets == list(range(offsets[0], offsets[0] + 20))
 
 
 async def test_a_new_leaders_queued_commit_does_not_overwrite_a_later_one(tmp_path: Path) -> None:

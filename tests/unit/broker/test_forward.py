@@ -385,15 +385,15 @@ async def test_dropped_one_way_sends_are_counted(two: Two) -> None:
     send(b"")
     two.leader.broker.send_counters.last_busy_at = two.leader.env.clock.monotonic()
     send()
-    assert dropped(two.leader) == {"rejected": 1, "overload": 1}
+    assert dropped(two.leader) == {"rejected": 1} and two.leader.forwarder.queued == 1  # it waits for the log
     two.leader.group.follow()
     send()
-    assert not dropped(two.follower) and two.follower.forwarder.queued == 1
+    assert not dropped(two.follower) and two.follower.forwarder.queued == 2
     two.follower.group.leader_id = None
     send()
     await trio.sleep(LEADER_WAIT_S)
     two.follower.forwarder.pump()
-    assert dropped(two.follower) == {"no_leader": 2}
+    assert dropped(two.follower) == {"no_leader": 3}
 
 
 async def test_an_older_leader_is_sent_no_barriers(two: Two) -> None:
