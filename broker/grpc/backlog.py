@@ -22,6 +22,7 @@ CALLS_MAX: Final = 50_000
 DEADLINE_MARGIN_S: Final = 0.1
 """A queued call fails this long before its deadline, so that the client learns the reason."""
 _OVERHEAD_BYTES: Final = 128
+_RETURNED: Final = 2**60
 _TOO_MANY: Final = "too many calls are being forwarded; nothing was stored, try again"
 _LOST: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the broker that had the request did not respond")
 
@@ -77,10 +78,10 @@ class Backlog:
     def __len__(self) -> int:
         return len(self.queued) + len(self.in_flight)
 
-    def add(self, rpc: Rpc, now: float) -> None:
-        """Queue a call, or reject it if the backlog is full."""
+    def add(self, rpc: Rpc, now: float, *, is_returned: bool = False) -> None:
+        """Queue a call, or reject it if the backlog is full. One that this node had begun to serve goes first."""
         self._arrivals += 1
-        pending = Pending(self, rpc, self._arrivals)
+        pending = Pending(self, rpc, self._arrivals - is_returned * _RETURNED)
         user = pending.user
         has_room = self.counts.room(user, CALLS_MAX) and pending.nbytes <= self._bytes.room(user, IN_FLIGHT_BYTES_MAX)
         if not has_room or (rpc.method == RECEIVE and not self._polls.admit(user, len(rpc.body), now)):
@@ -88,7 +89,9 @@ class Backlog:
             return
         self.counts.add(user, 1)
         self._bytes.add(user, pending.nbytes)
-        if needs_window(rpc.method, rpc.body):
+        if is_returned and rpc.method == "SendMessage":
+            is_held = False
+        elif needs_window(rpc.method, rpc.body):
             is_held = not self._windows.enter(user, pending, pending.nbytes)
         else:
             is_held = bool(user) and rpc.method != RECEIVE and not self._small.enter(user, pending, LARGE_BYTES)

@@ -174,12 +174,12 @@ class LeaderForwarder:
 
     # ------------------------------------------------------------------------------------------- on the client's node
 
-    def submit(self, rpc: Rpc) -> None:
+    def submit(self, rpc: Rpc, *, is_returned: bool = False) -> None:
         """Send a call to the leader at the next flush, or as soon as there is a leader."""
         if len(rpc.body) > MESSAGE_BYTES_MAX:
             rpc.reject(pb.Code.MESSAGE_BODY_TOO_LARGE, f"the request has more than {MESSAGE_BYTES_MAX} bytes")
             return
-        self.backlog.add(rpc, self._clock.monotonic())
+        self.backlog.add(rpc, self._clock.monotonic(), is_returned=is_returned)
         self._loop.flush_later(self)
         self._work.set()
 

@@ -325,7 +325,7 @@ class Front:
         self._raft.read_index(partial(self._contain, rpc, checked))
 
     def to_leader(self, rpc: Rpc) -> None:
-        self.forwarder.submit(rpc)
+        self.forwarder.submit(rpc, is_returned=True)
 
     def ask_leader(self, rpc: Rpc, body: bytes, timeout_s: float, deliver: Deliver) -> None:
         # The leader would take a proxied client's call for its session.

@@ -187,6 +187,7 @@ def _fields_of(topic: str, namespace: str, shape: bytes) -> tuple[bytes, bytes] 
         return None
     properties = string_to_properties(record.properties.decode(errors="replace"))
     encoder._begin(record, properties, "", _attempt(record, 0), _IDENTITY)
+    encoder._system.ClearField("body_digest")  # Node's parser does not merge a field that occurs twice
     of_system = encoder._system.SerializeToString()
     encoder._message.ClearField("system_properties")
     return encoder._message.SerializeToString(), of_system

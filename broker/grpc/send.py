@@ -63,6 +63,8 @@ class SendHandler:
         self._gathered: list[_Gathered] = []
         self._decoded: list[DecodedSend] = []
         """The message of each gathered send."""
+        self._awaiting_route: dict[Rpc, Callable[[Route | Failure], None]] = {}
+        broker.state.on_role.append(self._role_changed)
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
         self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
@@ -90,9 +92,19 @@ class SendHandler:
                 for _ in range(self._gather_followers(rpc, call.messages[0], request, route.writable)):
                     rpc.unhandled.popleft()
         elif is_usable_topic(rpc, request.topic, self._config):
-            # In a transfer, later sends would reach the next leader first.
-            place = partial(rpc.resume, self._place, rpc, call, request, ids, group)
-            self._routes.fetch(rpc, request.topic, self._state.raft.before_transfer(place))
+            self._awaiting_route[rpc] = partial(self._place, rpc, call, request, ids, group)
+            self._routes.fetch(rpc, request.topic, partial(self._route_found, rpc))
+
+    def _route_found(self, rpc: Rpc, route: Route | Failure) -> None:
+        if (place := self._awaiting_route.pop(rpc, None)) is not None:
+            rpc.resume(place, route)
+
+    def _role_changed(self, *_role: object) -> None:
+        """Pass the sends that wait for a route to the next leader, before later ones can reach it."""
+        if not self._state.raft.is_ready_leader:
+            awaiting, self._awaiting_route = self._awaiting_route, {}
+            for rpc in awaiting:
+                rpc.fail(NOT_LEADER)
 
     def _gather_followers(self, rpc: ClientRpc, message: pb.Message, request: SendRequest, queues: Queues) -> int:
         """Gather the sends that directly follow a gathered one and have its shape. Return their number."""

@@ -13,6 +13,7 @@
 enum { VARINT = 0, COUNTED = 2 };
 enum { REQUEST_MESSAGE = TAG(1, COUNTED), RESPONSE_MESSAGE = TAG(2, COUNTED) };
 enum { SYSTEM = TAG(3, COUNTED), BODY = TAG(4, COUNTED) }; /* fields of a Message */
+enum { DIGEST_TYPE = TAG(1, VARINT), CHECKSUM = TAG(2, COUNTED), MD5 = 2 };
 enum { SECONDS = TAG(1, VARINT), NANOS = TAG(2, VARINT) };
 enum { /* fields of SystemProperties */
        KEY = TAG(2, COUNTED),
@@ -225,7 +226,8 @@ static uint8_t *put_digest(uint8_t *at, PyObject *md5, Text body)
         Py_SETREF(digest, PyErr_Format(PyExc_TypeError, "a digest must have %d bytes", MD5_BYTES));
     if (!digest)
         return NULL;
-    at = put_head(put_head(at, DIGEST, field_bytes(2 * MD5_BYTES)), TAG(2, COUNTED), 2 * MD5_BYTES);
+    at = put_head(at, DIGEST, 2 + field_bytes(2 * MD5_BYTES));
+    at = put_head(put_head(at, DIGEST_TYPE, MD5), CHECKSUM, 2 * MD5_BYTES);
     for (int digit = 0; digit < 2 * MD5_BYTES; digit++)
         *at++ = "0123456789ABCDEF"[text_of_bytes(digest).start[digit / 2] >> (digit % 2 ? 0 : 4) & 15];
     Py_DECREF(digest);

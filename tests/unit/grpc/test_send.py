@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import trio
 
@@ -13,6 +14,7 @@ from quorate.remoting.message import java_hash
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import T
+from tests.support.env import wait_until
 from tests.support.grpc.rig import NAME_SERVER, GrpcRig, grpc_rig, send_request, status_in
 from tests.support.grpc.sends import remote, stored, timestamp
 
@@ -198,6 +200,25 @@ async def test_an_order_configuration_keeps_message_groups_on_their_queues(tmp_p
         assert await code_of(rig, "SendMessage", send_request(message_group="d"), timeout=1) != pb.Code.OK
         await send(rig, send_request(message_group="a"))
         assert [each.queue_id for each in await stored(rig)] == [java_hash("a") % 8]
+
+
+async def test_sends_that_wait_for_their_route_keep_their_order_in_a_transfer(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        client, old, front = await rig.client(), rig.broker(), await rig.front()
+        route = old.registration.route
+
+        async def slowly(topic: str) -> Any:
+            await trio.sleep(3)
+            return await route(topic)
+
+        old.registration.route = slowly
+        calls = [client.start("SendMessage", send_request(message_group="g")) for _ in range(2)]
+        await wait_until(lambda: len(front.handlers.sends._awaiting_route) == 2)
+        with patch.object(type(old.raft), "takes_requests", False):
+            calls += [client.start("SendMessage", send_request(message_group="g")) for _ in range(2)]
+            await wait_until(lambda: front.statistics().held_calls == 2)
+            assert await old.raft.transfer_and_wait(rig.follower) is None
+        assert [(await each.responses())[0].entries[0].offset for each in calls] == [0, 1, 2, 3]
 
 
 async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import random
+from typing import Any
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from broker.grpc.outgoing import TIMESTAMP_MAX_MS, MessageEncoder, _md5
 from broker.storage.records import decode_record
@@ -18,6 +22,7 @@ PROPERTIES = [
     *(b"TAGS\x01t", b"u\x01\xc3", b"u\x01v\x01w", b"__BORNHOST\x01host", b"__SHARDINGKEY\x01g", b"TIMER_OUT_MS\x015"),
     *(b"RETRY_TOPIC\x01T", b"TRACE_CONTEXT\x01c", b"", b"KEYS\x01" + b"k " * 450, b"long\x01" + b"v" * 1_000),
 ]  # fmt: skip
+KEYS = 2
 TIMES = [0, 1_800_000_000_123, -1, TIMESTAMP_MAX_MS, TIMESTAMP_MAX_MS + 1]
 
 
@@ -45,12 +50,19 @@ def random_record(rng: random.Random) -> bytes:
     )
 
 
+def fields_of(data: bytes) -> list[tuple[int, Any]]:
+    return [(each.field_number, each.data) for each in UnknownFieldSet(Empty.FromString(data))]
+
+
 def test_c_and_python_encode_alike() -> None:
     rng, parse, encoded = random.Random(1), pb.ReceiveMessageResponse.FromString, 0
     for _ in range(3_000):
         record, encoder = random_record(rng), MessageEncoder(rng.choice("AB"), rng.choice(["", "space"]))
         if found := hot.encode_delivery(record, "handle", encoder._fields_of, _md5):
             assert parse(found) == parse(encoder.encode(decode_record(record), "handle")), record
+            system = dict(fields_of(dict(fields_of(found))[2]))[3]
+            numbers = [number for number, _value in fields_of(system) if number != KEYS]
+            assert len(numbers) == len(set(numbers)), "Node's parser keeps only the last occurrence of a field"
             encoded += 1
         assert hot.encode_delivery(record[: rng.randrange(len(record))], "handle", encoder._fields_of, _md5) is None
     assert encoded > 800
