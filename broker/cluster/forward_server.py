@@ -24,6 +24,7 @@ from broker.cluster.forward_wire import (
     Payload,
     head,
 )
+from broker.cluster.oneway_window import BARRIERS_PER_WINDOW
 from broker.peer_messages import BARRIER_PASSED, BOUNCED, RESPONSE
 from broker.shares import Shares, user_of
 from quorate.access.control import Principal
@@ -322,6 +323,9 @@ class ForwardServer:
 
     def pass_barrier(self, peer_id: str, request_id: int, user: str) -> None:
         """Echo a follower's barrier, once its earlier sends are committed or returned: those of `user`, or else all."""
+        alike = [each for each in self._held_barriers if (each.peer_id, each.user) == (peer_id, user)]
+        if len(alike) >= BARRIERS_PER_WINDOW:
+            self._held_barriers.remove(alike[-1])  # the new one confirms the same and more
         self._held_barriers.append(_Barrier(self.served_total, peer_id, request_id, user))
         self._pass_barriers()
 

@@ -18,10 +18,9 @@ from quorate.access.shares import Shares
 from quorate.access.windows import is_full
 
 SENDS_MAX: Final = 768
-"""Maximum number of one-way sends that a follower may have forwarded without the leader's confirmation.
-
-The limit is low enough that the leader's receive queue can hold this many sends from each of four followers.
-"""
+"""Maximum number of one user's requests that a follower may have forwarded without the leader's confirmation."""
+FULL_USERS_MAX: Final = 8
+"""Beyond this many users' worth of requests, each user has only a share."""
 BYTES_MAX: Final = 8 * 1024 * 1024
 BARRIERS_PER_WINDOW: Final = 3
 BARRIER_AGAIN_S: Final = 0.5
@@ -48,7 +47,8 @@ class OnewayWindow(Generic[_Send]):
         return len(self._sends)
 
     def is_full(self, user: str) -> bool:
-        has_room = self._count.room(user, SENDS_MAX) and self._bytes.room(user, BYTES_MAX)
+        has_room = self._count.room(user, FULL_USERS_MAX * SENDS_MAX) and self._bytes.room(user, BYTES_MAX)
+        has_room = has_room and self._count.by_user.get(user, 0) < SENDS_MAX
         is_new = bool(user) and user not in self._count.by_user  # no barrier in its name would make room
         return not (has_room or is_new) or is_full(self._bytes, user)
 

@@ -164,6 +164,7 @@ class LeaderForwarder:
         """The response messages received so far, for calls whose response needs several peer messages."""
         self._is_paused = False
         """Whether sending waits for the next `pump`, because the leader could not take the last calls."""
+        self._served_at: dict[str, float] = {}
         self._next_number = first_request_id(state.env.ids) + 1
         self._followers: dict[str, _Follower] = {}
         self._work = trio.Event()
@@ -292,12 +293,13 @@ class LeaderForwarder:
             self._send_queued(route.leader)
 
     def _serve_queued(self) -> None:
-        """As the new leader, serve queued calls for one time slice, first those of the user with the fewest."""
+        """As the new leader, serve queued calls for one time slice, first those of the user whose turn is oldest."""
         backlog, until = self.backlog, self._clock.monotonic() + SOFT_LIMIT_S
-        counts = dict(backlog.counts.by_user)
-        for pending in sorted(backlog.in_order(), key=lambda each: counts[each.user]):
+        self._served_at = {user: self._served_at.get(user, 0.0) for user in backlog.counts.by_user}
+        for pending in sorted(backlog.in_order(), key=lambda each: (self._served_at[each.user], each.user)):
             if not self._raft.takes_requests or (pending.user and self._clock.monotonic() > until):
                 return
+            self._served_at[pending.user] = self._clock.monotonic()
             if pending.order in backlog.queued and not (rpc := backlog.remove(pending)).is_closed:
                 self._serve(rpc)
 

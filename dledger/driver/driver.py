@@ -97,7 +97,8 @@ DAMAGE_TRANSFER_SECONDS = 0.5
 INBOX_MAX = 1024
 """The maximum number of peer messages that are queued while the driver waits for a log truncation. Further messages are
 dropped."""
-APP_MESSAGES_MAX = 4096
+APP_MESSAGES_MAX = 65_536
+"""More than one read of a peer connection can hold."""
 APP_BYTES_MAX = 64 * 1024 * 1024
 
 

@@ -487,6 +487,18 @@ async def test_one_way_sends_are_confirmed_while_another_users_wait_for_their_tu
             await wait_until(lambda: stored() == before + 100, limit=0.4)
 
 
+async def test_few_barriers_wait_behind_a_held_request(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        server = rig.broker().forwarder.server
+        connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
+        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+            connection.send_oneway(await rig.signed("producer", send()))
+            await wait_until(lambda: server.held)
+            for number in range(10):
+                server.pass_barrier(rig.follower, number, "")
+            assert [each.request_id for each in server._held_barriers] == [0, 1, 9]
+
+
 async def test_waiting_pops_with_long_filters_do_not_fill_their_users_window(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10_000)
     async with secured(tmp_path) as rig:
@@ -572,9 +584,10 @@ async def test_a_follower_forwards_few_small_requests_that_the_leader_has_not_re
             for _ in range(100):
                 connection.ask(await rig.signed("consumer", small), trio.Event())
             await wait_until(lambda: follower.holds_back_small("consumer"))
-            await rig.ok("other", pop(U, H), rig.follower, via="other")
-            assert server.served_total - before == 12 + 1
-        await wait_until(lambda: server.served_total - before == 100 + 1)
+            for _ in range(12):
+                await rig.ok("other", commit(U, H), rig.follower, via="other")
+            assert server.served_total - before == 12 + 12
+        await wait_until(lambda: server.served_total - before == 100 + 12)
 
 
 async def test_a_follower_forwards_few_small_calls_of_a_user_at_once(tmp_path: Path, monkeypatch) -> None:
@@ -614,12 +627,12 @@ async def test_a_new_leader_serves_queued_grpc_sends_in_slices(tmp_path: Path) -
         with patch.object(type(rig.broker().raft), "takes_requests", False):
             calls = [
                 client.start("SendMessage", send_request(topic, message_group="one"), headers=headers_of(who))
-                for who, topic in [*[("producer", T)] * 20, ("root", U)]
+                for who, topic in [*[("producer", T)] * 20, *[("root", U)] * 30]
             ]
             await wait_until(lambda: front.statistics().held_calls == len(calls))
         with patch("broker.grpc.send.read_send", read_slowly), at_most_per_pass(1, SendHandler, "_submit"):
-            offsets = [(await each.responses())[0].entries[0].offset for each in calls[:-1]]
-        assert served[0] == U and offsets == list(range(offsets[0], offsets[0] + 20))
+            offsets = [(await each.responses())[0].entries[0].offset for each in calls[:20]]
+        assert served[:6] == [T, U] * 3 and offsets == list(range(offsets[0], offsets[0] + 20))
 
 
 async def test_a_new_leaders_queued_commit_does_not_overwrite_a_later_one(tmp_path: Path) -> None:
