@@ -17,6 +17,7 @@ from chaos.history import Acknowledged, Acknowledging, Interrupted, Outcome, Rec
 from chaos.workloads.grpc_client import TIMEOUT_S, CallFailed, GrpcClient, TimedOut, addresses_of
 from chaos.workloads.workload import WorkloadContext, number_in
 from quorate.grpc import messages as pb
+from quorate.grpc.arrivals import IN_TIME_S
 from quorate.grpc.clients import GO
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pool import parse_address
@@ -154,7 +155,7 @@ class GrpcConsumer:
                 request.attempt_id = f"{self._name}/{queue.id}/{history.now()}"
             has_timed_out = False
             try:
-                timeout = self.poll_s + TIMEOUT_S
+                timeout, began = self.poll_s + TIMEOUT_S, history.now()
                 responses = await self._client.call(self._addresses(queue), "ReceiveMessage", request, timeout)
                 if any(each.status.code in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND) for each in responses):
                     break
@@ -165,6 +166,8 @@ class GrpcConsumer:
             if not self._is_push:  # the response may have been lost, and then its messages expire
                 self.interrupted()
             await self._clock.sleep(RETRY_S)
+        # A node that was frozen may respond just before the deadline. No broker can know that the client still waited.
+        self._failed_receives += history.now() > began + timeout - IN_TIME_S
         self.on_response()
         messages = [each.message for each in responses if each.HasField("message")]
         now = history.now()
