@@ -142,13 +142,18 @@ class RouteCache:
         self._clock = broker.env.clock
         self._routes: dict[str, tuple[float, Route]] = {}
         """Maps a topic to the time of its last lookup and its route, oldest first."""
-        self._waiting: dict[str, list[tuple[str, Callback[Route]]]] = {}
-        """The users and callbacks of each lookup that is in flight."""
+        self._waiting: dict[str, list[tuple[Rpc, Callback[Route]]]] = {}
+        """The calls and callbacks of each lookup that is in flight."""
         self._waiting_count = Shares()
+        self._in_turn = Shares()
+        """The calls that have their route, and wait for their user's turn. Its later calls must not overtake them."""
         self._resolved: dict[str, tuple[float, str | None]] = {}
 
     def get(self, rpc: Rpc, topic: str) -> Route | None:
         """Return the topic's cached route, or None if the caller must use `fetch`."""
+        return None if user_of(rpc.principal) in self._in_turn.by_user else self._cached(rpc, topic)
+
+    def _cached(self, rpc: Rpc, topic: str) -> Route | None:
         found = self._routes.get(topic)
         if found is None:
             return None
@@ -159,13 +164,15 @@ class RouteCache:
             self._start(topic, self._user_of(rpc))
         return found[1]
 
-    def fetch(self, rpc: Rpc, topic: str, done: Callback[Route]) -> None:
+    def fetch(self, rpc: Rpc, topic: str, done: Callback[Route], *, may_be_cached: bool = True) -> None:
         """Ask the name servers for the topic's route. The callbacks for one topic are called in order of arrival."""
         user = self._user_of(rpc)
-        if not self._waiting_count.room(user, WAITING_MAX) or not self._start(topic, user):
+        if may_be_cached and (route := self._cached(rpc, topic)) is not None:
+            self._deliver(rpc, done, route)
+        elif not self._waiting_count.room(user, WAITING_MAX) or not self._start(topic, user):
             done(_TOO_MANY)
         else:
-            self._waiting[topic].append((user, done))
+            self._waiting[topic].append((rpc, done))
             self._waiting_count.add(user, 1)
 
     def _user_of(self, rpc: Rpc) -> str:
@@ -198,10 +205,25 @@ class RouteCache:
 
     def _finish(self, topic: str, result: Route | Failure) -> None:
         waiting = self._waiting.pop(topic, [])
-        for user, _done in waiting:
-            self._waiting_count.add(user, -1)
-        for _user, done in waiting:
-            done(result)
+        for rpc, _done in waiting:
+            self._waiting_count.add(self._user_of(rpc), -1)
+        for rpc, done in waiting:
+            self._deliver(rpc, done, result)
+
+    def _deliver(self, rpc: Rpc, done: Callback[Route], result: Route | Failure) -> None:
+        """Waiting is cheap, so a user can have many costly calls become ready at once."""
+
+        def serve(busy: Failure | None) -> None:
+            self._in_turn.add(user, -1)
+            if busy is not None:
+                rpc.fail(busy)
+            rpc.resume(done, busy or result)
+
+        if user := user_of(rpc.principal):
+            self._in_turn.add(user, 1)
+            self._broker.loop.turns.take(rpc.principal, serve, len(rpc.body))
+        else:
+            rpc.resume(done, result)
 
     async def _look_up(self, topic: str) -> Route | Failure:
         """Build the topic's route from the name servers' data. Raises RemotingError."""
@@ -287,7 +309,7 @@ class RouteHandlers:
 
         topic = rpc.name_of(request.topic)
         if is_usable_topic(rpc, topic, self._broker.config):
-            self._routes.fetch(rpc, topic, partial(self._found, rpc, topic, respond))
+            self._routes.fetch(rpc, topic, partial(self._found, rpc, topic, respond), may_be_cached=False)
 
     def query_assignment(self, rpc: Rpc, request: pb.QueryAssignmentRequest) -> None:
         """Respond with the queues from which a push consumer receives. All members of a group get the same queues."""

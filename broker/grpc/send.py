@@ -97,7 +97,7 @@ class SendHandler:
 
     def _route_found(self, rpc: Rpc, route: Route | Failure) -> None:
         if (place := self._awaiting_route.pop(rpc, None)) is not None:
-            rpc.resume(place, route)
+            place(route)
 
     def _role_changed(self, *_role: object) -> None:
         """Pass the sends that wait for a route to the next leader, before later ones can reach it."""

@@ -74,6 +74,8 @@ class Client(Caller, Protocol):
 class DirectClient(Client, Protocol):
     """A client that is connected to this node. See `quorate.remoting.connection.Connection` for the methods."""
 
+    user: str
+
     @property
     def outbox_bytes(self) -> int: ...
 

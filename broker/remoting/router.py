@@ -86,6 +86,11 @@ class _RequestBoundary:
         return True
 
 
+def _user_of(conn: Client) -> str:
+    """Return the likely sender of the next request. An unsigned one in between must not lift its limits."""
+    return user_of(conn.principal) if conn.is_forwarded else cast(DirectClient, conn).user
+
+
 def _is_oneway_request(payload: Payload) -> bool:
     with suppress(RemoteProtocolError):
         return payload[0] in (SERIALIZE_JSON, SERIALIZE_ROCKETMQ) and is_oneway(payload)
@@ -217,7 +222,7 @@ class Router:
                     count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
                 elif code in self._sends:
                     count = self._handle_sends(code, frames, at, conn, can_pause)
-                elif not is_leader and can_pause and user_of(conn.principal) and self._pauses(frames[at], conn, code):
+                elif not is_leader and can_pause and _user_of(conn) and self._pauses(frames[at], conn, code):
                     count = 0
                 else:
                     count = self._handle_others(code, frames, at, conn, is_leader)
@@ -249,7 +254,7 @@ class Router:
                 return stored.sends
             handler, reason = self._sends[code], stored.reason
         # Clients do not retry one-way sends, so these wait instead of being dropped.
-        busy, user = self._counters.busy, user_of(conn.principal)
+        busy, user = self._counters.busy, _user_of(conn)
         if not (self._parked.is_full(user) and is_oneway(frames[at])):
             handler(frames[at], conn)
             if self._counters.busy == busy or not is_oneway(frames[at]):
@@ -272,7 +277,7 @@ class Router:
 
     def _pauses(self, frame: Frame, conn: Client, code: int) -> bool:
         """Pause the connection and return True if its request must wait before it is forwarded."""
-        forwarder, user = self._forwarder, user_of(conn.principal)
+        forwarder, user = self._forwarder, _user_of(conn)
         must_wait = code not in ORDERED and forwarder.holds_back_small(user)
         if not must_wait and (code in ORDERED or len(frame[1]) + len(frame[2]) > LARGE_BYTES):
             must_wait = conn in forwarder.server.own_clients or forwarder.is_congested(user, is_oneway(frame))

@@ -56,6 +56,8 @@ def optional(ext: Mapping[str, str], name: str, kind: type, default: object, *, 
 
 def parse_int(text: str, name: str, bits: int = 64) -> int:
     """Parse a Java int (32 bits) or long (64 bits). Raises HeaderError."""
+    if len(text) < 10 and text.isdecimal() and text.isascii():
+        return int(text)
     digits = text[1:] if text[:1] in ("-", "+") else text
     if not (digits.isdecimal() and digits.isascii()) or len(digits) > 19:
         raise HeaderError(f"the custom field <{name}> is not a number: {text[:40]!r}")

@@ -5,6 +5,7 @@ On the wire, a receipt handle is the header field extraInfo or the message prope
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -26,6 +27,8 @@ ORDERED: Final = 999
 """The special value of `PopInfo.revive_queue` which means that the message was delivered by an ordered POP."""
 PROPERTIES_MAX: Final = PROPERTIES_BYTES
 """Maximum size of a message's properties that clients can decode, in bytes."""
+_match_usual = re.compile(r"(\d{1,18}) (\d{1,18}) (\d{1,18}) (\d{1,9}) (\d) ([^ ]*) (\d{1,9})", re.ASCII).fullmatch
+"""Matches the handle of a batch, without an offset, if all its numbers are certainly in range."""
 
 
 def pop_retry_topic(group: str, topic: str, kind: str = RETRY) -> str:
@@ -91,6 +94,13 @@ class PopInfo:
     @classmethod
     def parse(cls, text: str) -> PopInfo:
         """Parse a receipt handle from the extraInfo field. Raises HeaderError."""
+        if usual := _match_usual(text):
+            start, pop_ms, invisible_ms, revive_queue, kind, broker_name, queue_id = usual.groups()
+            return cls(int(start), int(pop_ms), int(invisible_ms), int(revive_queue), kind, broker_name, int(queue_id))
+        return cls._parse_any(text)
+
+    @classmethod
+    def _parse_any(cls, text: str) -> PopInfo:
         parts = text.split(" ")
         if not 7 <= len(parts) <= 8:
             raise HeaderError(f"the custom field <extraInfo> has {len(parts)} parts, not 7 or 8: {text[:100]!r}")

@@ -372,6 +372,7 @@ class MemoryConnection:
     direct: tuple[int, Any] | None = None
 
     def __init__(self, peer: tuple[str, int] = ("10.0.0.5", 50001)) -> None:
+        self.user = ""
         self.peer = peer
         self.attributes: dict[str, Any] = {}
         self.written: list[bytes] = []

@@ -191,8 +191,8 @@ class RigConnection(MemoryConnection):
         self._reader = FrameReader()
         self._got: list[Command] = []
 
-    def authenticated_as(self, _user: str) -> None:
-        self.is_authenticated = True
+    def authenticated_as(self, user: str) -> None:
+        self.is_authenticated, self.user = True, user
 
     def pause(self, _seconds: float) -> None:
         self.pauses += 1

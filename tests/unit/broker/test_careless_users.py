@@ -42,7 +42,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.passes import at_most_per_pass
-from tests.support.broker.secured import G, H, Request, Secured, T, U, commit, pop, secured, send
+from tests.support.broker.secured import NO_KEY, G, H, Request, Secured, T, U, commit, pop, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
@@ -258,7 +258,7 @@ async def test_one_users_forwarded_sends_do_not_pause_those_of_another(tmp_path:
             await rig.ok("other", send(U), rig.follower, via="other")
 
 
-@pytest.mark.parametrize("kind", ["sends", "one-way sends", "lock requests"])
+@pytest.mark.parametrize("kind", ["sends", "one-way sends", "lock requests", "sends between unsigned requests"])
 async def test_a_follower_forwards_no_more_than_a_users_window(tmp_path: Path, monkeypatch, kind: str) -> None:
     monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10_000)
     monkeypatch.setattr("broker.remoting.router._SHARED_BATCH_BYTES", 1)
@@ -273,6 +273,8 @@ async def test_a_follower_forwards_no_more_than_a_users_window(tmp_path: Path, m
         with patch.object(ForwardServer, "_has_time_for", lambda _self, user: user == "other"):
             for _ in range(20):
                 command = await rig.signed(*request)
+                if "unsigned" in kind:
+                    connection.send_oneway(await rig.signed(NO_KEY, Request(RequestCode.GET_MIN_OFFSET)))
                 if kind == "one-way sends":
                     connection.send_oneway(command)
                 else:
@@ -633,6 +635,21 @@ async def test_a_new_leader_serves_queued_grpc_sends_in_slices(tmp_path: Path) -
         with patch("broker.grpc.send.read_send", read_slowly), at_most_per_pass(1, SendHandler, "_submit"):
             offsets = [(await each.responses())[0].entries[0].offset for each in calls[:20]]
         assert served[:6] == [T, U] * 3 and offsets == list(range(offsets[0], offsets[0] + 20))
+
+
+async def test_calls_that_have_waited_for_a_route_take_turns_and_keep_their_order(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, submit, calls = await rig.connect(headers=headers_of("producer")), SendHandler._submit, []
+
+        def slowly(*arguments: Any) -> None:
+            trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
+            if len(calls) < 40:
+                calls.append(client.start("SendMessage", send_request(message_group="one")))
+            submit(*arguments)
+
+        with patch.object(SendHandler, "_submit", slowly), at_most_per_pass(2, SendHandler, "_submit"):
+            calls += [client.start("SendMessage", send_request(message_group="one")) for _ in range(20)]
+            assert [(await each.responses())[0].entries[0].offset for each in calls] == list(range(40))
 
 
 async def test_a_new_leaders_queued_commit_does_not_overwrite_a_later_one(tmp_path: Path) -> None:
