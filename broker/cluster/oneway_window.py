@@ -47,8 +47,10 @@ class OnewayWindow(Generic[_Send]):
         return len(self._sends)
 
     def is_full(self, user: str) -> bool:
-        has_room = self._count.room(user, FULL_USERS_MAX * SENDS_MAX) and self._bytes.room(user, BYTES_MAX)
-        has_room = has_room and self._count.by_user.get(user, 0) < SENDS_MAX
+        limits = (self._count, SENDS_MAX), (self._bytes, BYTES_MAX)
+        has_room = all(
+            used.by_user.get(user, 0) < most and used.room(user, FULL_USERS_MAX * most) for used, most in limits
+        )
         is_new = bool(user) and user not in self._count.by_user  # no barrier in its name would make room
         return not (has_room or is_new) or is_full(self._bytes, user)
 

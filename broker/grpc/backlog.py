@@ -12,6 +12,7 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure
 from broker.shares import Shares, user_of
+from quorate._limits import FORWARDED_CALLS
 from quorate.access.windows import LARGE_BYTES, LargePolls, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
@@ -84,6 +85,7 @@ class Backlog:
         pending = Pending(self, rpc, self._arrivals - is_returned * _RETURNED)
         user = pending.user
         has_room = self.counts.room(user, CALLS_MAX) and pending.nbytes <= self._bytes.room(user, IN_FLIGHT_BYTES_MAX)
+        has_room = has_room and not (user and self.counts.by_user.get(user, 0) >= FORWARDED_CALLS)
         if not has_room or (rpc.method == RECEIVE and not self._polls.admit(user, len(rpc.body), now)):
             rpc.reject(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
             return

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 from zlib import crc32
 
-from attrs import evolve
+from attrs import astuple, evolve
 from google.protobuf.message import DecodeError
 
 from broker.grpc.handles import parse_handle
@@ -155,7 +155,7 @@ def grpc_sends(data: bytes) -> None:
         if found := alike and alike.read(data):
             message_id, born_ms, properties, body = found
             request = evolve(converted[1], born_timestamp=born_ms, properties=properties, body=body)
-            assert expected[1:] == (request, [message_id.decode()], converted[3])
+            assert (astuple(expected[1]), *expected[2:]) == (astuple(request), [message_id.decode()], converted[3])
     hot.split_send(data)
     fields = tuple((each[:1], each[1:]) for each in data[:64].split(b"\0"))
     assert hot.pick_headers(fields, names := (b"", b"\n", b"k")) == tuple(map(dict(fields).get, names))

@@ -19,6 +19,7 @@ from trio.testing import wait_all_tasks_blocked
 from broker.cluster import forwarding
 from broker.cluster.forward_server import ForwardServer
 from broker.cluster.forward_wire import LEADER_WAIT_S
+from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
 from broker.grpc.incoming import read_send
 from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
@@ -31,6 +32,7 @@ from broker.state.log_reserve import LogReserve
 from broker.steps import SLICE_S
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from namesrv.relay import Place
+from quorate._limits import FRAME_BYTES
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.windows import LARGE_BYTES
@@ -487,6 +489,26 @@ async def test_one_way_sends_are_confirmed_while_another_users_wait_for_their_tu
             for request in [("producer", send()), *[("other", send(U))] * 100]:
                 connection.send_oneway(await rig.signed(*request))
             await wait_until(lambda: stored() == before + 100, limit=0.4)
+
+
+@pytest.mark.parametrize(("count", "nbytes"), [(2 * SENDS_MAX, 1), (1, FRAME_BYTES)])
+def test_a_user_beyond_its_window_leaves_the_others_theirs(count: int, nbytes: int) -> None:
+    window = OnewayWindow[None]()
+    for number in range(count):
+        window.add(number, None, "careless", nbytes)
+    for number in range(count, count + SENDS_MAX):
+        assert window.is_full("careless") and not window.is_full("other")
+        window.add(number, None, "other", 1_000)
+    assert window.is_full("other")
+
+
+async def test_a_follower_keeps_a_limited_number_of_a_users_receives(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.grpc.backlog.FORWARDED_CALLS", 3)
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.connect(rig.follower, headers_of("consumer"))
+        calls = [client.start("ReceiveMessage", receive_request()) for _ in range(4)]
+        assert status_in(await calls[-1].responses()).code == pb.Code.TOO_MANY_REQUESTS
+        await rig.ok("SendMessage", send_request(), rig.follower, "producer")
 
 
 async def test_few_barriers_wait_behind_a_held_request(tmp_path: Path) -> None:
