@@ -21,6 +21,7 @@ class NodeLoop:
         self.failures = Boundaries(clock, log)
         self.peer_messages = PeerMessages(self.failures)
         self._deferred: list[Callable[[], None]] = []
+        self._first: dict[Flushable, Callable[[], None]] = {}
         self._unflushed: dict[Flushable, Callable[[], None]] = {}
         """The connections whose responses have been written but not flushed."""
         self.callback_boundary = self.failures.request("completion callback")
@@ -39,10 +40,14 @@ class NodeLoop:
         """Mark a connection as having buffered responses, for the next `flush_responses`."""
         self._unflushed[conn] = conn.flush
 
+    def flush_first(self, conn: Flushable) -> None:
+        """Like `flush_later`, for a client that can do nothing until it has its response."""
+        self._first[conn] = self._unflushed[conn] = conn.flush
+
     def flush_responses(self) -> None:
         """Flush all connections that were registered with `flush_later`, with one system call for each."""
         if self._unflushed:
-            callers, self._unflushed = self._unflushed, {}
+            callers, self._first, self._unflushed = self._first | self._unflushed, {}, {}
             self._flush_boundary.call_each(callers.values())
 
     def end_iteration(self) -> None:

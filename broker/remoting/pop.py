@@ -136,6 +136,7 @@ class PopProcessor:
                     records = [_born_since(record, result.pop_ms - JAVA_AGE_MAX_MS) for record in records]
                 body = b"".join(records)
                 response = encode_response(request, ResponseCode.SUCCESS, fields, body, "FOUND")
+                self._loop.flush_first(conn)
             else:
                 response = encode_response(request, ResponseCode.POLLING_TIMEOUT, fields, remark="NO_MESSAGE_IN_QUEUE")
         respond_later(self._loop, request, conn, response)
