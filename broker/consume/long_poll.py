@@ -94,6 +94,9 @@ class LongPollTable:
         waiting = self._queues.pop(key, None)
         if waiting is None:
             return
+        if len(waiting) > PART_ROWS and any(each.user and each.codes is not None for each in waiting):
+            self._notified += waiting  # these resume in steps, but each new entry would test their tags in one
+            return
         keep = []
         codes: frozenset[int] | None = None
         for parked in waiting:

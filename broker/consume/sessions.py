@@ -7,6 +7,7 @@ not logged: a lost report is replaced by the next heartbeat.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from broker.loop import NodeLoop
     from broker.state.machine import BrokerState
 
+TELL_AGAIN_S: Final = 1.0
+"""A user's repeated heartbeat is passed on at most this often, because its report may be large."""
 RECONNECT_S: Final = 15.0
 """How long a client counts as alive after its connection has closed. Clients send a heartbeat every 10 s."""
 SESSION_BYTES: Final = 1_024
@@ -70,12 +73,14 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class _Row:
     """The state of one client."""
 
-    __slots__ = ("connection", "nbytes", "report", "session", "until")
+    __slots__ = ("connection", "nbytes", "report", "session", "told_at", "until")
 
     def __init__(self, report: Report) -> None:
         self.report = report
         self.session = Session(report.client_id)
         self.nbytes = 0
+        self.told_at = -math.inf
+        """When this node last told the others of `report`."""
         self.until = 0.0
         """The monotonic time at which the client counts as gone."""
         self.connection: Caller | None = None
@@ -118,11 +123,14 @@ class SessionTable:
 
         The caller must have claimed the client id for the principal. `connection` is None if a name server has it.
         """
+        row, now = self._rows.get(report.client_id), self._clock.monotonic()
+        is_told = row and now < row.told_at + TELL_AGAIN_S and (row.report, row.connection) == (report, connection)
         payload = _encode(Event.ALIVE, report)
         if len(payload) > GRPC_SETTINGS_BYTES:
             return _TOO_LARGE
         failure = self._register(report, principal, len(payload), connection)
-        if failure is None:
+        if failure is None and not (is_told and report.user):
+            self._rows[report.client_id].told_at = now
             broadcast(self._state.raft, payload)
         return failure
 
@@ -182,6 +190,7 @@ class SessionTable:
 
     def _leave(self, row: _Row, event: Event) -> None:
         if event is Event.DISCONNECTED:
+            row.told_at = -math.inf
             row.until, row.connection = min(row.until, self._clock.monotonic() + RECONNECT_S), None
         else:
             self._remove(row, is_clean=True)

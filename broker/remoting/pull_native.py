@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from broker.consume.filters import UNITS_SCANNED_MAX
 from broker.consume.long_poll import Parked
-from broker.consume.subscriptions import as_filters, tag_hashes
+from broker.consume.subscriptions import as_filters, tag_hashes, waiting_slots
 from broker.remoting.log_ranges import MessagesInLog
 from broker.remoting.native_access import NativeAccess, SignatureCheck
 from broker.remoting.responses import DirectClient
@@ -230,11 +230,9 @@ class NativePulls:
         """Make a cached pull wait for a message. If too many are waiting, queue its response and return False."""
         assert cached.wait_s is not None
         resume = partial(self._resume, conn, cached, opaque, offset, self._epoch)
-        if self._broker.long_poll.park(
-            Parked(
-                conn, cached.queue_key[1:], offset, now + cached.wait_s, resume, cached.codes, user_of(cached.principal)
-            )
-        ):
+        parked = Parked(conn, cached.queue_key[1:], offset, now + cached.wait_s, resume, cached.codes)
+        parked.user, parked.slots = user_of(cached.principal), waiting_slots(cached.request.expression)
+        if self._broker.long_poll.park(parked):
             return True
         resume()
         return False

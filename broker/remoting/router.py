@@ -38,6 +38,7 @@ from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import LOG_UNAVAILABLE, Done, Failure, failure_of
 from broker.shares import user_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.access.control import Principal
 from quorate.access.windows import LARGE_BYTES
 from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -49,7 +50,6 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
-    from quorate.access.control import Principal
     from quorate.remoting.connection import Connection
     from quorate.remoting.requests import Unparsed
 
@@ -166,7 +166,11 @@ class Router:
     def on_close(self, conn: DirectClient) -> None:
         """Unregister the producers and consumers that used a closed connection, and drop its queued requests."""
         self.open_connections -= 1
-        self._broker.clients.disconnected(conn)
+        leave = self._broker.clients.disconnected
+        if conn.user:  # leaving large groups is costly, and a process closes all its connections at once
+            self._turns.take(Principal(conn.user, ""), lambda _busy: leave(conn))
+        else:
+            leave(conn)
         self._broker.owner_presence.disconnected(conn)
         self._forwarder.forget(conn)
         self._broker.loop.flush_responses()

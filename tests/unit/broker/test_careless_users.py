@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -20,16 +20,21 @@ from broker.cluster import forwarding
 from broker.cluster.forward_server import ForwardServer
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
+from broker.consume.clients import ClientTable
+from broker.consume.long_poll import LongPollTable, Parked
+from broker.consume.sessions import TELL_AGAIN_S
+from broker.consume.subscriptions import waiting_slots
 from broker.grpc.incoming import read_send
 from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
 from broker.produce.validation import SendValidator
 from broker.remoting.forward import OFFSET_QUERY_S
+from broker.remoting.pull_native import NativePulls
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
-from broker.steps import SLICE_S
+from broker.steps import PART_ROWS, SLICE_S
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from namesrv.relay import Place
 from quorate._limits import FRAME_BYTES
@@ -44,7 +49,20 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.passes import at_most_per_pass
-from tests.support.broker.secured import NO_KEY, G, H, Request, Secured, T, U, commit, pop, secured, send
+from tests.support.broker.secured import (
+    NO_KEY,
+    G,
+    H,
+    Request,
+    Secured,
+    T,
+    U,
+    commit,
+    heartbeat,
+    pop,
+    secured,
+    send,
+)
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
@@ -509,6 +527,48 @@ async def test_a_follower_keeps_a_limited_number_of_a_users_receives(tmp_path: P
         calls = [client.start("ReceiveMessage", receive_request()) for _ in range(4)]
         assert status_in(await calls[-1].responses()).code == pb.Code.TOO_MANY_REQUESTS
         await rig.ok("SendMessage", send_request(), rig.follower, "producer")
+
+
+async def test_closed_connections_leave_their_groups_in_turns(tmp_path: Path) -> None:
+    disconnected = ClientTable.disconnected
+
+    def slowly(*arguments: Any) -> None:
+        trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
+        disconnected(*arguments)
+
+    async with secured(tmp_path) as rig:
+        for number in range(10):
+            await rig.ok("consumer", heartbeat(f"c{number}", {G: [T]}), via=str(number))
+        with patch.object(ClientTable, "disconnected", slowly), at_most_per_pass(2, ClientTable, "disconnected"):
+            for connection in rig.broker().clients.connections():
+                connection.close("its process has ended")
+            await wait_until(lambda: rig.broker().clients.consumer_group(G) is None)
+
+
+async def test_a_cached_pull_waits_with_the_weight_of_its_filter(tmp_path: Path) -> None:
+    tags = "||".join(map(str, range(200)))
+    async with secured(tmp_path) as rig:
+        cached = Mock(queue_key=(G, T, 0), wait_s=20.0, principal=None, request=Mock(expression=tags))
+        assert NativePulls(rig.broker(), Mock())._park(Mock(), cached, 1, 1, trio.current_time())
+        assert rig.broker().long_poll._slots.total == waiting_slots(tags) > 1
+
+
+def test_the_tags_of_very_many_waiting_pulls_are_not_tested_for_each_entry() -> None:
+    table, codes = LongPollTable(Mock()), Mock()
+    for _ in range(PART_ROWS + 1):
+        table.park(Parked(Mock(), (T, 0), 0, 1.0, Mock(), codes, "careless"))
+    table.notify(T, 0, 1, bytes(20))
+    assert not codes.isdisjoint.called and len(table._notified) == PART_ROWS + 1
+
+
+async def test_a_users_repeated_grpc_heartbeats_are_passed_on_once_a_second(tmp_path: Path) -> None:
+    request = pb.HeartbeatRequest(group=pb.Resource(name=G), client_type=pb.ClientType.SIMPLE_CONSUMER)
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        with patch("broker.consume.sessions.broadcast") as broadcast:
+            for pause_s in (0, 0, 0, TELL_AGAIN_S):
+                await trio.sleep(pause_s)
+                await rig.ok("Heartbeat", request, who="consumer")
+        assert broadcast.call_count == 2
 
 
 async def test_few_barriers_wait_behind_a_held_request(tmp_path: Path) -> None:
