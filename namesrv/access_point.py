@@ -35,7 +35,7 @@ from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
-from quorate.access.windows import LargePolls, Windows
+from quorate.access.windows import LargeRequests, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
@@ -136,7 +136,7 @@ class AccessPoint:
             **dict.fromkeys(_LOOKUPS, _Budget(GRPC_RELAYED_CALLS)),
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
-        self._windows, self._polls = Windows[trio.Event](), LargePolls()
+        self._windows, self._polls = Windows[trio.Event](), LargeRequests()
         self._last_sends: dict[Hashable, Place] = {}
         """The place of the last unfinished send of each `_order_key`."""
         self._call_ids = count(1)

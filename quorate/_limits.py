@@ -87,7 +87,7 @@ RESERVE_PERCENT: Final = 25
 FORWARDED_BYTES: Final = 1024 * 1024
 """One user's unanswered sends and large requests that a node has passed to another. Further ones wait."""
 FORWARDED_POLL_BYTES: Final = 8 * 1024 * 1024
-"""The same for pops and receives of over 2 KiB, per second. Further ones are rejected as overload."""
+"""The same per second for pops, receives and gRPC clients' settings of over 2 KiB. Further polls are rejected."""
 FORWARDED_CALLS: Final = 10_000
 """One user's gRPC calls that a broker queues or forwards to one Raft group. Further ones are rejected as overload."""
 CATALOG_BYTES: Final = 256 * 1024 * 1024

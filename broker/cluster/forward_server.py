@@ -214,15 +214,15 @@ class ForwardServer:
         if self._held and now >= self._released_at + RESET_AFTER_S:
             self.release_held(now)
         # Without access control, there is nobody to take turns with.
-        is_due = (
-            raft.takes_requests and conn.peer not in self._held.get(user, ()) and (not user or self._has_time_for(user))
-        )
+        is_due = raft.takes_requests and conn.peer not in self._held.get(user, ()) and (not user or self._has_time())
         if is_due and self._execute_in_slice(conn, operation, user):
             return
         # Returning the request would let the client's later ones overtake it. Without a response, it fails instead.
         has_room = self._held_count.room(user, HELD_MAX) and len(payload) <= self._held_bytes.room(user, HELD_BYTES_MAX)
         if has_room or (self.held < 2 * HELD_MAX and self.is_oneway(operation)):
             self.hold(conn, operation, user, conn.bounce)
+        else:
+            self._log.warning("forwarded request dropped: too many are waiting", peer=conn.peer_text, user=user)
 
     def hold(self, conn: Caller, payload: Payload, user: str, give_back: Callable[[], None]) -> None:
         """Execute a request in its user's turn, or call `give_back` if this node cannot."""
@@ -258,7 +258,7 @@ class ForwardServer:
             if not self.own_clients[conn]:
                 del self.own_clients[conn]
 
-    def _has_time_for(self, _user: str) -> bool:
+    def _has_time(self) -> bool:
         return self._slices.spent < SOFT_LIMIT_S
 
     def _execute_in_slice(self, caller: Caller, payload: Payload, user: str) -> bool:
@@ -297,7 +297,7 @@ class ForwardServer:
         self._ready_at = min(self._ready_at, now) if raft.takes_requests else math.inf
         for user in sorted(held, key=lambda each: self._costly_until.get(each, now) > now):
             for peer in list(held.get(user, ())):
-                if raft.takes_requests and not self._has_time_for(user):
+                if raft.takes_requests and not self._has_time():
                     break
                 self._release(user, peer, now)
         self._pass_barriers()
@@ -307,7 +307,7 @@ class ForwardServer:
         """Execute or return one client's requests, up to one that must wait. The client and its user then go last."""
         raft, held = self._raft, self._held
         while requests := held.get(user, {}).get(peer):
-            is_due = raft.takes_requests and self._has_time_for(user)
+            is_due = raft.takes_requests and self._has_time()
             is_expired = requests[0].until <= min(now, self._ready_at)
             if not (is_due or is_expired or raft.leader_id != raft.node_id):
                 return

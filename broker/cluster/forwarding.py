@@ -45,7 +45,7 @@ from broker.peer_versions import BARRIERS_SINCE, FORWARDED_BATCHES_SINCE
 from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
 from broker.shares import Shares, user_of
 from quorate.access.control import Principal
-from quorate.access.windows import LARGE_BYTES, LargePolls, is_full
+from quorate.access.windows import LARGE_BYTES, LargeRequests, is_full
 
 if TYPE_CHECKING:
     from broker.counters import SendCounters
@@ -261,7 +261,7 @@ class Forwarder:
         self._in_flight_count = Shares()
         self._sends_in_flight = Shares()
         self._in_flight_bytes, self._bulk_bytes = Shares(), Shares()
-        self._polls = LargePolls()
+        self._polls = LargeRequests()
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
         self._work = trio.Event()

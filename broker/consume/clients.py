@@ -8,6 +8,7 @@ gRPC clients talk to one node only, so `broker.consume.sessions` enters them int
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
@@ -112,6 +113,10 @@ class ConsumerGroup:
     """
     nbytes: int = _GROUP_BYTES
     """The estimated memory of the group and of `reported`, without the members."""
+    _connections: Counter[str] = Factory(Counter)
+    """The number of members with each client id."""
+    _subscribers: Counter[str] = Factory(Counter)
+    """The number of connected clients that have reported each topic."""
 
     def client_ids(self) -> list[str]:
         """Return the distinct client ids, in order of arrival."""
@@ -137,16 +142,21 @@ class ConsumerGroup:
         """Return whether the members subscribe to the topic, and keep their own offsets while they run."""
         return topic in self.subscriptions and self.consume_type != "CONSUME_POP"
 
-    def drop_unsubscribed(self, topics: Iterable[str]) -> bool:
-        """Remove those of the topics to which no member subscribes any more. Return whether there were any."""
-        gone = self.subscriptions.keys() & topics
-        for member in self.members.values():
-            if not gone:
-                break
-            gone -= self.reported.get(member.client_id, {}).keys() & gone  # costs only as much as the smaller of them
-        for topic in gone:
-            del self.subscriptions[topic]
-        return bool(gone)
+    def count_member(self, client_id: str, sign: int) -> None:
+        """Note that a connection of the client has joined (1) or left (-1)."""
+        self._connections[client_id] += sign
+        if self._connections[client_id] == max(sign, 0):
+            self._count_subscriber(self.reported.get(client_id, ()), sign)
+        if not self._connections[client_id]:
+            del self._connections[client_id]
+
+    def _count_subscriber(self, topics: Iterable[str], sign: int) -> None:
+        """Count one subscriber more or less, and drop the topics that lose their last one."""
+        for topic in topics:
+            self._subscribers[topic] += sign
+            if not self._subscribers[topic]:
+                del self._subscribers[topic]
+                self.subscriptions.pop(topic, None)
 
     def reported_by(self, conn: Caller, topic: str) -> Subscription | None:
         """Return the subscription to `topic` that the member on `conn` last reported."""
@@ -166,17 +176,18 @@ class ConsumerGroup:
         return (self.reported_by(conn, topic) or self.subscriptions[topic]).version
 
     def record(self, client_id: str, subscriptions: list[Subscription]) -> dict[str, Subscription]:
-        """Record a client's subscriptions, and return its previous ones."""
+        """Record a connected client's subscriptions, and return its previous ones."""
         before = self.reported.get(client_id, {})
         if client_id not in self.reported and len(self.reported) >= 2 * len(self.members) + CLIENTS_GONE_MAX:
-            connected = set(self.client_ids())
-            for name in self.reported.keys() - connected:
+            for name in self.reported.keys() - self._connections.keys():
                 self.nbytes -= len(name) + bytes_of(self.reported.pop(name).values())
         self.nbytes += 0 if client_id in self.reported else len(client_id)
         own = {subscription.topic: subscription for subscription in subscriptions}
         if any(topic in before and before[topic].expression != each.expression for topic, each in own.items()):
             del self.reported[client_id]  # see `newest_reported`
         self.reported[client_id] = own
+        self._count_subscriber(own.keys() - before.keys(), 1)
+        self._count_subscriber(before.keys() - own.keys(), -1)
         self.nbytes += bytes_of(own.values()) - bytes_of(before.values())
         return before
 
@@ -311,6 +322,10 @@ class ClientTable:
             group = self._consumers[group_name] = ConsumerGroup(group_name, *settings)
         member = group.members.get(conn)
         changed = member is None or member.client_id != client_id
+        if changed:
+            group.count_member(client_id, 1)
+            if member is not None:
+                group.count_member(member.client_id, -1)
         _memberships(conn).consumers[group_name] = None
         kind = settings[1] == "BROADCASTING", settings[0] != "CONSUME_ACTIVELY"
         self._renew(group.members, Member(conn, client_id, language, version, now, wall_ms, conn.principal, *kind))
@@ -332,8 +347,8 @@ class ClientTable:
     @staticmethod
     def _replace_subscriptions(group: ConsumerGroup, client_id: str, subscriptions: list[Subscription]) -> bool:
         table = group.subscriptions
-        reported = group.record(client_id, subscriptions)
-        changed = group.drop_unsubscribed(reported.keys() - group.reported[client_id].keys())
+        count, reported = len(table), group.record(client_id, subscriptions)
+        changed = len(table) < count
         for subscription in subscriptions:
             topic = subscription.topic
             old, before = table.get(topic), reported.get(topic)
@@ -429,7 +444,7 @@ class ClientTable:
         member = group.members.pop(conn)
         self.shares.add(user_of(member.principal), -member.nbytes)
         if group.members:
-            group.drop_unsubscribed(group.reported.get(member.client_id, ()))
+            group.count_member(member.client_id, -1)
             self._notify(group)
         else:
             self.shares.count(name, -self._consumers.pop(name).nbytes)

@@ -7,9 +7,10 @@ not logged: a lost report is replaced by the next heartbeat.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from enum import IntEnum
+from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -23,6 +24,7 @@ from broker.service import Caller, ErrorCode, Failure
 from broker.shares import Shares
 from quorate._limits import GRPC_SESSIONS_BYTES, GRPC_SETTINGS_BYTES
 from quorate.access.control import Principal
+from quorate.access.windows import LargeRequests
 from quorate.remoting.codes import LANGUAGE_CODES, VERSION
 from quorate.remoting.fastjson import DECODE_ERRORS
 
@@ -31,8 +33,6 @@ if TYPE_CHECKING:
     from broker.loop import NodeLoop
     from broker.state.machine import BrokerState
 
-TELL_AGAIN_S: Final = 1.0
-"""A user's repeated heartbeat is passed on at most this often, because its report may be large."""
 RECONNECT_S: Final = 15.0
 """How long a client counts as alive after its connection has closed. Clients send a heartbeat every 10 s."""
 SESSION_BYTES: Final = 1_024
@@ -73,14 +73,12 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class _Row:
     """The state of one client."""
 
-    __slots__ = ("connection", "nbytes", "report", "session", "told_at", "until")
+    __slots__ = ("connection", "nbytes", "report", "session", "until")
 
     def __init__(self, report: Report) -> None:
         self.report = report
         self.session = Session(report.client_id)
         self.nbytes = 0
-        self.told_at = -math.inf
-        """When this node last told the others of `report`."""
         self.until = 0.0
         """The monotonic time at which the client counts as gone."""
         self.connection: Caller | None = None
@@ -104,6 +102,7 @@ class SessionTable:
         self._access = access
         self._rows: dict[str, _Row] = {}
         self._bytes = Shares()
+        self._large = LargeRequests()
         self.on_gone: list[Callable[[str, bool], None]] = []
         """Called on every node with a client's id, and True if it has terminated or False if it has timed out."""
         loop.peer_messages.subscribe(self._receive, CLIENT_REPORT)
@@ -123,14 +122,12 @@ class SessionTable:
 
         The caller must have claimed the client id for the principal. `connection` is None if a name server has it.
         """
-        row, now = self._rows.get(report.client_id), self._clock.monotonic()
-        is_told = row and now < row.told_at + TELL_AGAIN_S and (row.report, row.connection) == (report, connection)
         payload = _encode(Event.ALIVE, report)
         if len(payload) > GRPC_SETTINGS_BYTES:
             return _TOO_LARGE
         failure = self._register(report, principal, len(payload), connection)
-        if failure is None and not (is_told and report.user):
-            self._rows[report.client_id].told_at = now
+        # A heartbeat of a few bytes repeats all settings. One that is not passed on counts as a lost report.
+        if failure is None and self._large.admit(report.user, len(payload), self._clock.monotonic()):
             broadcast(self._state.raft, payload)
         return failure
 
@@ -138,26 +135,24 @@ class SessionTable:
         """Record that a client has disconnected from this node or has terminated, and tell the other nodes."""
         row = self._rows.get(client_id)
         if row is not None:
-            broadcast(self._state.raft, _encode(event, row.report))
+            broadcast(
+                self._state.raft, _encode(event, msgspec.structs.replace(row.report, subscriptions=(), topics=()))
+            )
             self._leave(row, event)
 
     def evict(self) -> None:
         """Notice closed connections, and remove the clients that have timed out."""
         now = self._clock.monotonic()
-        due = [
-            name
-            for name, row in self._rows.items()
-            if row.until <= now or (row.connection and row.connection.is_closed)
-        ]
-        self._state.steps.for_each(due, self._evict)
+        due = [row for row in self._rows.values() if row.until <= now or (row.connection and row.connection.is_closed)]
+        self._state.steps.for_each([row.report for row in due], self._evict, attrgetter("user"))
 
-    def _evict(self, client_id: str) -> None:
-        if (row := self._rows.get(client_id)) is None:
+    def _evict(self, report: Report) -> None:
+        if (row := self._rows.get(report.client_id)) is None:
             return
         if row.until <= self._clock.monotonic():
             self._remove(row, is_clean=False)
         elif row.connection is not None and row.connection.is_closed:
-            self.leave(client_id, Event.DISCONNECTED)
+            self.leave(report.client_id, Event.DISCONNECTED)
 
     def _register(
         self, report: Report, principal: Principal | None, nbytes: int, connection: Caller | None
@@ -190,7 +185,6 @@ class SessionTable:
 
     def _leave(self, row: _Row, event: Event) -> None:
         if event is Event.DISCONNECTED:
-            row.told_at = -math.inf
             row.until, row.connection = min(row.until, self._clock.monotonic() + RECONNECT_S), None
         else:
             self._remove(row, is_clean=True)
@@ -209,12 +203,21 @@ class SessionTable:
         except DECODE_ERRORS as error:
             self._state.log.warning("a report about a client cannot be read", peer=peer, reason=str(error))
             return
+        apply = partial(self._apply, event, report, len(payload))
+        if report.user:
+            self._state.turns.take(Principal(report.user, ""), apply, len(payload))
+        else:
+            apply(None)
+
+    def _apply(self, event: Event, report: Report, nbytes: int, busy: Failure | None) -> None:
+        if busy is not None and event is Event.ALIVE:
+            return
         row = self._rows.get(report.client_id)
         if event is Event.ALIVE or (event is Event.TERMINATED and row is None):
             # A client whose heartbeats this node has missed may still hold leases, which its termination must end.
             principal = Principal(report.user, report.peer[0]) if self._access.is_on else None
             if self._access.claim_client_id(principal, report.client_id) is None:
-                self._register(report, principal, len(payload), None)
+                self._register(report, principal, nbytes, None)
                 row = self._rows.get(report.client_id)
         if event is not Event.ALIVE and row is not None and row.report.user == report.user:
             self._leave(row, event)

@@ -13,7 +13,7 @@ from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure
 from broker.shares import Shares, user_of
 from quorate._limits import FORWARDED_CALLS
-from quorate.access.windows import LARGE_BYTES, LargePolls, Windows
+from quorate.access.windows import LARGE_BYTES, LargeRequests, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.relay import needs_window
@@ -34,7 +34,7 @@ Withdrawn = Callable[[Rpc], Failure | None]
 class Pending:
     """One call in a `Backlog`. `number` is the id under which the call is in flight, or 0 while it is queued."""
 
-    __slots__ = ("_backlog", "maybe_done", "nbytes", "number", "order", "rpc", "user")
+    __slots__ = ("_backlog", "maybe_done", "nbytes", "number", "order", "rpc", "user", "window")
 
     def __init__(self, backlog: Backlog, rpc: Rpc, order: int) -> None:
         self._backlog = backlog
@@ -42,6 +42,7 @@ class Pending:
         self.user = user_of(rpc.principal)
         self.order = order
         self.number = 0
+        self.window: Windows[Pending] | None = None
         sender = rpc.sender
         texts = len(sender.client_id) + len(sender.language) + len(sender.authorization) + len(sender.date)
         self.nbytes = len(rpc.body) + texts + _OVERHEAD_BYTES
@@ -69,7 +70,7 @@ class Backlog:
         self.queued: dict[int, Pending] = {}
         self.in_flight: dict[int, Pending] = {}
         self._held: dict[int, Pending] = {}
-        self._windows, self._small, self._polls = Windows[Pending](), Windows[Pending](), LargePolls()
+        self._windows, self._small, self._polls = Windows[Pending](), Windows[Pending](), LargeRequests()
         self.counts, self._bytes = Shares(), Shares()
         self._arrivals = 0
         self._losses = 0
@@ -91,12 +92,12 @@ class Backlog:
             return
         self.counts.add(user, 1)
         self._bytes.add(user, pending.nbytes)
-        if is_returned and rpc.method == "SendMessage":
-            is_held = False
-        elif needs_window(rpc.method, rpc.body):
-            is_held = not self._windows.enter(user, pending, pending.nbytes)
-        else:
-            is_held = bool(user) and rpc.method != RECEIVE and not self._small.enter(user, pending, LARGE_BYTES)
+        nbytes = pending.nbytes
+        if needs_window(rpc.method, rpc.body):
+            pending.window = None if is_returned and rpc.method == "SendMessage" else self._windows
+        elif user and rpc.method != RECEIVE:
+            pending.window, nbytes = self._small, LARGE_BYTES
+        is_held = pending.window is not None and not pending.window.enter(user, pending, nbytes)
         (self._held if is_held else self.queued)[pending.order] = pending
         rpc.on_cancel = pending.cancel
 
@@ -119,8 +120,7 @@ class Backlog:
             del self.in_flight[pending.number]
         elif self._held.pop(pending.order, None) is None:
             del self.queued[pending.order]
-        windows = self._windows if needs_window(pending.rpc.method, pending.rpc.body) else self._small
-        for admitted in windows.leave(pending.user, pending):
+        for admitted in pending.window.leave(pending.user, pending) if pending.window else ():
             self.queued[admitted.order] = self._held.pop(admitted.order)
         self.counts.add(pending.user, -1)
         self._bytes.add(pending.user, -pending.nbytes)

@@ -35,6 +35,7 @@ MESSAGE_BYTES_MAX: Final = BODY_BYTES_MAX + 256 * 1024
 WATCH_INTERVAL_S: Final = 0.1
 """How often deadlines and peer connections are checked while calls are in flight."""
 _BETWEEN_SLICES_S: Final = 0.001
+"""A new leader's pause between time slices of queued calls. Any pause lets it read its sockets and commit."""
 
 _BOUNCED: Final = -1
 """In place of a result's message count: the call was not executed, and may be sent to another leader."""

@@ -23,8 +23,8 @@ def is_full(in_transit: Shares, user: str) -> bool:
     return bool(user) and in_transit.by_user.get(user, 0) >= FORWARDED_BYTES
 
 
-class LargePolls:
-    """Limits the rate of each user's large long polls, which would occupy its window for too long."""
+class LargeRequests:
+    """Limits the rate of a user's large requests that cannot use its window, as they get a late response or none."""
 
     def __init__(self) -> None:
         self._rate = Rate()

@@ -104,5 +104,5 @@ def decode_responses(body: bytes) -> list[bytes]:
 
 
 def needs_window(method: str, body: bytes) -> bool:
-    """Return whether a call counts toward its user's window. A long poll has `LargePolls` instead."""
+    """Return whether a call counts toward its user's window. A long poll has `LargeRequests` instead."""
     return method == "SendMessage" or (len(body) > LARGE_BYTES and method != RECEIVE)

@@ -20,10 +20,10 @@ from broker.cluster import forwarding
 from broker.cluster.forward_server import ForwardServer
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
-from broker.consume.clients import ClientTable
+from broker.consume.clients import ClientTable, Session
 from broker.consume.long_poll import LongPollTable, Parked
-from broker.consume.sessions import TELL_AGAIN_S
-from broker.consume.subscriptions import waiting_slots
+from broker.consume.sessions import Event, Report, SessionTable, _encode
+from broker.consume.subscriptions import Subscription, waiting_slots
 from broker.grpc.incoming import read_send
 from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
@@ -66,6 +66,12 @@ from tests.support.broker.secured import (
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
+
+
+def serving_only(user: str) -> Any:
+    """Make the leader hold the forwarded requests of all other users."""
+    execute = ForwardServer.execute
+    return patch.object(ForwardServer, "execute", lambda *args: args[1].principal.user == user and execute(*args))
 
 
 async def test_a_report_on_a_group_shows_messages_only_to_readers_of_their_topic(tmp_path: Path) -> None:
@@ -290,7 +296,7 @@ async def test_a_follower_forwards_no_more_than_a_users_window(tmp_path: Path, m
         )
         request = ("consumer", lock) if kind == "lock requests" else ("producer", send(body=bytes(4_000)))
         before = server.served_total
-        with patch.object(ForwardServer, "_has_time_for", lambda _self, user: user == "other"):
+        with serving_only("other"):
             for _ in range(20):
                 command = await rig.signed(*request)
                 if "unsigned" in kind:
@@ -313,7 +319,7 @@ async def test_one_way_sends_that_wait_long_for_their_turn_are_stored(tmp_path: 
         connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
         stored = partial(rig.broker().state.queues.max_offset, T, 0)
         before = stored()
-        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+        with patch.object(ForwardServer, "_has_time", return_value=False):
             connection.send_oneway(await rig.signed("producer", send()))
             await trio.sleep(2 * LEADER_WAIT_S)
             if is_transferred:
@@ -332,7 +338,7 @@ async def test_a_follower_awaits_a_former_leader_that_returns_sends_slowly(tmp_p
             trio.lowlevel.current_clock().call_after(next(delays), partial(send_app, *message))
 
         with patch.object(raft, "send_app", send_late):
-            with patch.object(ForwardServer, "_has_time_for", return_value=False):
+            with patch.object(ForwardServer, "_has_time", return_value=False):
                 for _ in range(3):
                     connection.send_oneway(await rig.signed("producer", send()))
                 await wait_until(lambda: rig.broker().forwarder.server.held == 3)
@@ -503,7 +509,7 @@ async def test_one_way_sends_are_confirmed_while_another_users_wait_for_their_tu
         connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
         stored = partial(rig.broker().state.queues.max_offset, U, 0)
         before = stored()
-        with patch.object(ForwardServer, "_has_time_for", lambda _self, user: user == "other"):
+        with serving_only("other"):
             for request in [("producer", send()), *[("other", send(U))] * 100]:
                 connection.send_oneway(await rig.signed(*request))
             await wait_until(lambda: stored() == before + 100, limit=0.4)
@@ -561,21 +567,50 @@ def test_the_tags_of_very_many_waiting_pulls_are_not_tested_for_each_entry() -> 
     assert not codes.isdisjoint.called and len(table._notified) == PART_ROWS + 1
 
 
-async def test_a_users_repeated_grpc_heartbeats_are_passed_on_once_a_second(tmp_path: Path) -> None:
-    request = pb.HeartbeatRequest(group=pb.Resource(name=G), client_type=pb.ClientType.SIMPLE_CONSUMER)
-    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+async def test_a_users_large_grpc_settings_are_passed_on_at_a_limited_rate(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_POLL_BYTES", 50_000)
+    large = Report("c", "JAVA", ("h", 1), "consumer", G, ((T, "x" * 10_000, "TAG"),))
+    async with secured(tmp_path) as rig:
+        sessions = rig.broker().sessions
         with patch("broker.consume.sessions.broadcast") as broadcast:
-            for pause_s in (0, 0, 0, TELL_AGAIN_S):
-                await trio.sleep(pause_s)
-                await rig.ok("Heartbeat", request, who="consumer")
-        assert broadcast.call_count == 2
+            for report in [*[large] * 20, Report("d", "JAVA", ("h", 2), "other", H)]:
+                assert sessions.heartbeat(report, Principal(report.user, "h"), None) is None
+            sessions.leave("c", Event.TERMINATED)
+        assert [len(call.args[1]) // 10_000 for call in broadcast.call_args_list] == [1, 1, 0, 0]
+
+
+async def test_reports_about_grpc_clients_are_applied_in_their_users_turns(tmp_path: Path) -> None:
+    register = SessionTable._register
+
+    def slowly(*arguments: Any) -> Any:
+        trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
+        return register(*arguments)
+
+    async with secured(tmp_path) as rig:
+        sessions = rig.broker().sessions
+        with patch.object(SessionTable, "_register", slowly), at_most_per_pass(2, SessionTable, "_register"):
+            for number in range(10):
+                sessions._receive("peer", _encode(Event.ALIVE, Report(str(number), "JAVA", ("h", 1), "consumer", G)))
+            await wait_until(lambda: sessions.is_alive("9"))
+
+
+def test_a_member_leaves_without_a_look_at_the_other_members() -> None:
+    table, members = ClientTable(120.0, ignore_result), [Session(str(number)) for number in range(50)]
+    for each in members:
+        topics = [Subscription.of(topic, "*", 0, "TAG") for topic in (T, f"own-{each.client_id}")]
+        table.heartbeat_consumer(each, each.client_id, "JAVA", 0, G, ("", "", ""), topics, 0.0, 0)
+    group = table.consumer_group(G)
+    group.reported = Mock(wraps=group.reported)
+    for each in members[1:]:
+        table.disconnected(each)
+    assert set(group.subscriptions) == {T, "own-0"} and group.reported.get.call_count == 49
 
 
 async def test_few_barriers_wait_behind_a_held_request(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         server = rig.broker().forwarder.server
         connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
-        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+        with patch.object(ForwardServer, "_has_time", return_value=False):
             connection.send_oneway(await rig.signed("producer", send()))
             await wait_until(lambda: server.held)
             for number in range(10):
@@ -642,15 +677,14 @@ async def test_one_user_cannot_take_all_room_for_held_requests(tmp_path: Path, m
     async with secured(tmp_path) as rig:
         server, address = rig.broker().forwarder.server, rig.cluster.address(rig.follower)
         connection = await (await rig.client()).connect(address)
-        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+        with patch.object(ForwardServer, "_has_time", return_value=False):
             for _ in range(100):
                 connection.ask(await rig.signed("root", send()), trio.Event())
             for _ in range(100):
                 connection.send_oneway(await rig.signed("root", commit()))
             await wait_until(lambda: server.held == 80 + 6)
             responses = rig.in_background("other", send(U), rig.follower, via="other")
-            await trio.sleep(LEADER_WAIT_S / 2)
-            assert server.held == 80 + 6 + 1
+            await wait_until(lambda: server.held == 80 + 6 + 1, limit=LEADER_WAIT_S / 2)
         await wait_until(lambda: responses)
         assert responses[0].code == ResponseCode.SUCCESS
 
@@ -754,7 +788,7 @@ async def test_requests_that_were_held_for_a_leader_do_not_expire_once_it_is_rea
     async with secured(tmp_path) as rig:
         raft, server = rig.broker().raft, rig.broker().forwarder.server
         connection = await (await rig.client()).connect(rig.cluster.address(rig.follower))
-        with patch.object(ForwardServer, "_has_time_for", return_value=False):
+        with patch.object(ForwardServer, "_has_time", return_value=False):
             with patch.object(type(raft), "takes_requests", False):
                 connection.send_oneway(await rig.signed("producer", send()))
                 await wait_until(lambda: server.held)
@@ -771,7 +805,7 @@ async def test_a_light_user_goes_before_those_who_have_used_up_a_time_slice(tmp_
             for who in ["producer", "root", "topic-owner"] * 10:
                 connection.send_oneway(await rig.signed(who, send(j=1)))
             await wait_until(lambda: len(served) >= 6)
-            with patch.object(ForwardServer, "_has_time_for", return_value=False):
+            with patch.object(ForwardServer, "_has_time", return_value=False):
                 connection.send_oneway(await rig.signed("other", send(U, j=1)))
                 await wait_until(lambda: "other" in rig.broker().forwarder.server._held)
                 served.clear()
