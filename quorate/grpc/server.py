@@ -552,7 +552,8 @@ class _Share:
     def update(self, nbytes: int, *, made_progress: bool) -> None:
         self.nbytes = 0 if self._owner.is_closed else nbytes
         if self.nbytes:
-            self._budget.hold(self, nbytes, self._owner.connection.last_activity, made_progress=made_progress)
+            connection = self._owner.connection
+            self._budget.hold(self, nbytes, connection.last_activity, made_progress=made_progress, user=connection.user)
         else:
             self._budget.release(self)
 

@@ -71,7 +71,7 @@ class Limits:
     read_bytes: int = 1_048_576
     idle_s: float = 120.0
     connections: int = CONNECTIONS
-    """Above this number, a new connection evicts an unauthenticated one, or else the one that is idle the longest."""
+    """Above this number, a new connection evicts another (see `quorate.runtime.slots`)."""
     connections_per_address: int | None = None
     """Maximum connections from one IP address. With None, only `connections` applies."""
     unfinished_bytes: int = UNFINISHED_BYTES
@@ -358,7 +358,7 @@ class Connection:
             self.close(f"peer does not read: {self.outbox_bytes} bytes wait for it")
         else:
             in_memory = self.outbox_bytes - self._stored_bytes
-            self._backlog.hold(self, in_memory, self._clock.monotonic(), made_progress=made_progress)
+            self._backlog.hold(self, in_memory, self._clock.monotonic(), made_progress=made_progress, user=self.user)
 
     def _drop_sent(self, parts: Outbox, taken: int) -> None:
         self.outbox_bytes -= taken

@@ -7,10 +7,12 @@ of a server's outboxes.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.runtime.env import Buffer
+from quorate.runtime.slots import SMALL_SHARE
 
 STORED_STEP_BYTES: Final = 131_072
 """Number of bytes to read at a time when a response is streamed from the log."""
@@ -143,19 +145,20 @@ class Backlog:
 
     Only connections whose kernel socket buffer is full are tracked. Above the limit, connections are closed, starting
     with the one whose peer has gone longest without reading. A slow client that keeps reading therefore stays
-    connected.
+    connected. So does a user that holds little of the memory, while any other holds more.
 
     Further instances limit the memory of unfinished requests in the same way. `reason` is the
     text with which connections are closed, with a placeholder for the total number of bytes.
     """
 
-    __slots__ = ("_bytes_max", "_held", "_reason", "nbytes")
+    __slots__ = ("_by_user", "_bytes_max", "_held", "_reason", "nbytes")
 
     def __init__(self, bytes_max: int, reason: str = "peer does not read, and {} bytes wait for such peers") -> None:
         self._bytes_max = bytes_max
         self._reason = reason
-        self._held: dict[SlowConnection, tuple[int, float]] = {}
-        """Maps each connection to (unsent bytes, time when its peer last read), with the oldest time first."""
+        self._held: dict[SlowConnection, tuple[int, float, str]] = {}
+        """Maps each connection to (unsent bytes, time when its peer last read, user), with the oldest time first."""
+        self._by_user: Counter[str] = Counter()
         self.nbytes = 0
 
     @property
@@ -169,34 +172,43 @@ class Backlog:
         """Whether the server has so little unsent data that it can afford to load large responses into memory."""
         return self.nbytes < EAGER_BYTES
 
-    def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool) -> None:
+    def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool, user: str = "") -> None:
         """Record that a connection has `nbytes` of unsent data.
 
         If all connections together now exceed the memory limit, close those that have been stalled the longest.
         `made_progress` means that this connection's peer has just read some data.
         """
-        before, since = self._held.get(connection, (0, now))
+        before, since, former = self._held.get(connection, (0, now, user))
         if made_progress:
             self._held.pop(connection, None)
             since = now
-        self._held[connection] = nbytes, since
-        self.nbytes += nbytes - before
+        self._held[connection] = nbytes, since, user
+        self._count(former, -before)
+        self._count(user, nbytes)
         while self.nbytes > self._bytes_max:
-            next(iter(self._held)).close(self._reason.format(self.nbytes))
+            little = self._bytes_max // SMALL_SHARE
+            large = (each for each, row in self._held.items() if self._by_user[row[2]] > little)
+            next(large, next(iter(self._held))).close(self._reason.format(self.nbytes))
+
+    def _count(self, user: str, nbytes: int) -> None:
+        self.nbytes += nbytes
+        self._by_user[user] += nbytes
+        if not self._by_user[user]:
+            del self._by_user[user]
 
     def release(self, connection: SlowConnection) -> None:
         """Stop tracking a connection that has sent all its data or has closed."""
-        nbytes, _since = self._held.pop(connection, (0, 0.0))
-        self.nbytes -= nbytes
+        if (row := self._held.pop(connection, None)) is not None:
+            self._count(row[2], -row[0])
 
     def reading_since(self, moment: float) -> Iterator[tuple[Any, int]]:
         """Yield the connections that have not been stalled since `moment`, each with its unsent bytes."""
-        return ((connection, nbytes) for connection, (nbytes, since) in self._held.items() if since >= moment)
+        return ((connection, nbytes) for connection, (nbytes, since, _user) in self._held.items() if since >= moment)
 
     def stalled_since(self, moment: float) -> list[SlowConnection]:
         """Return the connections whose peers have read nothing since the monotonic time `moment`."""
         found = []
-        for connection, (_nbytes, since) in self._held.items():
+        for connection, (_nbytes, since, _user) in self._held.items():
             if since >= moment:
                 break
             found.append(connection)

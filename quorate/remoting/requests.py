@@ -160,7 +160,8 @@ class Requests:
         budget, nbytes = self._partial or self._unfinished, self._reader.pending_bytes + postponed_bytes
         self._is_counted = nbytes > (UNCOUNTED_BYTES if self._partial is None else 0) and not self.connection.is_closed
         if self._is_counted:
-            budget.hold(self, nbytes, self._clock.monotonic(), made_progress=has_new_frame or self._partial is None)
+            made_progress = has_new_frame or self._partial is None
+            budget.hold(self, nbytes, self._clock.monotonic(), made_progress=made_progress, user=self.connection.user)
         else:
             budget.release(self)
 

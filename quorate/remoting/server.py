@@ -215,6 +215,7 @@ class _Server:
             connection.is_authenticated and connection.last_activity > opened,
             connection.last_activity,
         )
+        slot.user = lambda: connection.user
         try:
             first = b"" if self._load_grpc is None else await _first_bytes(connection)
             first += stream.take_surplus() if isinstance(stream, SocketStream) else b""

@@ -2,11 +2,12 @@
 
 With one task per connection, switching tasks would cost more than handling a small request. The single task instead
 polls for readable connections and serves them in sequence. A connection gets a task of its own only while backpressure
-pauses it, or while it waits because its user's other connections have kept the server busy.
+pauses it. A user whose connections have kept the server busy gets one task, which serves them in the user's turns.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -14,7 +15,7 @@ import trio
 
 from quorate.remoting.connection import NEW_BYTES, Connection
 from quorate.remoting.requests import TakeUnparsed, Unparsed
-from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
+from quorate.remoting.time_slices import HARD_LIMIT_S, SOFT_LIMIT_S, USER_WAKEUPS_MAX, TimeSlices
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Buffer, Clock
 from quorate.runtime.net import SocketStream
@@ -97,6 +98,9 @@ class SharedReader:
         self._nursery: trio.Nursery
         self._spent: dict[str, float] = {}
         """The seconds that each user's connections have taken in this round."""
+        self._behind_since: float | None = None
+        """When this task last stopped reading, if connections may have been left."""
+        self._postponed: dict[str, deque[_Ready]] = {}
 
     def add(self, stream: SocketStream, requests: Receiver) -> None:
         """Start reading from `stream`."""
@@ -115,15 +119,22 @@ class SharedReader:
     def _read(self) -> bool:
         """Serve the readable connections. Return False if this stopped early to let other tasks run."""
         self._slices.reset()
+        again_s = AGAIN_S
+        if self._behind_since is not None:
+            # Other tasks may take whole time slices, and thousands of connections may still be readable.
+            again_s = min(max(again_s, self._clock.monotonic() - self._behind_since), SOFT_LIMIT_S)
         if not self._ready:
             self._poll()
+        count = 0
         while self._ready or self._is_taken:
-            is_busy = len(self._ready) > 1
+            count = len(self._ready)
             self._serve()
             if self._ready:
                 return False
-            if is_busy and self._slices.spent < AGAIN_S:
+            if count > 1 and self._slices.spent < again_s:
                 self._poll()
+                count = len(self._ready)
+        self._behind_since = self._clock.monotonic() if count >= FEW else None
         return True
 
     def _poll(self) -> None:
@@ -178,8 +189,7 @@ class SharedReader:
             stream, requests, data = ready.pop()
             user = requests.connection.turn
             if user and self._spent.get(user, 0) > HARD_LIMIT_S:
-                self._streams.remove(stream)
-                self._nursery.start_soon(self._serve_in_turn, stream, requests, None if data is None else bytes(data))
+                self._postpone(user, stream, requests, data)
             else:
                 self._take(stream, requests, data, now)
             began, now = now, monotonic()
@@ -194,12 +204,29 @@ class SharedReader:
             self._on_read_done()
         self._slices.spent += self._clock.monotonic() - since
 
-    async def _serve_in_turn(self, stream: SocketStream, requests: Receiver, data: bytes | None) -> None:
-        await self._slices.wait(requests.connection.turn)
-        if not requests.connection.is_closed:
-            self.add(stream, requests)
-            self._take(stream, requests, data, began := self._clock.monotonic())
+    def _postpone(self, user: str, stream: SocketStream, requests: Receiver, data: Buffer | None) -> None:
+        """This must cost little, because another user's connection may be readable behind thousands of these."""
+        self._streams.remove(stream)
+        if user not in self._postponed:
+            self._postponed[user] = deque()
+            self._nursery.start_soon(self._serve_in_turns, user)
+        self._postponed[user].append((stream, requests, None if data is None else bytes(data)))
+
+    async def _serve_in_turns(self, user: str) -> None:
+        waiting, monotonic = self._postponed[user], self._clock.monotonic
+        while waiting:
+            await self._slices.wait(user)
+            began = now = monotonic()
+            # Their number is limited too, because a connection that has ended causes more work in its own tasks.
+            for _ in range(min(len(waiting), USER_WAKEUPS_MAX)):
+                stream, requests, data = waiting.popleft()
+                if not requests.connection.is_closed:
+                    self.add(stream, requests)
+                    self._take(stream, requests, data, now)
+                if self._slices.spent + (now := monotonic()) - began >= SOFT_LIMIT_S:
+                    break
             self._end_read(began)
+        del self._postponed[user]
 
     def _take(self, stream: SocketStream, requests: Receiver, data: Buffer | None, now: float) -> None:
         """Pass a connection's `data`, or else its next read, to the request handler, and flush the responses."""

@@ -20,7 +20,8 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame
 from quorate.remoting.requests import AT_ONCE, UNPARSED_FROM_BYTES, TakeUnparsed, Unparsed
 from quorate.remoting.server import serve
-from quorate.remoting.time_slices import HARD_LIMIT_S, RESET_AFTER_S, WAKEUPS_PER_PASS
+from quorate.remoting.shared_reader import AGAIN_S
+from quorate.remoting.time_slices import HARD_LIMIT_S, RESET_AFTER_S, SOFT_LIMIT_S, WAKEUPS_PER_PASS
 from quorate.runtime.clock import RealClock
 from quorate.runtime.env import Env, Stream
 from quorate.runtime.logs import get_logger
@@ -126,6 +127,41 @@ async def test_a_user_gains_nothing_from_many_connections(pipelined: int) -> Non
             stream.send_nowait([REQUEST * pipelined])
         await wait_until(lambda: len(served) == 60 * pipelined, what="all requests")
     assert "other" not in served[6 * pipelined :]
+
+
+async def test_the_postponed_connections_of_a_user_share_one_task() -> None:
+    tasks: set[trio.lowlevel.Task] = set()
+
+    class Costly(Busy):
+        def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+            super().on_frames(connection, frames)
+            tasks.update([trio.lowlevel.current_task()] if self.requests > 1 else [])
+            self.now += 2 * HARD_LIMIT_S
+
+    handler = Costly()
+    async with clients_of(handler, 12) as streams:
+        for connection, stream in zip(handler.opened, streams, strict=True):
+            connection.authenticated_as("careless")
+            stream.send_nowait([REQUEST])
+        await wait_until(lambda: handler.requests == 12, what="all requests")
+    assert len(tasks) == 1
+
+
+async def test_reading_keeps_up_with_other_tasks_that_take_whole_time_slices() -> None:
+    class Cheap(Busy):
+        def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+            self.requests += 1
+            self.now += AGAIN_S / 16
+
+    handler, passes = Cheap(), 0
+    async with clients_of(handler, 320) as streams:
+        for stream in streams:
+            stream.send_nowait([REQUEST])
+        while handler.requests < 320:
+            passes += handler.requests > 0
+            handler.now += SOFT_LIMIT_S
+            await trio.lowlevel.checkpoint()
+    assert passes <= 4, "16 connections in each pass would take 20"
 
 
 async def test_thousands_of_requests_in_one_read_are_handled_in_steps() -> None:

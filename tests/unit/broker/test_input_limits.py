@@ -26,6 +26,7 @@ from quorate.runtime.http import serve_metrics
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
 from tests.support.broker.secured import secured, send
 from tests.support.echo_server import ECHO, Handler
+from tests.support.env import wait_until
 from tests.support.grpc.rig import grpc_rig, send_request, status_in
 from tests.support.http import get
 
@@ -169,6 +170,24 @@ async def test_silent_connections_evict_each_other_and_no_client(env, nursery):
         await late.call(f"{host}:{port}", ECHO, {})
         assert [not each.is_closed for each in handler.opened].count(True) == 4
         assert not handler.opened[0].is_closed
+
+
+@pytest.mark.parametrize("limits", [Limits(connections=8), Limits(unfinished_bytes=1_000_000)])
+async def test_one_users_connections_do_not_evict_those_of_another(env, nursery, limits):
+    class Signed(Handler):
+        def on_open(self, connection):
+            connection.authenticated_as("leaking" if self.opened else "other")
+            super().on_open(connection)
+
+    listener, handler = await env.net.listen("127.0.0.1", 0), Signed()
+    address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
+    frame, streams = encode_command(Command(ECHO, 1, body=bytes(100_000))), []
+    for _ in range(15):
+        streams.append(await env.net.dial(*address))
+        await streams[-1].send_parts([frame[:-1]])
+        await wait_until(lambda: len(handler.opened) == len(streams))
+    await wait_until(lambda: handler.opened[1].is_closed)
+    assert not handler.opened[0].is_closed
 
 
 async def test_silent_connections_to_the_raft_port_do_not_keep_a_member_out(tmp_path):

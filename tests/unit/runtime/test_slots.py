@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
@@ -30,3 +31,19 @@ async def test_a_newcomer_evicts_the_holder_that_has_gone_longest_without_progre
     await nursery.start(hold, "f")
     await wait_all_tasks_blocked()
     assert evicted == ["b", "d", "a"]
+
+
+@pytest.mark.parametrize("capacity", [16, 1_024])
+async def test_a_user_with_few_slots_outlasts_a_user_with_many(nursery, capacity: int) -> None:
+    pool, slots = Slots(capacity), []
+
+    async def hold(user, task_status):
+        with pool.hold() as slot:
+            slot.user = lambda: user
+            task_status.started(slot)
+            await trio.sleep_forever()
+
+    for user in ["other", "other", *["leaking"] * capacity]:
+        slots.append(await nursery.start(hold, user))
+    assert [slot.is_evicted for slot in slots[:3]] == [False, False, True]
+    assert capacity - 2 <= len(pool) <= capacity
