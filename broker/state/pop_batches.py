@@ -34,8 +34,11 @@ The redelivery then does not count against the retry limit. Earlier broker versi
 SPAN_MAX: Final = 4_096
 """The messages that one pop takes from a queue must lie within this many consecutive offsets."""
 BATCHES_PER_PART: Final = 16
-STALE_DEADLINES: Final = 4_096
-"""The heap of redelivery deadlines is rebuilt when it has this many more obsolete entries than live ones."""
+STALE_DEADLINES: Final = 256
+"""The heap of redelivery deadlines is rebuilt when it has this many more obsolete entries than live ones.
+
+Thousands of finished batches would lengthen each garbage collection by milliseconds.
+"""
 
 
 QueueKey = tuple[str, str, int]
@@ -54,7 +57,7 @@ class BatchKey(NamedTuple):
     pop_ms: int
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=STALE_DEADLINES)
 def stored_key(group: str, topic: str, queue_id: int, start: int, pop_ms: int) -> BatchKey:
     """Return a key that takes little memory: a batch and its lease get the same object."""
     return BatchKey(shared(group), shared(topic), queue_id, start, pop_ms)
