@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, ItemsView
 from typing import Final, Generic, TypeVar
 
 from quorate._limits import RESERVE_PERCENT
 from quorate.access.control import Principal
 from quorate.access.shares import Shares
 
-__all__ = ["KeyedShares", "Reserve", "Shares", "user_of"]
+__all__ = ["KeyedShares", "RecentRows", "Reserve", "Shares", "user_of"]
 
 K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
 _SWEPT_ROWS: Final = 16
 
 
@@ -44,6 +45,47 @@ class KeyedShares(Shares, Generic[K]):
             self.add(self._users.get(key, ""), -held)
             self.add(user, held)
             self._users[key] = user
+
+
+class RecentRows(Generic[K, V]):
+    """A map with at most `limit` rows. When it is full, the user with the most rows loses its oldest."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self._rows: OrderedDict[K, V] = OrderedDict()
+        self._users: dict[K, str] = {}
+        self._by_user: dict[str, OrderedDict[K, None]] = {}
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def __contains__(self, key: K) -> bool:
+        return key in self._rows
+
+    def get(self, key: K) -> V | None:
+        return self._rows.get(key)
+
+    def items(self) -> ItemsView[K, V]:
+        """Return the rows, oldest first."""
+        return self._rows.items()
+
+    def put(self, user: str, key: K, value: V) -> None:
+        """Add or replace a row, which becomes the newest."""
+        self.pop(key)
+        if len(self._rows) >= self.limit:
+            self.pop(next(iter(max(self._by_user.values(), key=len))))
+        self._rows[key], self._users[key] = value, user
+        self._by_user.setdefault(user, OrderedDict())[key] = None
+
+    def pop(self, key: K) -> V | None:
+        if (user := self._users.pop(key, None)) is not None:
+            del self._by_user[user][key]
+            if not self._by_user[user]:
+                del self._by_user[user]
+        return self._rows.pop(key, None)
+
+    def clear(self) -> None:
+        self._rows, self._users, self._by_user = OrderedDict(), {}, {}
 
 
 class Reserve:
