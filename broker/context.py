@@ -211,7 +211,7 @@ class BrokerContext:
     def _build_producing(self, decode_reply: Callable[[bytes], ReplyPush], push_check_back: PushCheckBack) -> None:
         state, loop, clients, access = self.state, self.loop, self.clients, self.access
         due_times = self.due_times
-        self.requesters = Requesters(clients, self.env.clock, access)
+        self.requesters = Requesters(clients, access)
         count_dead = partial(count_dead_letter, state, self.stats)
         self.sends = SendService(state, loop, due_times, self.send_counters, self.requesters.note, count_dead)
         self.quotas = self.sends.quotas

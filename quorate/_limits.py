@@ -61,7 +61,7 @@ POP_OWNERS: Final = 100_000
 OWNER_POPS: Final = 2_048
 """The unanswered pops, and the unreadable ones, that one CONFIRM_OWNED lists."""
 USER_OWNERS: Final = 25_000
-"""The part of `POP_OWNERS` that one user may take, if access control is on."""
+"""The part of `POP_OWNERS` that one user may take with access control, and how many it may attach in 4 s."""
 WINDOW_MESSAGES: Final = 2_048
 """The unfinished messages that one window lists, for a group that consumes in order by key."""
 WINDOW_ROWS: Final = 1_000_000

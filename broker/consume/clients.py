@@ -203,13 +203,15 @@ class ConsumerGroup:
 class _Memberships:
     """The groups that one connection has joined, stored on the connection for fast cleanup."""
 
-    __slots__ = ("consumers", "producers", "seen_since")
+    __slots__ = ("consumers", "producer_id", "producers", "seen_since")
 
     def __init__(self) -> None:
         self.seen_since = math.inf
         """No membership has had its last heartbeat before this time."""
         self.consumers: dict[str, None] = {}
         self.producers: dict[str, None] = {}
+        self.producer_id = ""
+        """The client id in the connection's latest heartbeat as a producer."""
 
 
 def _memberships(conn: Caller) -> _Memberships:
@@ -227,6 +229,7 @@ class ClientTable:
         self._notify = notify
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[Caller, Member]] = {}
+        self._producer_ids: dict[str, dict[Caller, Principal | None]] = {}
         self._connections: dict[Caller, _Memberships] = {}
         """The connections that have a membership."""
         self.shares: KeyedShares[str] = KeyedShares()
@@ -269,6 +272,10 @@ class ClientTable:
 
     def producers(self, group: str) -> list[Member]:
         return list(self._producers.get(group, {}).values())
+
+    def producer_connections(self, client_id: str) -> Iterable[tuple[Caller, Principal | None]]:
+        """Return a remoting producer's connections with their users, first the one with the latest heartbeat."""
+        return reversed(self._producer_ids.get(client_id, {}).items())
 
     def producer_group_names(self) -> list[str]:
         return list(self._producers)
@@ -367,7 +374,11 @@ class ClientTable:
         self, conn: Caller, client_id: str, language: str, version: int, group_name: str, now: float, wall_ms: int
     ) -> None:
         """Register a member of a producer group."""
-        _memberships(conn).producers[group_name] = None
+        (own := _memberships(conn)).producers[group_name] = None
+        if not isinstance(conn, Session):
+            self._forget_producer_id(own, conn)
+            own.producer_id = client_id
+            self._producer_ids.setdefault(client_id, {})[conn] = conn.principal
         members = self._producers.setdefault(group_name, {})
         self._renew(members, Member(conn, client_id, language, version, now, wall_ms, conn.principal))
 
@@ -427,8 +438,16 @@ class ClientTable:
         if not (own.consumers or own.producers):
             del self._connections[conn]
 
+    def _forget_producer_id(self, own: _Memberships, conn: Caller) -> None:
+        connections = self._producer_ids.get(own.producer_id, {})
+        connections.pop(conn, None)
+        if not connections:
+            self._producer_ids.pop(own.producer_id, None)
+
     def _leave_producers(self, own: _Memberships, name: str, conn: Caller) -> None:
         del own.producers[name]
+        if not own.producers:
+            self._forget_producer_id(own, conn)
         self._forget_if_idle(own, conn)
         members = self._producers[name]
         member = members.pop(conn)

@@ -7,6 +7,7 @@ that waits for a rare tag does not appear to lag.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
@@ -26,6 +27,9 @@ SHORT_POLLING_MS: Final = 1_000
 """How long a pull or pop waits for messages if long polling is disabled."""
 SUSPEND_MAX_MS: Final = 30_000
 """The longest time that a pull waits for messages. Older Go clients ask for longer, but time out after 30 s."""
+TAG_TESTS_MAX: Final = 16_384
+"""Bounds the tags that are compared for one user's pulls while entries are applied. Its other pulls just resume."""
+_TESTS_PER_PULL: Final = 8
 _USER: Final = attrgetter("user")
 
 
@@ -57,6 +61,7 @@ class LongPollTable:
         self._steps = steps
         self._queues: dict[tuple[str, int], list[Parked]] = {}
         self._notified: list[Parked] = []
+        self._tests: Counter[str] = Counter()
         self._wakes = 0
         """Counts the calls of `_wake`, which misses the pulls whose filter waits for its step."""
         self._count = 0
@@ -94,18 +99,17 @@ class LongPollTable:
         waiting = self._queues.pop(key, None)
         if waiting is None:
             return
-        if len(waiting) > PART_ROWS and any(each.user and each.codes is not None for each in waiting):
-            self._notified += waiting  # these resume in steps, but each new entry would test their tags in one
-            return
         keep = []
         codes: frozenset[int] | None = None
         for parked in waiting:
             if parked.offset >= max_offset:
                 keep.append(parked)
                 continue
-            if parked.codes is not None:
+            if parked.codes is not None and not (parked.user and self._tests[parked.user] > TAG_TESTS_MAX):
                 if codes is None:
                     codes = frozenset(tags_code & 0xFFFFFFFF for _at, _size, tags_code in UNIT.iter_unpack(units))
+                if parked.user:
+                    self._tests[parked.user] += _TESTS_PER_PULL + min(len(parked.codes), len(codes))
                 if parked.codes.isdisjoint(codes):
                     parked.has_skipped = True
                     keep.append(parked)
@@ -118,6 +122,7 @@ class LongPollTable:
 
         A pull keeps waiting if its SQL92 filter rejects all of the new messages.
         """
+        self._tests.clear()
         if self._notified:
             notified, self._notified = self._notified, []
             self._steps.for_each(notified, partial(self._release_if_matched, self._wakes), _USER)

@@ -63,6 +63,7 @@ class PopWaits:
         self._loop = loop
         self._by_key: dict[WaitKey, _WaitQueue] = {}
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
+        self._by_group: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
         self._grown: dict[tuple[str, int], None] = {}
         """The queues that have got messages in this driver iteration."""
@@ -88,6 +89,7 @@ class PopWaits:
             if not self._by_key:
                 self._state.on_dispatch.append(self._dispatched)
             waiters = self._by_key[key] = _WaitQueue(topics, deque())
+            self._by_group.setdefault(key[0], {})[key] = None
             for topic in topics:
                 self._by_topic.setdefault(topic, {})[key] = None
         waiters.waiting.append(waiting)
@@ -228,8 +230,7 @@ class PopWaits:
 
         If `caller` is given, only the requests of that client are completed.
         """
-        keys = [key for key in self._by_key if key[0] == group]
-        self._end_if(keys, lambda each: caller is None or each.caller is caller)
+        self._end_if(list(self._by_group.get(group, ())), lambda each: caller is None or each.caller is caller)
 
     def _end_if(self, keys: list[WaitKey], is_over: Callable[[Waiting], bool]) -> None:
         ended: list[Waiting] = []
@@ -253,5 +254,8 @@ class PopWaits:
             del self._by_topic[topic][key]
             if not self._by_topic[topic]:
                 del self._by_topic[topic]
+        del self._by_group[key[0]][key]
+        if not self._by_group[key[0]]:
+            del self._by_group[key[0]]
         if not self._by_key:
             self._state.on_dispatch.remove(self._dispatched)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
-from itertools import count
+from itertools import count, islice
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -42,6 +42,7 @@ from broker.steps import PART_CALLS, PART_ROWS, Steps, by_weight
 from quorate._limits import POP_OWNERS, USER_OWNERS
 from quorate.access.control import Principal
 from quorate.access.model import Action
+from quorate.access.token_buckets import Rate
 from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.remoting.pop_owners import OWNED_LOCK_S, Attachment, Confirmation, Offsets
 from quorate.runtime.clock import next_tick
@@ -59,6 +60,9 @@ _FULL: Final = Failure(
 _SHARE_USED: Final = Failure(
     ErrorCode.OVERLOADED, f"[OVERLOAD]this user has the limit of {USER_OWNERS} POP consumers: close unused clients"
 )
+_TOO_FAST: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]this user starts too many POP consumers: reuse them")
+_ATTACHED_BURST_S: Final = 4.0
+"""A user may attach `USER_OWNERS` new owners at once, and again after this time. All members must note each one."""
 RECHECK_S: Final = 2 * OWNED_LOCK_S
 """How long after a change of rights or of the leader the owners' rights are checked. A lock's lease must end first."""
 _decode_tokens = msgspec.msgpack.Decoder(list[str]).decode
@@ -92,6 +96,8 @@ class OwnerPresence:
         self._principals: dict[OwnerConnection, Principal] = {}
         self._counts: Counter[str] = Counter()
         """The number of attachments by user. Without access control, the user is ""."""
+        self._rate = Rate()
+        self._rate.per_second, self._rate.burst_s = int(USER_OWNERS / _ATTACHED_BURST_S), _ATTACHED_BURST_S
         loop.peer_messages.subscribe(self._receive, OWNERS_ATTACHED, OWNERS_DETACHED)
 
     def is_present(self, token: str, now: float) -> bool | None:
@@ -125,14 +131,18 @@ class OwnerPresence:
             return _FULL
         if principal.user and self._counts[principal.user] + len(owners) - len(before) > USER_OWNERS:
             return _SHARE_USED
+        now, added = self._clock.monotonic(), owners.keys() - before
+        if principal.user and added:
+            if not self._rate.allows(principal.user, len(added), now):
+                return _TOO_FAST
+            self._rate.take(principal.user, len(added), now)
         self._detach(connection, before - owners.keys())
-        now = self._clock.monotonic()
         for token, pause_s in owners.items():
             connections = self._attached.setdefault(token, {})
             self._counts[principal.user] += connection not in connections
             connections[connection] = now + pause_s
             self._detached.pop(token, None)
-        self.report(sorted(owners.keys() - before), now)
+        self.report(sorted(added), now)
         if owners:
             self._tokens[connection], self._principals[connection] = set(owners), principal
             # The timer of keepalive probes starts again when the broker sends data, so the time can pass twice.
@@ -176,7 +186,7 @@ class OwnerPresence:
 
     def report(self, tokens: Iterable[str], now: float) -> None:
         """Tell the other members which of these owners are attached to this node."""
-        if attached := [token for token in tokens if self._is_attached(token, now)]:
+        if attached := [token for token in tokens if token in self._attached and self._is_attached(token, now)]:
             self._broadcast(OWNERS_ATTACHED, attached)
 
     def _broadcast(self, kind: int, tokens: list[str]) -> None:
@@ -200,8 +210,14 @@ class OwnerPresence:
             self._reported.pop(token, None)
             self._detached.pop(token, None)
             table[token] = now
-        while len(table) > POP_OWNERS or (table and next(iter(table.values())) < now - DETACHED_KEPT_S):
+        while table and next(iter(table.values())) < now - DETACHED_KEPT_S:
             table.popitem(last=False)
+        leased, locking = self._state.tables.pop_leases.owners(), self._state.locks.owned
+        for token in list(islice(table, max(0, min(2 * len(tokens), len(table) - POP_OWNERS)))):
+            if token in leased or token in locking:  # other users' idle owners must not displace it
+                table.move_to_end(token)
+            else:
+                del table[token]
 
 
 class OwnerService:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from itertools import chain
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 from attrs import Factory, define, frozen
@@ -18,7 +19,7 @@ from broker.jobs import Jobs
 from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
 from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
 from broker.service import Callback, Caller, ErrorCode, Failure
-from broker.shares import Shares, user_of
+from broker.shares import RecentRows, Shares, user_of
 from broker.state.topics import is_system_topic, topic_config_text
 from broker.storage.records import SYS_TRANSACTION_MASK, find_property, int_or_zero, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from broker.settings import BrokerSettings
     from broker.state.machine import BrokerState
     from quorate.access.control import Principal
-    from quorate.runtime.env import Clock
 
 PUSH_S: Final = 2.0
 """How long to wait for a requester to confirm a pushed reply.
@@ -64,8 +64,6 @@ _FOUND: Final = b"found "
 """Reported before the outcome, with the name of the requester's user appended."""
 
 SENDERS_MAX: Final = 100_000
-READ_AGAIN_S: Final = 0.25
-"""The minimum time between two rebuilds of the map from producers' client ids to their connections."""
 
 
 class ReplyPush(Protocol):
@@ -113,13 +111,6 @@ class _Kept:
     user: str
 
 
-class _Requester(NamedTuple):
-    """The connection and the authenticated user of a client that may be waiting for a reply."""
-
-    caller: Caller
-    principal: Principal | None
-
-
 class Requesters:
     """Finds the connection of a client that waits for a reply (request-reply messaging).
 
@@ -127,15 +118,11 @@ class Requesters:
     because a new leader may wait 30 s for a client's next one.
     """
 
-    def __init__(self, clients: ClientTable, clock: Clock, access: AccessService) -> None:
+    def __init__(self, clients: ClientTable, access: AccessService) -> None:
         self._access = access
         self._clients = clients
-        self._clock = clock
-        self._senders: dict[str, _Requester] = {}
-        """Maps a client id to the connection on which that client last sent a message that expects a reply."""
-        self._producers: dict[str, _Requester] = {}
-        """Maps a producer's client id to its connection. Rebuilt on demand from the heartbeat table."""
-        self._read_again_at = 0.0
+        self._senders: RecentRows[str, tuple[Caller, Principal | None]] = RecentRows(SENDERS_MAX)
+        """Maps a client id to the connection and user with which it last sent a message that expects a reply."""
 
     def note(self, caller: Caller, topic: str, properties: bytes) -> None:
         """If this message expects a reply, remember `caller` as the connection to which the reply must go.
@@ -150,40 +137,20 @@ class Requesters:
         if not client_id or len(client_id) > CLIENT_ID_CHARS:
             return
         if self._access.claim_client_id(caller.principal, client_id.decode()) is None:
-            name = client_id.decode()
-            self._senders.pop(name, None)
-            if len(self._senders) >= SENDERS_MAX:
-                del self._senders[next(iter(self._senders))]
-            self._senders[name] = _Requester(caller, caller.principal)
+            self._senders.put(user_of(caller.principal), client_id.decode(), (caller, caller.principal))
 
     def find(self, client_id: str) -> Caller | None:
         """Return the client's open connection to this node, or None."""
-        for known in (self._producers, self._senders):
-            caller = self._usable(known, client_id)
-            if caller is not None:
+        sender = self._senders.get(client_id)
+        for caller, principal in chain(self._clients.producer_connections(client_id), [sender] if sender else ()):
+            if not caller.is_closed and self._access.may_receive_reply(principal, client_id):
                 return caller
-        now = self._clock.monotonic()
-        if now < self._read_again_at:
-            return None
-        self._read_again_at = now + READ_AGAIN_S
-        self._producers = {
-            member.client_id: _Requester(member.conn, member.principal)
-            for members in self._clients.producer_groups().values()
-            for member in members
-            if not member.is_grpc
-        }
-        return self._usable(self._producers, client_id)
-
-    def _usable(self, known: dict[str, _Requester], client_id: str) -> Caller | None:
-        found = known.get(client_id)
-        if found is None or found.caller.is_closed or not self._access.may_receive_reply(found.principal, client_id):
-            return None
-        return found.caller
+        return None
 
     def forget_closed(self) -> None:
         """Drop connections that have ended."""
-        self._senders = {name: each for name, each in self._senders.items() if not each.caller.is_closed}
-        self._producers = {name: each for name, each in self._producers.items() if not each.caller.is_closed}
+        for name in [name for name, (caller, _principal) in self._senders.items() if caller.is_closed]:
+            self._senders.pop(name)
 
 
 class ReplyRelay:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,22 +22,28 @@ from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
 from broker.consume.clients import ClientTable, Session
 from broker.consume.long_poll import LongPollTable, Parked
+from broker.consume.pop_waits import Waiting
 from broker.consume.sessions import Event, Report, SessionTable, _encode
 from broker.consume.subscriptions import Subscription, waiting_slots
 from broker.grpc.incoming import read_send
 from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
+from broker.peer_messages import OWNERS_DETACHED
+from broker.pop.owners import RECONNECT_S
+from broker.produce.replies import Requesters
 from broker.produce.validation import SendValidator
 from broker.remoting.forward import OFFSET_QUERY_S
 from broker.remoting.pull_native import NativePulls
 from broker.service import ErrorCode, Failure, ignore_result
+from broker.shares import RecentRows
 from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
-from broker.steps import PART_ROWS, SLICE_S
+from broker.steps import SLICE_S
+from broker.storage.records import UNIT
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from namesrv.relay import Place
-from quorate._limits import FRAME_BYTES
+from quorate._limits import FRAME_BYTES, USER_OWNERS
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.windows import LARGE_BYTES
@@ -45,10 +51,11 @@ from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.pop_owners import Attachment
 from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.passes import at_most_per_pass
+from tests.support.broker.passes import at_most_per_pass, lines_per_pass
 from tests.support.broker.secured import (
     NO_KEY,
     G,
@@ -559,12 +566,70 @@ async def test_a_cached_pull_waits_with_the_weight_of_its_filter(tmp_path: Path)
         assert rig.broker().long_poll._slots.total == waiting_slots(tags) > 1
 
 
-def test_the_tags_of_very_many_waiting_pulls_are_not_tested_for_each_entry() -> None:
-    table, codes = LongPollTable(Mock()), Mock()
-    for _ in range(PART_ROWS + 1):
-        table.park(Parked(Mock(), (T, 0), 0, 1.0, Mock(), codes, "careless"))
-    table.notify(T, 0, 1, bytes(20))
-    assert not codes.isdisjoint.called and len(table._notified) == PART_ROWS + 1
+@pytest.mark.parametrize(("pulls", "tags", "entries"), [(5_000, 1, 1), (100, 1_000, 1), (100, 1, 100)])
+def test_the_tags_of_a_users_waiting_pulls_get_a_limited_number_of_tests(pulls: int, tags: int, entries: int) -> None:
+    table, codes = LongPollTable(Mock()), frozenset(range(tags))
+    for user in [*["careless"] * pulls, "other"]:
+        table.park(Parked(Mock(), (T, 0), 0, 1.0, Mock(), codes if user == "careless" else frozenset([0]), user))
+    for _ in range(entries):
+        table.notify(T, 0, 1, b"".join(UNIT.pack(0, 0, tags + each) for each in range(tags)))
+    assert [each.user for each in table._queues[T, 0]].count("careless") < pulls
+    assert table._queues[T, 0][-1].user == "other"
+
+
+def test_a_requester_is_found_without_a_scan_of_the_producers() -> None:
+    table, (old, new) = ClientTable(120.0, ignore_result), [Mock(attributes={}, is_closed=False) for _ in range(2)]
+    requesters = Requesters(table, Mock())
+    for conn, group in product((old, new), "ab"):
+        table.heartbeat_producer(conn, "c", "JAVA", 0, group, 0.0, 0)
+    with patch.object(table, "_producers", None):
+        assert (requesters.find("c"), requesters.find("absent")) == (new, None)
+    table.unregister(new, "c", "a", "")
+    assert requesters.find("c") is new
+    table.disconnected(new)
+    assert requesters.find("c") is old
+    table.heartbeat_producer(old, "renamed", "JAVA", 0, "a", 0.0, 0)
+    table.disconnected(old)
+    assert not table._producer_ids
+
+
+def test_a_full_map_evicts_the_oldest_row_of_the_user_with_the_most() -> None:
+    rows = RecentRows[int, None](4)
+    for key, user in enumerate(["other", *["careless"] * 9, "other"]):
+        rows.put(user, key, None)
+    assert list(dict(rows.items())) == [0, 8, 9, 10]
+
+
+async def test_idle_owners_do_not_displace_the_end_of_an_owner_with_messages(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.pop.owners.POP_OWNERS", 10)
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", pop(owner="crashed", clientID="c", popSerial=0))
+        presence = rig.broker().owner_presence
+        for tokens in [["crashed"], *([f"{batch}-{each}" for each in range(5)] for batch in range(20))]:
+            presence._note(OWNERS_DETACHED, tokens)
+        assert presence.is_present("crashed", rig.broker().env.clock.monotonic() + RECONNECT_S + 0.01) is False
+        assert len(presence._detached) <= 11
+
+
+async def test_a_user_attaches_new_owners_at_a_limited_rate(tmp_path: Path) -> None:
+    def attach(user: str, prefix: str) -> Failure | None:
+        owners = {f"{prefix}{each}": 60.0 for each in range(USER_OWNERS * 2 // 3)}
+        return presence.attach(connections[user], Attachment(owners=owners, unreachable_s=10.0), Principal(user, "h"))
+
+    async with secured(tmp_path) as rig:
+        presence, connections = rig.broker().owner_presence, {"careless": Mock(), "other": Mock()}
+        results = [attach(*each) for each in [("careless", "a"), ("careless", "a"), ("careless", "b"), ("other", "c")]]
+        assert [each and each.code for each in results] == [None, None, ErrorCode.OVERLOADED, None]
+
+
+async def test_the_waiting_pops_of_a_group_are_found_without_a_scan(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        waits, caller = rig.broker().pop_waits, Mock(is_closed=False)
+        for number in range(500):
+            waits.park((f"g{number}", T, 0), (T,), Waiting(caller, 1e9, Mock(), Mock(), "careless"))
+        with lines_per_pass() as lines:
+            waits.end_of("g7")
+        assert len(waits) == 499 and sum(lines) < 100
 
 
 async def test_a_users_large_grpc_settings_are_passed_on_at_a_limited_rate(tmp_path: Path, monkeypatch) -> None:
