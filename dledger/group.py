@@ -327,6 +327,11 @@ class RaftGroup:
         if self._driver is not None:
             self._driver.schedule_iteration()
 
+    def schedule_round(self) -> None:
+        """Like `schedule_iteration`, for work that only makes proposals, and so need not run before the next commit."""
+        if self._driver is not None and not self._driver.leadership.waits_for_commit():
+            self._driver.schedule_iteration()
+
     def expect_request(self) -> None:
         """Note that a client is about to send a request whose operations must not wait for more records."""
         if self._driver is not None:

@@ -220,7 +220,7 @@ class PopBatcher:
         elif not self._is_flush_due:
             self._is_flush_due = True
             self._loop.defer(self.flush_if_due)
-            self._state.raft.schedule_iteration()
+            self._state.raft.schedule_round()
         self._requests.append(_Request(opened, closed, operations, done))
 
     async def run(self) -> None:

@@ -428,11 +428,11 @@ class PopService:
                     break
                 raise
             if selection is not None:
-                if selection.nbytes > bytes_left and any(each.messages for each in selections):
+                if (nbytes := selection.nbytes) > bytes_left and any(each.messages for each in selections):
                     break  # only a single message may exceed the limit, or a follower could not relay the response
                 selections.append(selection)
                 messages_max -= len(selection.messages)
-                bytes_left -= selection.nbytes
+                bytes_left -= nbytes
                 if messages_max <= 0 or bytes_left <= 0:
                     break
         return selections
@@ -545,16 +545,21 @@ class PopService:
         request, batcher = pop.request, self._batcher
         # Damage ends this node's leadership, so messages that it has taken by then might lose an attempt.
         raft, committed = self._state.raft, self._state.raft.committed_position
-        hot = [each for each in selections if (position := each.messages[0][1]) < committed and raft.is_hot(position)]
+        hot, holds, starts, count, last = [], [], [], 0, 0
+        for each in selections:
+            start, position, _size = each.messages[0]
+            if position < committed and raft.is_hot(position):
+                hot.append(each)
+            holds.append(Hold(position, each.topic, each.group, each.queue_id, start))
+            starts.append((each.queue, start))
+            count, last = count + len(each.messages), max(last, each.messages[-1][1])
         if hot and not self._is_intact(pop, hot):
             pop.done(LOG_UNAVAILABLE)
             return
-        self._rates.charge(request.group, sum([len(selection.messages) for selection in selections]))
-        self._state.holds.popping[id(selections)] = [
-            Hold(each.messages[0][1], each.topic, each.group, each.queue_id, each.start) for each in selections
-        ]
-        self.early_pops += self._state.in_flight.holds(max([each.messages[-1][1] for each in selections]))
-        pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
+        self._rates.charge(request.group, count)
+        self._state.holds.popping[id(selections)] = holds
+        self.early_pops += self._state.in_flight.holds(last)
+        pop_ms = batcher.pop_ms(starts)
         logged = partial(self._logged, pop, selections, pop_ms)
         lease = self._lease_operations(pop, selections, pop_ms)
         self.memory.reserved.add(pop.user, pop.nbytes)

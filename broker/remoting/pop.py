@@ -124,13 +124,13 @@ class PopProcessor:
             fields.update(
                 popTime=result.pop_ms,
                 restNum=result.remaining,
-                startOffsetInfo=start_offset_info((kind, queue, batch.key.start) for kind, queue, batch in places),
-                msgOffsetInfo=message_offset_info((kind, queue, batch.messages) for kind, queue, batch in places),
+                startOffsetInfo=start_offset_info([(kind, queue, batch.key.start) for kind, queue, batch in places]),
+                msgOffsetInfo=message_offset_info([(kind, queue, batch.messages) for kind, queue, batch in places]),
                 orderCountInfo=_order_count_info(batches) if pop.is_ordered else None,
                 owned=result.is_owned or None,
             )
             if batches:
-                records: Iterable[bytes] = chain(*(self._records(pop, revive_queue, batch) for batch in batches))
+                records: Iterable[bytes] = chain(*[self._records(pop, revive_queue, batch) for batch in batches])
                 is_held = self._state.holds.holds_retries(pop.group, pop.topic)
                 if request.language == "JAVA" and is_held and not pop.is_ordered:
                     records = [_born_since(record, result.pop_ms - JAVA_AGE_MAX_MS) for record in records]

@@ -288,6 +288,7 @@ class BrokerState:
 
     def iteration_done(self) -> None:
         self._loop.end_iteration()
+        self.tables.check_invariants()  # after the responses, and once for all entries
         if not self.raft.is_serving:
             self.queues.flush_due_now()
 

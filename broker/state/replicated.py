@@ -105,6 +105,7 @@ class ReplicatedTables:
         self.add("former_offsets", self.offsets.former)
         self.locks = self.add("locks", QueueLocks(propose_locks, env.clock.monotonic, config.lock_lease_ms / 1000))
         self.delay = self.add("delay", DelayProgress())
+        self._is_checked = True
         leases = PopLeases()
         self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases.finish))
         self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases))
@@ -240,7 +241,13 @@ class ReplicatedTables:
             raise  # a local disk error, which other nodes need not have
         except Exception as error:
             raise apply_error(self._log_dir, index, error) from error
-        # These check a table's own bookkeeping, never the log's contents, which every node must be able to apply.
+        self._is_checked = False
+
+    def check_invariants(self) -> None:
+        """Check the tables' own bookkeeping, never the log's contents, which every node must be able to apply."""
+        if self._is_checked:
+            return
+        self._is_checked = True
         self.pop.check_invariants()
         self.pop_leases.check_invariants()
         self.transactions.check_invariants()

@@ -204,12 +204,17 @@ class Leadership:
         round trip, so it applies only while commits are quick. Otherwise, and for large batches, entries are pipelined.
         While the CPU is short, the `Pacer` may hold a batch of records a little longer.
         """
-        store, applier, batch, pacer = self._store, self._applier, self._batch, self.pacer
-        if pacer.wanted and batch.is_below(pacer.wanted, COLLECTED_BYTES_MAX) and pacer.holds():
+        pacer = self.pacer
+        if pacer.wanted and self._batch.is_below(pacer.wanted, COLLECTED_BYTES_MAX) and pacer.holds():
             return True
+        return self.waits_for_commit()
+
+    def waits_for_commit(self) -> bool:
+        """Return whether new proposals wait for the entry in flight, whose commit starts an iteration soon."""
+        store, applier = self._store, self._applier
         return (
             store.last_index > applier.commit_index
-            and batch.end_position - store.position_end < COLLECTED_BYTES_MAX
+            and self._batch.end_position - store.position_end < COLLECTED_BYTES_MAX
             and self._clock.monotonic() - applier.quick_commit_at < QUICK_COMMIT_VALID_SECONDS
         )
 

@@ -116,7 +116,7 @@ def start_offset_info(rows: Iterable[tuple[str, int, int]]) -> str:
     `rows` has one (kind, queue id, offset of the first delivered message) tuple per queue. `kind` is NORMAL for a queue
     of the topic itself, and RETRY or RETRY_V2 for a queue of its retry topic.
     """
-    return ";".join(f"{kind} {queue_id} {start}" for kind, queue_id, start in rows)
+    return ";".join([f"{kind} {queue_id} {start}" for kind, queue_id, start in rows])
 
 
 def message_offset_info(rows: Iterable[tuple[str, int, Iterable[int]]]) -> str:
@@ -125,4 +125,4 @@ def message_offset_info(rows: Iterable[tuple[str, int, Iterable[int]]]) -> str:
     `rows` has one (kind, queue id, offsets of the delivered messages) tuple per queue. `kind` is NORMAL for a queue of
     the topic itself, and RETRY or RETRY_V2 for a queue of its retry topic.
     """
-    return ";".join(f"{kind} {queue_id} {','.join(map(str, offsets))}" for kind, queue_id, offsets in rows)
+    return ";".join([f"{kind} {queue_id} {','.join(map(str, offsets))}" for kind, queue_id, offsets in rows])

@@ -206,6 +206,9 @@ class MemoryGroup:
     def expect_request(self) -> None:
         pass
 
+    def schedule_round(self) -> None:
+        self.schedule_iteration()
+
     def schedule_iteration(self) -> None:
         pass
 
