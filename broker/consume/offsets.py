@@ -13,7 +13,7 @@ from attrs import evolve, frozen
 from broker.consume.clients import ClientTable
 from broker.consume.long_poll import LongPollTable
 from broker.consume.pop_waits import PopWaits
-from broker.consume.recreated_topics import RecreatedTopics
+from broker.consume.recreated_topics import RecreatedTopics, keys_by_user
 from broker.consume.subscribers import Subscribers, limited_start
 from broker.consume.task_reads import TaskReads
 from broker.jobs import TOO_MANY_READS, Jobs
@@ -197,7 +197,7 @@ class OffsetService:
         """The position at which this leader's epoch begins, until that is committed."""
         state.holds.resetting = self.resets.in_progress
         self.pulled: dict[tuple[str, str, int], int] = {}
-        """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
+        """Maps (group, topic, queue id) to the offset of the latest pull. `evict` bounds it."""
         self.on_reset: list[Callable[[str, str, int], None]] = []
         """Called as (group, topic, queue id) when the reset of an offset has been committed."""
         self.recreated = RecreatedTopics(state, clients, self.pulled)
@@ -305,9 +305,12 @@ class OffsetService:
         return self.has_missed_reset(key, reset_id) or (end is not None and offset > end)
 
     def evict(self) -> None:
-        """Forget the groups' latest pull offsets if they are too many. Call this periodically."""
+        """Forget the latest pull offsets of the users with the most, if they are too many. Call this periodically."""
         if len(self.pulled) > PULLED_MAX:
-            self.pulled.clear()
+            by_size = sorted(keys_by_user(self._clients, self.pulled).values(), key=len)
+            while len(self.pulled) > PULLED_MAX:
+                for key in by_size.pop():
+                    del self.pulled[key]
 
     # --------------------------------------------------------------------------------------------------- committing
 

@@ -21,10 +21,13 @@ gets the old messages, and may later skip the same number of new messages.
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE
 from broker.service import Caller
+from broker.shares import RecentRows, user_of
 from broker.state.offsets import IN_PARTS, LATEST_START
 
 if TYPE_CHECKING:
@@ -40,6 +43,14 @@ Key = tuple[str, str, int]
 """(group, topic, queue id)."""
 
 
+def keys_by_user(clients: ClientTable, keys: Iterable[Key]) -> dict[str, list[Key]]:
+    """Divide keys among the users of their connected groups, so that no pull has to record its user."""
+    found, user_of_group = defaultdict(list), clients.shares.user_of
+    for key in keys:
+        found[user_of_group(key[0])].append(key)
+    return found
+
+
 class RecreatedTopics:
     """Tracks which consumers still use an offset from before their topic was deleted and recreated.
 
@@ -52,32 +63,37 @@ class RecreatedTopics:
         self._state = state
         self._clients = clients
         self._pull_offsets = pull_offsets
-        self._pulled: dict[Key, None] = {}
-        self._positioned: dict[tuple[Key, str], None] = {}
+        self._has_deleted = False
+        self._pulled: RecentRows[Key, None] = RecentRows(PULLED_MAX)
+        self._positioned: RecentRows[tuple[Key, str], None] = RecentRows(POSITIONED_MAX)
         """The consumers whose offset is known to be valid for the recreated topic.
 
         Each key is ((group, topic, queue id), owner), where the owner is the result of `_owner`.
         """
-        self._told: dict[Key, int] = {}
+        self._told: RecentRows[Key, int] = RecentRows(POSITIONED_MAX)
         """The latest responses to queries that may only have measured the lag."""
         state.on_topics_changed.append(self._topics_changed)
         state.proposer.after_offsets = self._still_former
 
     def __bool__(self) -> bool:
-        return self._offsets.has_former or bool(self._pulled)
+        return self._has_deleted or self._offsets.has_former
 
     def _topics_changed(self, names: list[str]) -> None:
-        for name in names:
-            if self._topics.get(name) is None:
-                self._deleted(name)
+        if deleted := {name for name in names if self._topics.get(name) is None}:
+            self._deleted(deleted)
 
-    def _deleted(self, topic: str) -> None:
-        self._told = {key: offset for key, offset in self._told.items() if key[1] != topic}
-        for entry in [entry for entry in self._positioned if entry[0][1] == topic]:
-            del self._positioned[entry]
-        for key in [key for key in self._pull_offsets if key[1] == topic]:
-            if self._pull_offsets.pop(key) > 0 and len(self._pulled) < PULLED_MAX:
-                self._pulled[key] = None
+    def _deleted(self, topics: set[str]) -> None:
+        self._has_deleted = True
+        for key in [key for key, _offset in self._told.items() if key[1] in topics]:
+            self._told.pop(key)
+        for entry in [entry for entry, _none in self._positioned.items() if entry[0][1] in topics]:
+            self._positioned.pop(entry)
+        pulled = [key for key in self._pull_offsets if key[1] in topics]
+        for user, keys in keys_by_user(
+            self._clients, (key for key in pulled if self._pull_offsets.pop(key) > 0)
+        ).items():
+            for key in keys[-PULLED_MAX:]:
+                self._pulled.put(user, key, None)
 
     def _owner(self, group: str, caller: Caller) -> str:
         """Return the owner of the consumer offset that `caller` uses.
@@ -99,7 +115,7 @@ class RecreatedTopics:
         if key in self._pulled:
             if not self._offsets.has_begun(*key):
                 return True
-            del self._pulled[key]
+            self._pulled.pop(key)
         return not owner and self._has_never_asked(key)
 
     def _still_former(self, rows: list[OffsetRow]) -> list[tuple[Any, ...]]:
@@ -126,15 +142,13 @@ class RecreatedTopics:
 
     def mark_positioned(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that the consumer no longer uses an offset from before the topic was deleted and recreated."""
-        if len(self._positioned) >= POSITIONED_MAX:
-            self._positioned.clear()
-        self._positioned[(group, topic, queue_id), self._owner(group, caller)] = None
+        self._positioned.put(user_of(caller.principal), ((group, topic, queue_id), self._owner(group, caller)), None)
 
     def note_pull(self, key: Key, caller: Caller, offset: int, low: int) -> None:
         """Record that a consumer needs no redirect, if it has gone to a valid start by itself."""
         if offset == low and key in self._pulled and self._owner(key[0], caller):
             self.mark_positioned(*key, caller)
-        elif key in self._told and (offset <= low or offset == self._told[key]) and self._state.is_ready_leader:
+        elif key in self._told and (offset <= low or offset == self._told.get(key)) and self._state.is_ready_leader:
             self._started(key, caller)
 
     def asked(self, key: Key, caller: Caller, offset: int | None, *, is_stock: bool) -> None:
@@ -146,13 +160,11 @@ class RecreatedTopics:
         if not is_stock or (self._clients.asks_first(key[0]) and (offset is None or not caller.is_forwarded)):
             self._started(key, caller)
         elif self._offsets.was_recreated(key[1]) or key in self._pulled:
-            if len(self._told) >= POSITIONED_MAX:
-                self._told.clear()
-            self._told[key] = offset or 0
+            self._told.put(user_of(caller.principal), key, offset or 0)
 
     def _started(self, key: Key, caller: Caller) -> None:
         if self._clients.may_consume(key[0], caller):
-            self._told.pop(key, None)
+            self._told.pop(key)
             self.mark_positioned(*key, caller)
             if self._has_never_asked(key) and self._exists(*key[1:]):
                 self._offsets.begin(*key)

@@ -1,0 +1,68 @@
+"""What one user deletes, or adds to a shared table, neither stalls the broker nor evicts another user's rows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.secured import (
+    G,
+    H,
+    Request,
+    Secured,
+    T,
+    U,
+    create_topic,
+    heartbeat,
+    pull,
+    secured,
+    send,
+    user,
+)
+
+LIMIT = 8
+TENANT = user("tenant", f"All Topic:{T}*", f"All Group:{G}*")
+
+
+def query(topic: str, group: str, queue_id: int) -> Request:
+    return Request(RequestCode.QUERY_CONSUMER_OFFSET, {"consumerGroup": group, "topic": topic, "queueId": queue_id})
+
+
+async def recreate(rig: Secured, topic: str) -> None:
+    await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}))
+    await rig.ok("root", create_topic(topic))
+    for _ in range(3):
+        await rig.ok("root", send(topic, e=0))
+
+
+@pytest.mark.parametrize("flood", ["deleted", "pulled", "positioned", "told"])
+async def test_a_flood_leaves_another_user_exactly_one_redirect(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
+) -> None:
+    for name in ("recreated_topics.PULLED_MAX", "recreated_topics.POSITIONED_MAX", "offsets.PULLED_MAX"):
+        monkeypatch.setattr(f"broker.consume.{name}", LIMIT)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        joining = heartbeat("c", {H: [U]})
+        joining.body["consumerDataSet"][0]["consumeType"] = "CONSUME_ACTIVELY"
+        await rig.ok("other", joining)
+        await rig.ask("other", pull(U, H, queueOffset=1))
+        for number in range(2 * LIMIT if flood in ("deleted", "pulled") else 0):
+            await rig.ask("tenant", pull(T, f"{G}{number}", queueOffset=1))
+        if flood == "pulled":
+            rig.broker().offsets.evict()
+            assert len(rig.broker().offsets.pulled) <= LIMIT
+        await recreate(rig, T)
+        await recreate(rig, U)
+        if flood == "told":
+            await rig.ask("other", query(U, H, 0))
+        else:
+            assert (await rig.ask("other", pull(U, H, queueOffset=1))).code == ResponseCode.PULL_OFFSET_MOVED
+        for queue_id in range(2 * LIMIT):
+            request = query(T, G, queue_id)
+            await rig.ask("tenant", request._replace(ext={**request.ext, "setZeroIfNotFound": flood == "told"}))
+        if flood == "told":
+            await rig.ok("other", pull(U, H))
+        await rig.ok("other", pull(U, H, queueOffset=1))
