@@ -272,6 +272,7 @@ class BrokerContext:
         state.on_dispatch.append(self._dispatched)
         state.on_role.append(self._role_changed)
         state.on_topics_changed.append(self._topics_changed)
+        state.topics.on_deleted.append(self._topics_deleted)
         state.on_groups_changed.append(self._groups_changed)
         state.offsets.on_moving.append(self.offset_history.note)
         self.sessions.on_gone.append(self.leases.client_gone)
@@ -326,10 +327,12 @@ class BrokerContext:
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
             if self.state.topics.get(name) is None:
-                self.stats.forget_topic(name)
-                self.offset_history.forget_topic(name)
                 self.long_poll.wake_topic(name)
         self.registration.wake()
+
+    def _topics_deleted(self, names: set[str]) -> None:
+        self.stats.forget_topic(*names)
+        self.offset_history.forget_topic(*names)
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:

@@ -293,9 +293,10 @@ class BrokerStats:
             items[key] = item
         return item
 
-    def forget_topic(self, topic: str) -> None:
-        self._topic_put_nums.pop(topic, None)
-        self._forget(methodcaller("startswith", f"{topic}@"))
+    def forget_topic(self, *topics: str) -> None:
+        for topic in (gone := set(topics)):
+            self._topic_put_nums.pop(topic, None)
+        self._forget(lambda key: key.partition("@")[0] in gone)
 
     def forget_group(self, group: str) -> None:
         self._forget(methodcaller("endswith", f"@{group}"))

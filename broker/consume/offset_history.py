@@ -7,6 +7,7 @@ The history is not replicated, so a new leader starts without one.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import filterfalse
 from typing import Final
 
 import msgspec
@@ -92,9 +93,11 @@ class OffsetHistory:
         seconds = min(BUCKET_S + now % BUCKET_S, now - max(self.since, consuming_since or self.since))
         return seconds if seconds >= SHORTEST_WINDOW_S else None
 
-    def forget_topic(self, topic: str) -> None:
-        for topics in self._groups.values():
-            topics.pop(topic, None)
+    def forget_topic(self, *names: str) -> None:
+        gone = set(names)
+        for topics in filterfalse(gone.isdisjoint, self._groups.values()):
+            for topic in gone.intersection(topics):
+                del topics[topic]
 
     def forget_group(self, group: str) -> None:
         self._groups.pop(group, None)

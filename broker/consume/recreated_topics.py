@@ -59,7 +59,6 @@ class RecreatedTopics:
 
     def __init__(self, state: BrokerState, clients: ClientTable, pull_offsets: dict[Key, int]) -> None:
         self._offsets = state.offsets
-        self._topics = state.topics
         self._state = state
         self._clients = clients
         self._pull_offsets = pull_offsets
@@ -72,15 +71,11 @@ class RecreatedTopics:
         """
         self._told: RecentRows[Key, int] = RecentRows(POSITIONED_MAX)
         """The latest responses to queries that may only have measured the lag."""
-        state.on_topics_changed.append(self._topics_changed)
+        state.topics.on_deleted.append(self._deleted)
         state.proposer.after_offsets = self._still_former
 
     def __bool__(self) -> bool:
         return self._has_deleted or self._offsets.has_former
-
-    def _topics_changed(self, names: list[str]) -> None:
-        if deleted := {name for name in names if self._topics.get(name) is None}:
-            self._deleted(deleted)
 
     def _deleted(self, topics: set[str]) -> None:
         self._has_deleted = True

@@ -90,7 +90,7 @@ class ExpiredMessages:
         self._may_scan = WakeUp()
         state.on_role.append(self._role_changed)
         state.on_reset.append(self._clear)
-        state.on_topics_changed.append(self._topics_changed)
+        state.topics.on_deleted.append(self._topics_deleted)
         state.on_groups_changed.append(self._groups_changed)
 
     def _clear(self) -> None:
@@ -346,13 +346,12 @@ class ExpiredMessages:
             text = "retention deleted unread messages of further groups and topics; see `quorate group list`"
             log.warning(text, pairs=len(unlogged), messages=unlogged.total())
 
-    def _topics_changed(self, names: list[str]) -> None:
+    def _topics_deleted(self, names: set[str]) -> None:
         for name in names:
-            if self._state.topics.get(name) is None:
-                for table in (self.counts, self._scanned, self._ahead):
-                    table.pop(name, None)
-                self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[1] != name}
-                self._unreadable_popped = {key: at for key, at in self._unreadable_popped.items() if key[1] != name}
+            for table in (self.counts, self._scanned, self._ahead):
+                table.pop(name, None)
+        self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[1] not in names}
+        self._unreadable_popped = {key: at for key, at in self._unreadable_popped.items() if key[1] not in names}
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:

@@ -254,6 +254,7 @@ class ConfigTable(PendingTable[str, C]):
 
     __slots__ = (
         "_defaults",
+        "_deleting",
         "_key",
         "_kind",
         "_plain_key",
@@ -261,6 +262,7 @@ class ConfigTable(PendingTable[str, C]):
         "data_version",
         "names",
         "on_changed",
+        "on_deleted",
         "on_outdated",
     )
 
@@ -280,6 +282,9 @@ class ConfigTable(PendingTable[str, C]):
 
         They run after the change is committed and all tables have applied it.
         """
+        self.on_deleted: list[Callable[[set[str]], None]] = []
+        """Listeners that scan a table. They run once after consecutive deletions, if `note_deletions` gets those."""
+        self._deleting: list[str] = []
         self.on_outdated: list[Callable[[str], None]] = []
         """Callbacks that invalidate cached data about a configuration.
 
@@ -347,6 +352,9 @@ class ConfigTable(PendingTable[str, C]):
         self.discard(name)
         self.invalidate(name)
 
+    def note_deletions(self, _term: int, run: list[Any]) -> None:
+        self._deleting = [name for name, *_rest in run]
+
     def notify_changed(self, name: str) -> None:
         """Tell the `on_changed` listeners that the configuration `name` has changed.
 
@@ -354,6 +362,10 @@ class ConfigTable(PendingTable[str, C]):
         """
         for listener in self.on_changed:
             listener([name])
+        if self._deleting[-1:] == [name]:
+            names, self._deleting = set(self._deleting), []
+            for scan in self.on_deleted:
+                scan(names)
 
     # ----------------------------------------------------------------------------------------------------- checkpoints
 
@@ -365,6 +377,7 @@ class ConfigTable(PendingTable[str, C]):
     def restore(self, snapshot: dict[str, Any] | None) -> None:
         self.committed.clear()
         self._pending.clear()
+        self._deleting = []
         self.data_version = DataVersion()
         if snapshot is not None:
             self.data_version = msgspec.convert(snapshot["version"], DataVersion)

@@ -203,6 +203,7 @@ class TopicTable(ConfigTable[TopicConfig]):
                 apply=self.apply_change,
                 discard=lambda name, _wall_ms: self.discard_change(name),
                 applied=lambda name, _wall_ms: self.notify_changed(name),
+                apply_run=self.note_deletions,
                 has_timestamp=True,
             ),
         }

@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from broker.service import ignore_result
 from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.passes import lines_per_pass
+from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.secured import (
     G,
     H,
@@ -66,3 +69,22 @@ async def test_a_flood_leaves_another_user_exactly_one_redirect(
         if flood == "told":
             await rig.ok("other", pull(U, H))
         await rig.ok("other", pull(U, H, queueOffset=1))
+
+
+async def test_a_run_of_deletions_scans_each_table_once(tmp_path: Path) -> None:
+    rig, topics, rows = ProcessorRig(tmp_path), [f"T{number}" for number in range(32)], 2_000
+    broker = rig.broker
+    for topic in topics:
+        rig.create_topic(topic)
+    broker.offset_history.set_leading(True)
+    keys = [(f"g{number}", "kept", 0) for number in range(rows)] + [("g0", topic, 0) for topic in topics]
+    for key in keys:
+        broker.offsets.pulled[key] = broker.expired._in_flight[key] = 1
+        broker.offset_history.note(*key, 1, False)
+        broker.stats.count_get(key[1], key[0], 1, 1)
+    rig.state.proposer.propose_ops([("topic_del", topic) for topic in topics], ignore_result)
+    with lines_per_pass() as lines:
+        rig.group.commit()
+    assert max(lines) < 20 * rows
+    assert len(broker.offsets.pulled) == len(broker.expired._in_flight) == len(broker.stats._group_get_nums) == rows
+    assert list(broker.offset_history._groups["g0"]) == ["kept"]
