@@ -11,7 +11,7 @@ are kept in memory. After a restart, a node knows only of the losses that no gro
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -133,13 +133,21 @@ class ExpiredMessages:
 
     def of(self, group: str, topic: str) -> int:
         """Return the number of the topic's messages that have expired for the group, without waiting for a scan."""
-        queues = self._state.queues
-        if self._is_scan_due and self._is_in_log_order:
-            for queue_id in queues.queues_of(topic):
-                self._count_up_to(queues.min_offset(topic, queue_id), group, topic, queue_id)
+        self._count_now(topic, [group])
         return self.counts[topic][group] if topic in self.counts else 0
 
     # -------------------------------------------------------------------------------------------------------- counting
+
+    def _count_now(self, topic: str, groups: Iterable[str]) -> None:
+        if not self._is_scan_due or not self._is_in_log_order:
+            return
+        queues, scanned, floors = self._state.queues, self._scanned.get(topic, {}), self._state.tables.floors
+        # Most queues have nothing to count, whatever the group. That includes those that were only purged.
+        lows = ((at, queues.min_offset(topic, at)) for at in queues.queues_of(topic))
+        due = [(at, low) for at, low in lows if low > max(scanned.get(at, 0), floors.purged_to(topic, at))]
+        for group in groups if due else ():
+            for queue_id, low in due:
+                self._count_up_to(low, group, topic, queue_id)
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, _distance: int, _by_pop: bool) -> None:
         state = self._state
@@ -183,8 +191,7 @@ class ExpiredMessages:
     def _floor_rising(self, topic: str) -> None:
         """Count the losses so far before a floor covers them, below which nothing counts."""
         self._count_unreadable()
-        for group in self._groups_of(topic):
-            self.of(group, topic)
+        self._count_now(topic, self._groups_of(topic))
 
     def _deleting_needed(self, position: int) -> Callable[[], None]:
         self._count_unreadable()  # before the minimum offsets rise again

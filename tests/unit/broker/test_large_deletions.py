@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.service import ignore_result
+from broker.state.floors import floor_operation
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.passes import lines_per_pass
 from tests.support.broker.processor_rig import ProcessorRig
@@ -88,3 +89,18 @@ async def test_a_run_of_deletions_scans_each_table_once(tmp_path: Path) -> None:
     assert max(lines) < 20 * rows
     assert len(broker.offsets.pulled) == len(broker.expired._in_flight) == len(broker.stats._group_get_nums) == rows
     assert list(broker.offset_history._groups["g0"]) == ["kept"]
+
+
+async def test_a_second_purge_does_not_visit_each_queue_for_each_group(tmp_path: Path) -> None:
+    rig, count = ProcessorRig(tmp_path), 100
+    rig.create_topic("T", count)
+    for queue_id in range(count):
+        rig.send("T", b"m", queue=queue_id)
+    purge = floor_operation("T", dict.fromkeys(range(count), 1), is_purge=True)
+    rig.state.proposer.propose_ops([("offsets", [[f"g{n}", "T", 0, 0] for n in range(count)]), purge], ignore_result)
+    rig.group.commit()
+    rig.state.proposer.propose_op(purge, ignore_result)
+    with lines_per_pass() as lines:
+        rig.group.commit()
+    assert max(lines) < count * count
+    assert not rig.broker.expired.counts
