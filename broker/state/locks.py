@@ -106,6 +106,8 @@ class QueueLocks:
         """The committed locks of each owner. The one that was renewed or changed last comes last."""
         self._keys: dict[tuple[str, ...], dict[LockKey, None]] = {}
         """The committed locks under each of their `_labels`, so that no request scans the whole table."""
+        self._live: dict[str, LockKey | None] = {}
+        """For a group, the unexpired lock that `is_ordered` last found, or None if it found none."""
 
     @property
     def count(self) -> int:
@@ -161,6 +163,8 @@ class QueueLocks:
         before = {key: leases.get(key, 0.0) for key in [(row[0], row[1], row[2]) for row in changes]}
         for key in before:
             leases[key] = until
+        if granted and self._live.get(group) is None:
+            self._live.pop(group, None)
 
         def logged(failure: Failure | None) -> None:
             if failure is not None:
@@ -168,6 +172,7 @@ class QueueLocks:
                 for key, earlier in before.items():
                     if not self._holders.is_pending(key):
                         leases[key] = earlier
+                self._live.pop(group, None)
             done(granted if failure is None else failure)
 
         if is_last_part:  # an owner lists all of its queues in each request
@@ -260,8 +265,10 @@ class QueueLocks:
 
     def is_ordered(self, group: str) -> bool:
         """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
-        now = self._monotonic()
-        return any(self._leases.get(key, 0.0) > now for key in self._keys.get(("group", group), ()))
+        now, keys, live = self._monotonic(), self._keys.get(("group", group), ()), self._live.get(group)
+        if keys and (self._leases.get(live, 0.0) <= now if live else group not in self._live):
+            live = self._live[group] = next((key for key in keys if self._leases.get(key, 0.0) > now), None)
+        return live is not None
 
     def ordered_groups(self) -> set[str]:
         """Return all consumer groups for which `is_ordered` is true."""
@@ -279,6 +286,7 @@ class QueueLocks:
         The previous leader may have just renewed any of them, and renewals are not replicated.
         """
         now, lease_s = self._monotonic(), min(self._lease_s, CLIENT_LEASE_S)
+        self._live = {}
         self._leases = {
             key: now + (OWNED_LOCK_S if (holder := self._holders.get_pending(key)) and holder.owner else lease_s)
             for key in (*self._holders.committed, *self._holders.pending_keys())
@@ -322,6 +330,7 @@ class QueueLocks:
                 del self.owned[holder.owner]
 
     def _index(self, key: LockKey) -> None:
+        self._live.pop(key[0], None)
         if (holder := self._holders.get(key)) is None:
             if not self._holders.is_pending(key):
                 self._leases.pop(key, None)
@@ -354,7 +363,7 @@ class QueueLocks:
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
         self._holders = PendingTable()
-        self._leases, self._gone_at, self.owned, self._keys = {}, {}, {}, {}
+        self._leases, self._gone_at, self.owned, self._keys, self._live = {}, {}, {}, {}, {}
         for group, topic, queue_id, *holder in snapshot or ():
             self._holders.committed[group, topic, queue_id] = Holder(*holder)
             self._index((group, topic, queue_id))

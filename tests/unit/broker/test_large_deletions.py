@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from broker.service import ignore_result
 from broker.state.floors import floor_operation
+from broker.state.locks import QueueLocks
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.message import MessageQueue
 from tests.support.broker.passes import lines_per_pass
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.secured import (
@@ -104,3 +107,28 @@ async def test_a_second_purge_does_not_visit_each_queue_for_each_group(tmp_path:
         rig.group.commit()
     assert max(lines) < count * count
     assert not rig.broker.expired.counts
+
+
+async def test_retries_do_not_each_scan_the_expired_locks() -> None:
+    def propose(rows: list[Any], done: Any) -> None:
+        locks.stage(rows)
+        locks.apply(rows)
+        done(None)
+
+    now, queues = 0.0, [MessageQueue("T", "b", number) for number in range(1_000)]
+    locks = QueueLocks(propose, lambda: now, 60)
+    locks.lock("g", "c", queues, ignore_result)
+    for change, expected in [
+        (lambda: None, False),
+        (lambda: locks.lock("g", "c", queues[-1:], ignore_result), True),
+        (lambda: None, False),
+        (locks.leading, True),
+        (lambda: locks.lock("g", "d", queues[-1:], ignore_result), True),
+    ]:
+        now += 61
+        change()
+        with lines_per_pass() as lines:
+            assert {locks.is_ordered("g") for _ in range(50)} == {expected}
+        assert max(lines) < 5 * len(queues)
+    locks.unlock("g", "d", queues[-1:], ignore_result)
+    assert not locks.is_ordered("g")
