@@ -490,7 +490,8 @@ class OffsetService:
         ):
             done(None)
         elif ops := state.tables.open_starts.changes(key, caller.peer_text, is_open=True, is_push=is_push):
-            state.proposer.propose_ops(ops, done)
+            state.proposer.propose_ops([*state.tables.open_starts.making_room(key), *ops], done)
+            state.tables.open_starts.claim(key, user_of(caller.principal))
         else:
             state.proposer.after_in_flight(done)
 

@@ -6,6 +6,7 @@ becomes held in between, that end lies behind held messages.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -23,6 +24,9 @@ class OpenStarts:
 
     def __init__(self) -> None:
         self._rows: PendingTable[QueueKey, list[str]] = PendingTable()
+        self._users: dict[QueueKey, str] = {}
+        """The users of the rows that this node has proposed. They are not replicated."""
+        self._by_user: dict[str, OrderedDict[QueueKey, None]] = {}
 
     def is_open(self, key: QueueKey, address: str) -> bool:
         row = self._rows.get_pending(key)
@@ -36,21 +40,45 @@ class OpenStarts:
         new = [*anyone, *[*others, address][-ADDRESSES_MAX:]] if is_open else others
         return [("start_open", list(key), new)] if set(new) != set(old) else []
 
+    def making_room(self, key: QueueKey) -> list[tuple[Any, ...]]:
+        """Return the operations by which the user with the most rows pays for a new one, instead of the oldest row."""
+        if self._rows.size_bound < OPEN_STARTS_MAX or self._rows.get_pending(key) or not self._by_user:
+            return []
+        most, unknown = max(self._by_user.values(), key=len), len(self._rows.committed) - len(self._users)
+        return [("start_open", list(next(iter(most))), [])] if len(most) > unknown else []
+
+    def claim(self, key: QueueKey, user: str) -> None:
+        if user and key not in self._users and self._rows.get_pending(key):
+            self._users[key] = user
+            self._by_user.setdefault(user, OrderedDict())[key] = None
+
+    def _unclaim_if_gone(self, key: QueueKey) -> None:
+        if key in self._users and not self._rows.get_pending(key):
+            del self._by_user[user := self._users.pop(key)][key]
+            if not self._by_user[user]:
+                del self._by_user[user]
+
     def operations(self) -> dict[str, Operation]:
         """["start_open", [group, topic, queue id], client addresses] replaces a row."""
-        return {"start_open": Operation(self._stage, self._apply, lambda key, _row: self._rows.discard(tuple(key)))}
+        return {"start_open": Operation(self._stage, self._apply, self._discard)}
 
     def _stage(self, key: list[Any], row: list[str]) -> None:
         self._rows.stage(tuple(key), row or None)
+        self._unclaim_if_gone(tuple(key))
+
+    def _discard(self, key: list[Any], _row: list[str]) -> None:
+        self._rows.discard(tuple(key))
+        self._unclaim_if_gone(tuple(key))
 
     def _apply(self, _term: int, key: list[Any], _row: list[str]) -> None:
         self._rows.apply(tuple(key))
         if len(rows := self._rows.committed) > OPEN_STARTS_MAX:
-            del rows[next(iter(rows))]
+            del rows[oldest := next(iter(rows))]
+            self._unclaim_if_gone(oldest)
 
     def snapshot(self) -> LazyRows:
         return LazyRows.of(self._rows.committed, lambda key, row: [*key, row])
 
     def restore(self, snapshot: Iterable[list[Any]] | None) -> None:
-        self._rows = PendingTable()
+        self._rows, self._users, self._by_user = PendingTable(), {}, {}
         self._rows.committed = {tuple(key): row for *key, row in snapshot or ()}

@@ -199,6 +199,11 @@ class PendingTable(Generic[K, V]):
     def has_pending(self) -> bool:
         return bool(self._pending)
 
+    @property
+    def size_bound(self) -> int:
+        """The most keys that the table can have while its pending changes are committed."""
+        return len(self.committed) + len(self._pending)
+
     def is_being_deleted(self, key: K) -> bool:
         """Return whether `key` has an uncommitted deletion, even if a later change recreates it."""
         return None in self._pending.get(key, ())

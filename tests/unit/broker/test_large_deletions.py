@@ -132,3 +132,20 @@ async def test_retries_do_not_each_scan_the_expired_locks() -> None:
         assert max(lines) < 5 * len(queues)
     locks.unlock("g", "d", queues[-1:], ignore_result)
     assert not locks.is_ordered("g")
+
+
+async def test_open_starts_are_evicted_from_the_user_with_the_most(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.state.open_starts.OPEN_STARTS_MAX", LIMIT)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT, user("early", "All Topic:new", "All Group:new"))
+        await rig.ask("early", query("new", "new", 0))
+        for queue_id in range(3 * LIMIT):
+            await rig.ask("tenant", query(f"{T}-new", G, queue_id))
+        await rig.ask("early", query("new", "new", 1))
+        await rig.settle()
+        for node in rig.cluster.nodes.values():
+            keys = [row[:3] for row in node.state.tables.open_starts.snapshot()]
+            newest = [[G, f"{T}-new", queue_id] for queue_id in range(2 * LIMIT + 2, 3 * LIMIT)]
+            assert keys == [["new", "new", 0], *newest, ["new", "new", 1]]
