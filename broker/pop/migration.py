@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -25,6 +26,7 @@ from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
+from broker.steps import by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
@@ -49,6 +51,7 @@ MESSAGES_PER_ENTRY: Final = 256
 BYTES_PER_ENTRY: Final = 256 * 1024
 ENTRIES_PER_SCAN: Final = 16
 """Maximum number of log entries that one scan of `RetryMigration` writes to move the retries of one queue."""
+_TOPICS_AT_ONCE: Final = 16
 
 
 def bytes_per_entry(state: BrokerState) -> int:
@@ -77,11 +80,15 @@ class RetryMigration:
         while True:
             await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
             before, self._stalled = self._stalled, {}
-            now = clock.monotonic()
-            popping = self._pops.groups_since(now - POPPING_S)
+            popping = self._pops.groups_since(clock.monotonic() - POPPING_S)
+            scan = chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping))
+            unread: list[tuple[QueueKey, float]] = []
+            while self._state.is_ready_leader and (found := list(self._state.steps.one_step(scan))):
+                unread += filter(None, found)
+                await trio.lowlevel.checkpoint()
             if not self._state.is_ready_leader:
                 continue
-            unread = [*self._unread_by_pull_consumers(), *self._unread_by_pops(popping)]
+            now = clock.monotonic()
             for queue, stalled_s in [*(each for each in unread if self._state.groups.get(each[0][0])), *self._left()]:
                 offset, since = before.get(queue, (None, now))
                 if offset != self._next_offset(queue):
@@ -93,13 +100,18 @@ class RetryMigration:
                                 break
                 self._stalled[queue] = self._next_offset(queue), since
 
-    def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float]]:
-        """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop."""
+    def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float] | None]:
+        """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop.
+
+        Yields None wherever the scan may pause.
+        """
         state = self._state
-        for group in self._clients.consumer_groups():
+        for group in list(self._clients.consumer_groups()):
+            yield None
             if retry_topic(group.name) not in group.subscriptions:
                 continue
-            for topic in group.subscriptions:
+            for topic, pause in by_weight(list(group.subscriptions), lambda _topic: 1, _TOPICS_AT_ONCE):
+                yield from pause
                 # Java consumers subscribe to the V1 topic themselves when the broker assigns them pull queues.
                 names = [
                     name for name in retry_topics_of(state.tables, group.name, topic) if name not in group.subscriptions
@@ -108,10 +120,13 @@ class RetryMigration:
                 if queues and group.has_subscriber(topic, retry_topic(group.name)):
                     is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
                     yield from ((queue, STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S) for queue in queues)
+                elif queues:
+                    yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: list[str]) -> Iterator[tuple[QueueKey, float]]:
+    def _unread_by_pops(self, popping: list[str]) -> Iterator[tuple[QueueKey, float] | None]:
         """Yield each pull retry queue with messages whose group only pops."""
         for name in popping:
+            yield None
             group = self._clients.consumer_group(name)
             if group is not None and retry_topic(name) in group.subscriptions:
                 continue
