@@ -311,18 +311,20 @@ class Front:
         version = self._broker.access_control.version
 
         def checked(reason: str | None) -> None:
-            if rpc.is_closed:
-                return
             if version != self._broker.access_control.version and (failure := self._withdrawn(rpc)) is not None:
                 rpc.fail(failure)
-            elif reason is None:
-                self.run(rpc, then)
+            elif reason is None and self._raft.is_ready_leader:
+                then()
             else:
                 rpc.fail(NOT_LEADER)
             self._raft.schedule_iteration()
 
+        def confirmed(reason: str | None) -> None:
+            if not rpc.is_closed:  # one confirmation releases any number of calls, so each needs a new turn
+                self.in_turn(rpc, partial(checked, reason))
+
         self._broker.pop_batcher.flush()
-        self._raft.read_index(partial(self._contain, rpc, checked))
+        self._raft.read_index(partial(self._contain, rpc, confirmed))
 
     def to_leader(self, rpc: Rpc) -> None:
         self.forwarder.submit(rpc, is_returned=True)
