@@ -5,19 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import nlargest
-from itertools import repeat
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from broker.consume.clients import ConsumerGroup, Member
-from broker.consume.lag import QueueLag, consumed_topics, queue_lags, topic_lag
+from broker.consume.lag import QueueLag, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.unfinished import unfinished_messages
 from broker.retention.usage import RetentionUsage
 from broker.state.holds import QUEUES_PER_STEP
+from broker.state.retry_topics import retry_topics_of
+from broker.state.topics import retry_topic
 from broker.stats import TOPIC_PUT_NUMS
+from broker.steps import by_weight
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, TAG
 from quorate.remoting.group_reports import (
     DELAYED_KEYS_MAX,
@@ -35,6 +38,18 @@ if TYPE_CHECKING:
 _MEMBER: Final = "m:"
 _TOPIC: Final = "t:"
 """The details of a group are paged by its members' ids and then by its topics, each with one of these prefixes."""
+_NAMES_PER_STEP: Final = 8
+
+
+def add_consumed_topics(broker: BrokerContext, group: str, found: set[str]) -> Iterator[None]:
+    """Add the result of `consumed_topics` to `found`, in steps. A group may subscribe to any number of names."""
+    state, connected = broker.state, broker.clients.consumer_group(group)
+    topics = [*state.offsets.topics_of(group), *(() if connected is None else connected.subscriptions)]
+    topics += [] if broker.clients.broadcasts(group) else [retry_topic(group)]
+    for topic, pause in by_weight(topics, lambda _topic: 1, _NAMES_PER_STEP):
+        yield from pause
+        names = topic, *retry_topics_of(state.tables, group, topic)
+        found.update(name for name in names if state.topics.get(name) is not None)
 
 
 class GroupReporter:
@@ -51,6 +66,7 @@ class GroupReporter:
         self._history = broker.offset_history
         self._monotonic = broker.env.clock.monotonic
         self._reports: list[GroupReport] = []
+        self._first_joined: dict[str, float] = {}
         self.ages = MessageAges(broker)
         self._usage = RetentionUsage(broker.state, broker.topic_retention.sizes)
         self._oldest: list[tuple[TopicReport | QueueReport, int | None]] = []
@@ -58,7 +74,7 @@ class GroupReporter:
 
     def add_lags(self, query: LagQuery) -> Iterator[None]:
         """Add a report without members and queues for each group that `query` selects."""
-        page, offsets = self.page, self._state.offsets
+        page = self.page
         groups = self._state.groups.names.after(page.after) if query.groups is None else sorted(set(query.groups))
         only = None if query.topics is None else frozenset(query.topics)
         for group in page.take(groups):
@@ -66,7 +82,7 @@ class GroupReporter:
             if self._state.groups.get(group) is None and group not in query.assumed:
                 continue
             report = yield from self._group_report(group)
-            topics = self._topics_of(group, offsets.topics_of(group), query.assumed.get(group, ()))
+            topics = yield from self._topics_of(group, query.assumed.get(group, ()))
             for part in self._add_topics(report, [topic for topic in topics if only is None or topic in only]):
                 queue_ids = self._state.queues.queues_of(part.topic)
                 if query.with_ages:
@@ -98,7 +114,7 @@ class GroupReporter:
             report.members.append(member)
             yield from _steps_for(connected, member.client_id)
             yield from repeat(None, 1 + len(member.subscriptions) // QUEUES_PER_STEP)
-        topics = self._topics_of(group, self._state.offsets.topics_of(group), assumed)
+        topics = yield from self._topics_of(group, assumed)
         on_page = (key.removeprefix(_TOPIC) for key in page.take(_TOPIC + topic for topic in topics))
         for part in self._add_topics(report, on_page):
             part.is_pop = (
@@ -113,6 +129,7 @@ class GroupReporter:
             if may_read(part.topic):
                 self._add_messages(group, part, lagging, messages)
             page.count(len(msgspec.json.encode(part)), rows=len(part.queues))
+            yield
 
     def _add_messages(self, group: str, part: TopicReport, lagging: list[QueueLag], count: int) -> None:
         state = self._state
@@ -155,17 +172,18 @@ class GroupReporter:
                     break
         return report
 
-    def _topics_of(self, group: str, with_offsets: Iterable[str], assumed: Iterable[str]) -> list[str]:
+    def _topics_of(self, group: str, assumed: Iterable[str]) -> Generator[None, None, list[str]]:
         """Return the group's existing topics, including those to which only some of its members subscribe."""
-        clients = self._broker.clients
-        connected = clients.consumer_group(group)
-        more = set(assumed)
-        if connected is not None:
-            more.update(
-                topic for client_id in connected.client_ids() for topic in connected.reported.get(client_id, ())
-            )
-        topics = set(consumed_topics(self._state, clients, group, with_offsets))
-        return sorted(topics.union(name for name in more - topics if self._state.topics.get(name) is not None))
+        connected = self._broker.clients.consumer_group(group)
+        reported = [] if connected is None else [connected.reported.get(each, ()) for each in connected.client_ids()]
+        topics: set[str] = set()
+        yield from add_consumed_topics(self._broker, group, topics)
+        more = chain(assumed, chain.from_iterable(map(list, reported)))
+        for name, pause in by_weight(more, lambda _name: 1, _NAMES_PER_STEP):
+            yield from pause
+            if self._state.topics.get(name) is not None:
+                topics.add(name)
+        return sorted(topics)
 
     def _window_s(self, group: str) -> float | None:
         """Return the seconds that the group's consumption rates cover, or None if the rates are unknown."""
@@ -174,7 +192,9 @@ class GroupReporter:
             return self._history.window_s(self._monotonic())
         if connected.message_model == "BROADCASTING":
             return None
-        return self._history.window_s(self._monotonic(), min(member.joined for member in connected.members.values()))
+        if group not in self._first_joined:  # each topic asks again
+            self._first_joined[group] = min(member.joined for member in connected.members.values())
+        return self._history.window_s(self._monotonic(), self._first_joined[group])
 
     def _add_topics(self, report: GroupReport, topics: Iterable[str]) -> Iterator[TopicReport]:
         """Add each topic with its rates to `report`, and yield it so that the caller can fill in the lag."""

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
 
-from broker.consume.lag import consumed_topics, queue_lags
+from broker.consume.lag import queue_lags
 from broker.delay_levels import MAX_LEVEL
 from broker.monitoring.ages import MessageAges
+from broker.monitoring.group_reports import add_consumed_topics
 from broker.state.topics import HALF_TOPIC, is_system_topic
 from broker.stats import SERIES_MAX, Totals
 from broker.storage.store_times import TOPICS_SAMPLED
@@ -96,7 +97,7 @@ class MessageMetrics:
         yield from self._measure_backlogs()
         for backlog in self._backlogs:
             if backlog.messages and self._broker.raft.is_ready_leader:
-                yield self._find_oldest_unfinished(backlog)
+                yield from self._find_oldest_unfinished(backlog)
         if self._broker.raft.is_ready_leader:
             table = self._state.transactions
             first = next(table.open_before(self._state.queues.max_offset(HALF_TOPIC, 0)), None)
@@ -104,7 +105,7 @@ class MessageMetrics:
                 self._oldest_half = self._ages.oldest_of([self._ages.position(HALF_TOPIC, 0, table.copy_of(first))])
 
     def _count_clients(self) -> Iterator[int]:
-        for members in self._broker.clients.producer_groups().values():
+        for members in map(self._broker.clients.producers, self._broker.clients.producer_group_names()):
             self._producers.update(map(_client_labels, members))
             yield len(members)
         for group in list(self._broker.clients.consumer_groups()):
@@ -129,25 +130,31 @@ class MessageMetrics:
 
     def _measure_backlogs(self) -> Iterator[int]:
         """Find the largest backlogs, and the sum of the others."""
-        broker, state = self._broker, self._state
+        broker = self._broker
         if not broker.raft.is_ready_leader:
             return
         largest: list[tuple[int, str, str, int]] = []
         other = None
         for group in self._consumer_groups():
-            topics = consumed_topics(state, broker.clients, group, state.offsets.topics_of(group))
+            topics: set[str] = set()
+            yield from (1 for _ in add_consumed_topics(broker, group, topics))
             yield len(topics) or 1
-            for topic in topics:
+            for topic in sorted(topics):
                 if not broker.raft.is_ready_leader:
                     return
-                queues = list(self._queue_backlogs(group, topic))
+                queues = []
+                for queue in self._queue_backlogs(group, topic):
+                    queues.append(queue)
+                    yield 1
+                    if not broker.raft.is_ready_leader:
+                        return
                 if queues:
                     heappush(largest, (sum(q.messages for q in queues), group, topic, sum(q.ready for q in queues)))
                 if len(largest) > SERIES_MAX:
                     messages, _group, _topic, ready = heappop(largest)
                     other = other or _Backlog(OVERFLOW, OVERFLOW, 0, 0)
                     other.messages, other.ready = other.messages + messages, other.ready + ready
-                yield len(queues)
+                yield 0 if queues else 1
         largest.sort(reverse=True)
         self._backlogs = [_Backlog(group, topic, messages, ready) for messages, group, topic, ready in largest]
         self._other_backlog = other
@@ -174,20 +181,21 @@ class MessageMetrics:
                 ready_offset = min(end, max(resume, popped, pulled.get(key, 0)))
                 yield _QueueBacklog(queue_id, lag, end - ready_offset, resume, ready_offset)
 
-    def _find_oldest_unfinished(self, backlog: _Backlog) -> int:
-        """Fill in the log positions of a backlog's oldest messages. Return the number of queues examined."""
+    def _find_oldest_unfinished(self, backlog: _Backlog) -> Iterator[int]:
+        """Fill in the log positions of a backlog's oldest messages."""
         group, topic = backlog.group, backlog.topic
-        queues = list(self._queue_backlogs(group, topic))
         in_flight = self._state.tables.pop.first_in_flight(group, topic)
         unfinished, ready = [], []
-        for queue in queues:
+        for queue in self._queue_backlogs(group, topic):
             if queue.messages:
                 offset = min(queue.resume_offset, in_flight.get(queue.queue_id, queue.resume_offset))
                 unfinished.append(self._ages.position(topic, queue.queue_id, offset))
             if queue.ready:
                 ready.append(self._ages.position(topic, queue.queue_id, queue.ready_offset))
+            yield 1
+            if not self._broker.raft.is_ready_leader:
+                return
         backlog.oldest, backlog.oldest_ready = self._ages.oldest_of(unfinished), self._ages.oldest_of(ready)
-        return len(queues)
 
     async def read_cold_store_times(self) -> None:
         """Read the store times that are not in the page cache, for a limited time. The others stay unknown."""
