@@ -8,6 +8,7 @@ delivered, and every bucket is charged for all deliveries.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import cbor2
@@ -15,6 +16,7 @@ import trio
 from attrs import Factory, define
 
 from broker.peer_messages import DELIVERED
+from broker.steps import by_weight
 from broker.token_buckets import UNLIMITED, Rate
 from dledger.wake_up import WakeUp
 from quorate.remoting.attributes import CONSUME_RATE
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 TURN_INTERVAL_S: Final = 0.05
 BURST_S: Final = 0.25
 """After a pause, a group may receive this many seconds' worth of its rate at once, and one message more."""
+_GROUPS_AT_ONCE: Final = 16
 
 
 @define
@@ -91,25 +94,32 @@ class ConsumeRates:
             if not self._groups:
                 await self._in_use.wait()
             await self._clock.sleep(TURN_INTERVAL_S)
-            turns = self._give_turns()
+            report: dict[str, int] = {}
+            turns = chain(self._give_turns(), self._settle(report))
             while list(self._loop.steps.one_step(turns)):
                 self._loop.flush_responses()
                 await trio.lowlevel.checkpoint()
-            report = {}
-            for group, limited in list(self._groups.items()):
-                if limited.unreported:
-                    report[group], limited.unreported = limited.unreported, 0
-                limited.rate.evict(self._clock.monotonic())
-                if not limited.turns and not len(limited.rate):
-                    del self._groups[group]
             if report:
                 payload = bytes([DELIVERED]) + cbor2.dumps(report)
                 for member in set(raft.members.all) - {raft.node_id}:
                     raft.send_app(member, payload)
 
+    def _settle(self, report: dict[str, int]) -> Iterator[None]:
+        """Move the unreported deliveries to `report`, and forget the idle groups. Yield after every few groups."""
+        for group, pause in by_weight(list(self._groups), lambda _group: 1, _GROUPS_AT_ONCE):
+            yield from pause
+            limited = self._groups[group]
+            if limited.unreported:
+                report[group], limited.unreported = limited.unreported, 0
+            limited.rate.evict(self._clock.monotonic())
+            if not limited.turns and not len(limited.rate):
+                del self._groups[group]
+
     def _give_turns(self) -> Iterator[None]:
-        """Yield after each turn."""
-        for group, limited in list(self._groups.items()):
+        """Yield after each turn, and after every few groups."""
+        for group, pause in by_weight(list(self._groups), lambda _group: 1, _GROUPS_AT_ONCE):
+            yield from pause
+            limited = self._groups[group]
             for queue in list(limited.turns):
                 self._has_turn = group
                 try:
