@@ -18,6 +18,7 @@ from broker.consume.subscribers import Subscribers
 from broker.peer_versions import LOCK_FENCES_SINCE, WINDOWS_SINCE
 from broker.service import OUTCOME_UNKNOWN, Callback, Caller, ErrorCode, Failure, ignore_result
 from broker.settings import BrokerSettings
+from broker.shares import Shares, user_of
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
@@ -32,6 +33,7 @@ from quorate._limits import (
     REQUEST_LOCKS,
     SQL92_CHARS,
 )
+from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import SQL92
 from quorate.remoting.message import MessageQueue
@@ -41,7 +43,7 @@ from quorate.runtime.logs import Logger
 CREATING_MAX: Final = 1_000
 """Maximum number of consumer groups and retry topics whose auto-creation may be waiting for a commit.
 
-Beyond the limit nothing is created, and a later client request tries again.
+Beyond the limit and the user's share of the reserve, nothing is created, and a later client request tries again.
 """
 REJECTED_NAMED_MAX: Final = 32
 
@@ -76,6 +78,7 @@ class GroupService:
         self._access = access
         self._log = log
         self._creating: set[str] = set()
+        self._creators = Shares()
         self._departures: dict[Caller, dict[int, Departures]] = {}
         self._unnotified: set[str] = set()
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
@@ -85,42 +88,48 @@ class GroupService:
 
     # ------------------------------------------------------------------------------------------- automatic creation
 
-    def find_or_create(self, name: str) -> SubscriptionGroupConfig | None:
+    def find_or_create(self, name: str, principal: Principal | None = None) -> SubscriptionGroupConfig | None:
         """Return a consumer group's settings, auto-creating the group if allowed. None if it cannot be created."""
         found = self._state.groups.committed.get(name)
         if found is not None:
             return found
         config = self._state.groups.find(name)
         if config is not None and self._state.groups.get_pending(name) is None:
-            self.create_once(f"group {name}", ("group_put", config))
+            self.create_once(f"group {name}", ("group_put", config), user_of(principal))
         return config
 
-    def ensure(self, name: str) -> SubscriptionGroupConfig | None:
+    def ensure(self, name: str, principal: Principal | None = None) -> SubscriptionGroupConfig | None:
         """Return a consumer group's settings, auto-creating the group and its retry topic if allowed.
 
         Returns None if the group does not exist and cannot be created.
         """
         if validate_group(name) is not None:
             return None
-        config = self.find_or_create(name)
+        config = self.find_or_create(name, principal)
         if config is not None and config.retry_queue_nums > 0:
             topic = retry_topic_config(config)
             if self._state.topics.get_pending(topic.topic_name) is None:
-                self.create_once(f"topic {topic.topic_name}", ("topic_put", topic))
+                self.create_once(f"topic {topic.topic_name}", ("topic_put", topic), user_of(principal))
         return config
 
-    def create_once(self, what: str, op: tuple[Any, ...]) -> None:
+    def create_once(self, what: str, op: tuple[Any, ...], user: str = "") -> None:
         """Propose the log operation `op`, which auto-creates a consumer group or a topic.
 
         `what` names the new object, as in "topic orders". Does nothing if that object is already being created, too
         many creations are pending, or this node is not the leader.
         """
-        if not self._state.raft.is_ready_leader or what in self._creating or len(self._creating) >= CREATING_MAX:
+        if (
+            not self._state.raft.is_ready_leader
+            or what in self._creating
+            or not self._creators.room(user, CREATING_MAX)
+        ):
             return
         self._creating.add(what)
+        self._creators.add(user, 1)
 
         def done(failure: Failure | None) -> None:
             self._creating.discard(what)
+            self._creators.add(user, -1)
             if failure is not None:
                 self._log.info("automatic creation was not logged", what=what, reason=failure.message)
 
@@ -225,7 +234,7 @@ class GroupService:
         now, wall_ms = clock.monotonic(), clock.wall_ms()
         changed, buffered = False, self._state.offsets.delta_size
         for group, settings, subscriptions in consumers:
-            if self.ensure(group) is not None:
+            if self.ensure(group, caller.principal) is not None:
                 compiled = subscriptions and [each.compiled() for each in subscriptions]
                 changed |= self.clients.heartbeat_consumer(caller, *client, group, settings, compiled, now, wall_ms)
                 self.subscribers.joined(group, client.client_id)
@@ -245,8 +254,11 @@ class GroupService:
             if any(access.recheck_consume(member.principal, group.name, topics) for topics, _pause in parts):
                 clients.unregister(member.conn, member.client_id, "", group.name)
 
-        members = [(group, member) for group in clients.consumer_groups() for member in group.members.values()]
-        self._state.steps.for_each(members, check)
+        def check_group(group: ConsumerGroup) -> None:
+            members = [(group, member) for member in group.members.values()]
+            self._state.steps.for_each(members, check)
+
+        self._state.steps.for_each(list(clients.consumer_groups()), check_group)
         self._state.steps.for_each(clients.connections(), partial(clients.drop_producers, is_valid=access.is_user))
 
     def unregister(

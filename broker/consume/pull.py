@@ -405,7 +405,8 @@ class PullService:
         if request.is_lite and not settings.lite_pull_enable:
             return Failure(ErrorCode.FORBIDDEN, f"the broker[{self._host}] for lite pull consumer is forbidden")
         # A waiting pull can outlive its consumer, and must not recreate a group that was deleted meanwhile.
-        group = self._state.groups.find(request.group) if is_resumed else self._groups.find_or_create(request.group)
+        name = request.group
+        group = self._state.groups.find(name) if is_resumed else self._groups.find_or_create(name, pull.principal)
         if group is None:
             message = f"subscription group [{request.group}] does not exist, create it first"
             return Failure(ErrorCode.GROUP_NOT_FOUND, message)

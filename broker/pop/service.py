@@ -301,7 +301,7 @@ class PopService:
         failure = _validate_topic(request.topic, topic, request.queue_id, f" consumer:[{caller.peer_text}]")
         if failure is not None:
             return failure
-        group = self._groups.find_or_create(request.group)
+        group = self._groups.find_or_create(request.group, caller.principal)
         if group is None:
             message = f"subscription group [{request.group}] does not exist, create it first"
             return Failure(ErrorCode.GROUP_NOT_FOUND, message)

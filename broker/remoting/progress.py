@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.consume.groups import group_not_found
-from broker.consume.lag import consumed_topics, message_state, queue_lags
+from broker.consume.lag import message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
-from broker.monitoring.group_reports import GroupReporter
+from broker.monitoring.group_reports import GroupReporter, add_consumed_topics
 from broker.monitoring.unfinished import holder_of
 from broker.remoting.client_calls import push
 from broker.remoting.incremental import Listing, LongResponses, Rows
@@ -71,24 +71,25 @@ class ProgressProcessor:
         topics = [name for name in [ext.get("topic"), *(ext.get("topicList") or "").split(";")] if name]
         body = ConsumeStats()
         listing = Listing(request, body, "offsetTable")
-        with_offsets = self._state.offsets.topics_of(group)
         if optional(ext, "withLag", bool, False):
-            topics = sorted(set(topics)) or consumed_topics(self._state, self._broker.clients, group, with_offsets)
             message = optional(ext, "queueId", int, -1), optional(ext, "messageOffset", int, -1)
-            return self._long.respond_with(request, conn, listing, self._add_lags(listing, group, topics, message))
+            return self._long.respond_with(request, conn, listing, self._add_lags(listing, group, set(topics), message))
 
         def steps() -> Iterator[None]:
-            for topic in listing.take(sorted(set(topics)) or with_offsets):
+            for topic in listing.take(sorted(set(topics)) or self._state.offsets.topics_of(group)):
                 yield from starmap(listing.put, self._offsets_in(body, group, topic))
 
         return self._long.respond_with(request, conn, listing, steps())
 
-    def _add_lags(self, listing: Listing, group: str, topics: list[str], message: tuple[int, int]) -> Iterator[None]:
+    def _add_lags(self, listing: Listing, group: str, topics: set[str], message: tuple[int, int]) -> Iterator[None]:
         """Add a group's offsets and lag to `listing`. This generator pauses after each queue, so other tasks can run.
 
         `message` is the queue id and offset of a message whose state is added too.
         """
-        for topic in listing.take(topics):
+        if not topics:
+            yield from add_consumed_topics(self._broker, group, topics)
+        for topic in listing.take(sorted(topics)):
+            yield  # it may have no queues
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             holds = self._state.holds
             lowest = holds.lowest(group, topic, self._queues.queues_of(topic)) if holds.is_work_queue(topic) else {}
@@ -252,7 +253,7 @@ class ProgressProcessor:
         """Handle SUBSCRIBE_GROUP: subscribe a consumer group to a topic before any member connects."""
         group, topic = require(request.ext, "consumerGroup", str), require(request.ext, "topic", str)
         if self._state.groups.get(group) is not None:
-            self._broker.consumers.ensure(group)  # mqadmin finds a group's brokers by its retry topic
+            self._broker.consumers.ensure(group, conn.principal)  # mqadmin finds a group's brokers by its retry topic
         loop, subscribers = self._broker.loop, self._broker.subscribers
         done = respond_when_done(loop, request, conn)
         loop.steps.start(conn, subscribers.declare(group, topic), done, subscribers.count_new(group, topic))
