@@ -13,6 +13,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Sequence
 from itertools import chain, filterfalse, islice
+from operator import length_hint
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -313,12 +314,16 @@ class CheckBackScheduler:
         """
         sent: list[CheckBack] = []
         elsewhere: list[CheckBack] = []
-        for check, half in due:
-            if half.sys_flag & SYSFLAG_COMPRESSED:  # the gRPC front may expand it to megabytes
+        rest = iter(due)
+        while length_hint(rest):
+            for check, half in self._state.steps.one_step(rest):  # each may try all members of its producer group
+                if half.sys_flag & SYSFLAG_COMPRESSED:  # the gRPC front may expand it to megabytes
+                    await trio.lowlevel.checkpoint()
+                if self._state.is_ready_leader and self._table.is_open(check[0]):
+                    with self._state.failures.item("check-back", check[0]):
+                        (sent if self._sender.send(*check, half) else elsewhere).append(check)
+            if length_hint(rest):
                 await trio.lowlevel.checkpoint()
-            if self._state.is_ready_leader and self._table.is_open(check[0]):
-                with self._state.failures.item("check-back", check[0]):
-                    (sent if self._sender.send(*check, half) else elsewhere).append(check)
         if elsewhere:
             self._sender.relay(elsewhere)
         return sent

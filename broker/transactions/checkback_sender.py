@@ -136,14 +136,16 @@ class CheckBackSender:
             sent: list[CheckBack] = []
             while self._relayed:
                 await trio.lowlevel.checkpoint()
-                transaction, times = self._relayed.popleft()
-                half = await self._resolver.read(transaction)
-                leader = raft.leader_id
-                if half is not None and self.send(transaction, times, half) and leader is not None:
-                    sent.append((transaction, times))
-                if sent and leader is not None and (len(sent) >= REPORTED_AT_ONCE or not self._relayed):
-                    raft.send_app(leader, _encode(CHECK_BACKS_SENT, sent))
-                    sent = []
+                # The leader relays many in each pass. One per pass would let a backlog push the others out.
+                for _ in self._state.steps.one_step(range(len(self._relayed))):
+                    transaction, times = self._relayed.popleft()
+                    half = await self._resolver.read(transaction)
+                    leader = raft.leader_id
+                    if half is not None and self.send(transaction, times, half) and leader is not None:
+                        sent.append((transaction, times))
+                    if sent and leader is not None and (len(sent) >= REPORTED_AT_ONCE or not self._relayed):
+                        raft.send_app(leader, _encode(CHECK_BACKS_SENT, sent))
+                        sent = []
 
 
 def _encode(kind: int, checks: list[CheckBack]) -> bytes:
