@@ -16,7 +16,7 @@ from broker.produce.policy import invalid_size
 from broker.produce.spent_properties import ERROR_TEXT, ERROR_TYPE, pairs_of_retry
 from broker.produce.target import Target, delayed
 from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
-from broker.shares import user_of
+from broker.shares import RecentRows, user_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.storage.records import (
@@ -85,10 +85,10 @@ class RecentSendBacks:
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._attempts: dict[Key, _Attempt] = {}
+        self._attempts: RecentRows[Key, _Attempt] = RecentRows(REMEMBERED_MAX)
         """The send-backs of the last few seconds, oldest first."""
 
-    def begin(self, key: Key, delay_s: float, done: Done, failed_ms: int | None) -> Done | None:
+    def begin(self, user: str, key: Key, delay_s: float, done: Done, failed_ms: int | None) -> Done | None:
         """Register a consumer's redelivery request. Return a callback, which the caller must call with the outcome.
 
         If the request is a duplicate, return None instead. `done` then receives the outcome of the first request.
@@ -100,8 +100,7 @@ class RecentSendBacks:
         if found is None or (
             found.is_done and found.due_at <= now and (failed_ms is None or failed_ms != found.failed_ms)
         ):
-            self._attempts.pop(key, None)  # keeps the oldest first
-            found = self._attempts[key] = _Attempt(now, now + delay_s, failed_ms, [done])
+            self._attempts.put(user, key, found := _Attempt(now, now + delay_s, failed_ms, [done]))
             return partial(self._end, key, found)
         if found.is_done:
             done(None)
@@ -111,20 +110,20 @@ class RecentSendBacks:
 
     def forget_group(self, group: str) -> None:
         """Forget a deleted group's send-backs, so that a recreated group starts fresh."""
-        for key in [key for key in self._attempts if key[0] == group]:
-            del self._attempts[key]
+        for key in [key for key, _attempt in self._attempts.items() if key[0] == group]:
+            self._attempts.pop(key)
 
     def _forget_old(self, now: float) -> None:
         while self._attempts:
-            oldest = next(iter(self._attempts))
-            if len(self._attempts) < REMEMBERED_MAX and self._attempts[oldest].since > now - REMEMBERED_S:
+            key, oldest = next(iter(self._attempts.items()))
+            if oldest.since > now - REMEMBERED_S:
                 break
-            del self._attempts[oldest]
+            self._attempts.pop(key)
 
     def _end(self, key: Key, ended: _Attempt, failure: Failure | None) -> None:
         ended.is_done = failure is None
         if not ended.is_done and self._attempts.get(key) is ended:
-            del self._attempts[key]
+            self._attempts.pop(key)
         waiting, ended.waiting = ended.waiting, []
         for done in waiting:
             done(failure)
@@ -296,7 +295,7 @@ class SendBackService:
         delay_ms = levels[min(level, len(levels)) - 1] if request.delay_ms is None else request.delay_ms
         delay_s = math.inf if dead else delay_ms / 1000
         finish = self._recent.begin(
-            (name, request.position, request.delay_level, dead), delay_s, done, request.failed_ms
+            user_of(principal), (name, request.position, request.delay_level, dead), delay_s, done, request.failed_ms
         )
         if finish is None:
             return
