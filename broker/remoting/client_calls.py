@@ -15,6 +15,7 @@ from broker.remoting.incremental import Builders, Listing
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.service import Caller
 from broker.shares import user_of
+from broker.steps import in_parts
 from broker.storage.records import decode_record
 from quorate._limits import FRAME_BYTES
 from quorate.access.control import Principal
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 CLIENT_TIMEOUT_S: Final = 10.0
 STATUS_TIMEOUT_S: Final = 3.0
 """How long to wait for each consumer to report its offsets. Admin tools give up on the whole request after 5 s."""
+_ASKED_AT_ONCE: Final = 64
 
 
 def connection_of(member: Caller) -> Connection:
@@ -195,9 +197,12 @@ class ClientCallProcessor:
                     room -= len(response.body)
                     answers[member.client_id] = bytes(response.body)
 
-        async with trio.open_nursery() as nursery:
-            for member in members:
-                nursery.start_soon(ask, member)
+        # The tasks run outside the job's time slice, so only one of a user's jobs starts some in each pass.
+        async with trio.open_nursery() as nursery, self._builders.turn_of(user):
+            for part, _pause in in_parts(members, _ASKED_AT_ONCE):
+                for member in part:
+                    nursery.start_soon(ask, member)
+                await trio.lowlevel.checkpoint()
         async with self._builders.turn_of(user):
             for client_id, answer in answers.items():
                 await trio.lowlevel.checkpoint()
