@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, repeat, starmap
+from heapq import merge
+from itertools import chain, groupby, islice, repeat, starmap
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -32,7 +33,7 @@ from broker.state.deletions import delete_group, delete_topic, group_of, why_kep
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import FirstSendConfig, is_system_topic
-from broker.steps import PART_CALLS, Steps, in_parts
+from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
 from quorate.access.describe import describe_access
@@ -481,8 +482,17 @@ class AdminProcessor:
     def who_consumes(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_TOPIC_CONSUME_BY_WHO: list the groups that subscribe to the topic or have offsets in it."""
         name = require(request.ext, "topic", str)
-        groups = {*self._broker.clients.groups_of_topic(name), *self._state.offsets.subscribed_to(name)}
-        return self._list_names(request, conn, GroupList(), "groupList", sorted(groups))
+        listing = Listing(request, GroupList(), "groupList")
+
+        def steps() -> Iterator[None]:
+            groups = chain(self._broker.clients.groups_of_topic(name), self._state.offsets.subscribed_to(name))
+            runs = []
+            while run := sorted(islice(groups, PART_ROWS)):
+                runs.append(run)
+                yield from repeat(None, len(run) // 4)
+            yield from map(listing.append, listing.take(group for group, _same in groupby(merge(*runs))))
+
+        return self._long.respond_with(request, conn, listing, steps())
 
     # ---------------------------------------------------------------------------------------------------------- groups
 
