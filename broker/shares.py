@@ -73,7 +73,8 @@ class RecentRows(Generic[K, V]):
         """Add or replace a row, which becomes the newest."""
         self.pop(key)
         if len(self._rows) >= self.limit:
-            self.pop(next(iter(max(self._by_user.values(), key=len))))
+            most = max(self._by_user.values(), key=len)
+            self.pop(next(iter(most)))
         self._rows[key], self._users[key] = value, user
         self._by_user.setdefault(user, OrderedDict())[key] = None
 

@@ -90,6 +90,8 @@ FORWARDED_POLL_BYTES: Final = 8 * 1024 * 1024
 """The same per second for pops, receives and gRPC clients' settings of over 2 KiB. Further polls are rejected."""
 FORWARDED_CALLS: Final = 10_000
 """One user's gRPC calls that a broker queues or forwards to one Raft group. Further ones are rejected as overload."""
+QUEUE_LOCKS: Final = 100_000
+"""The queue locks of a Raft group, if access control is on. Further queues are not granted."""
 CATALOG_BYTES: Final = 256 * 1024 * 1024
 """The estimated memory of the topics, queues, groups, offsets and locks that users other than administrators add to."""
 WAITING_POLLS: Final = 100_000

@@ -280,9 +280,6 @@ class ClientTable:
     def producer_group_names(self) -> list[str]:
         return list(self._producers)
 
-    def producer_groups(self) -> dict[str, list[Member]]:
-        return {name: list(members.values()) for name, members in self._producers.items()}
-
     def groups_of_topic(self, topic: str) -> list[str]:
         """Return the names of the connected consumer groups that subscribe to the topic."""
         return [group.name for group in self._consumers.values() if topic in group.subscriptions]

@@ -9,11 +9,11 @@ failovers and restarts.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.consume.lag import consumed_topics, topic_lag
+from broker.consume.lag import add_consumed_topics, topic_lag
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import DRAIN_SINCE
 from broker.service import Done, ErrorCode, Failure
@@ -120,7 +120,8 @@ class GroupDrain:
             readers = list(state.offsets.groups_of(name) if is_internal else state.holds.subscribers(name))
             if readers and not state.holds.keeps_finished(name):  # a deleted group's tasks may wait for a successor
                 readers += state.holds.departed(name)
-            for group in sorted({*readers, *known, *subscribers[name], *self._retry_readers(name)}):
+            retrying = yield from self._retry_readers(name)
+            for group in sorted({*readers, *known, *subscribers[name], *retrying}):
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
                 if topic.messages:
@@ -131,14 +132,16 @@ class GroupDrain:
                 topic.lag[readers[-1]] = uncounted
             add(topic)
 
-    def _retry_readers(self, name: str) -> Iterator[str]:
-        """Yield the consumer groups whose retries the topic `name` holds, even if they have no offset in it."""
-        state = self._state
-        for group in possible_owners(name):
-            topics = state.offsets.topics_of(group)
-            is_active = topics or self._clients.consumer_group(group) is not None
-            if is_active and name in consumed_topics(state, self._clients, group, topics):
-                yield group
+    def _retry_readers(self, name: str) -> Generator[None, None, list[str]]:
+        """Return the consumer groups whose retries the topic `name` holds, even if they have no offset in it."""
+        readers = []
+        for group in sorted(possible_owners(name)):
+            topics: set[str] = set()
+            if self._state.offsets.topics_of(group) or self._clients.consumer_group(group) is not None:
+                yield from add_consumed_topics(self._state, self._clients, group, topics)
+            if name in topics:
+                readers.append(group)
+        return readers
 
     def _count_lag(self, topic: DrainTopic, group: str, queue_ids: list[int]) -> None:
         connected = self._clients.consumer_group(group)

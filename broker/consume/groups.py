@@ -30,6 +30,7 @@ from quorate._limits import (
     CONNECTION_GROUPS,
     NAME_CHARS,
     OWNER_TOKEN_CHARS,
+    QUEUE_LOCKS,
     REQUEST_LOCKS,
     SQL92_CHARS,
 )
@@ -362,6 +363,7 @@ class GroupService:
             )
 
         term, parts = self._state.term, in_parts(() if locks.problems else queues)
+        user = user_of(caller.principal)
         for part, pause in parts:
             yield from pause
             if pause and not (self._state.is_ready_leader and self._state.term == term):
@@ -372,7 +374,13 @@ class GroupService:
                     wanted.append(queue)
                 else:
                     locks.problems.append(problem)
-            granted = yield partial(lock, wanted, part is parts[-1][0])
+            admitted = self._state.locks.admitted(group, user, wanted)
+            if len(admitted) < len(wanted):
+                locks.problems.append(f"this Raft group has its limit of {QUEUE_LOCKS} queue locks: unlock unused ones")
+            (shares := self._state.locks.shares).add(user, len(admitted))  # they count before their commit too
+            granted = yield partial(lock, admitted, part is parts[-1][0])
+            shares.add(user, -len(admitted))
+            shares.claim(group, user)
             if isinstance(granted, Failure):
                 return OUTCOME_UNKNOWN
             locks.granted.extend(granted)

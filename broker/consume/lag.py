@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.state.pop_batches import QueueKey, bit_of, offsets_of
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import retry_topic
+from broker.steps import by_weight
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
+
+NAMES_PER_STEP: Final = 8
 
 
 class QueueLag(NamedTuple):
@@ -32,17 +35,18 @@ class QueueLag(NamedTuple):
     """The number of unfinished messages. None for a broadcasting group, whose offsets the broker does not know."""
 
 
-def consumed_topics(state: BrokerState, clients: ClientTable, group: str, with_offsets: Iterable[str]) -> list[str]:
-    """Return the topics that count for a consumer group's lag, including its retry topics.
+def add_consumed_topics(state: BrokerState, clients: ClientTable, group: str, found: set[str]) -> Iterator[None]:
+    """Add the topics that count for a consumer group's lag to `found`, in steps.
 
-    These are `with_offsets`, the topics in which the group has committed offsets, and those of its members.
+    These are the topics in which the group has committed offsets, those of its members, and its retry topics.
     """
     connected = clients.consumer_group(group)
-    topics = {*with_offsets, *(() if connected is None else connected.subscriptions)}
-    retries = [name for topic in topics for name in retry_topics_of(state.tables, group, topic)]
-    if connected is None or connected.message_model != "BROADCASTING":
-        retries.append(retry_topic(group))
-    return sorted(name for name in {*topics, *retries} if state.topics.get(name) is not None)
+    topics = [*state.offsets.topics_of(group), *(() if connected is None else connected.subscriptions)]
+    topics += [] if clients.broadcasts(group) else [retry_topic(group)]
+    for topic, pause in by_weight(topics, lambda _topic: 1, NAMES_PER_STEP):
+        yield from pause
+        names = topic, *retry_topics_of(state.tables, group, topic)
+        found.update(name for name in names if state.topics.get(name) is not None)
 
 
 def queue_lags(state: BrokerState, clients: ClientTable, group: str, topic: str) -> Iterator[QueueLag]:

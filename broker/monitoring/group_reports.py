@@ -11,14 +11,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.consume.clients import ConsumerGroup, Member
-from broker.consume.lag import QueueLag, queue_lags, topic_lag
+from broker.consume.lag import NAMES_PER_STEP, QueueLag, add_consumed_topics, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.unfinished import unfinished_messages
 from broker.retention.usage import RetentionUsage
 from broker.state.holds import QUEUES_PER_STEP
-from broker.state.retry_topics import retry_topics_of
-from broker.state.topics import retry_topic
 from broker.stats import TOPIC_PUT_NUMS
 from broker.steps import by_weight
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, TAG
@@ -38,18 +36,6 @@ if TYPE_CHECKING:
 _MEMBER: Final = "m:"
 _TOPIC: Final = "t:"
 """The details of a group are paged by its members' ids and then by its topics, each with one of these prefixes."""
-_NAMES_PER_STEP: Final = 8
-
-
-def add_consumed_topics(broker: BrokerContext, group: str, found: set[str]) -> Iterator[None]:
-    """Add the result of `consumed_topics` to `found`, in steps. A group may subscribe to any number of names."""
-    state, connected = broker.state, broker.clients.consumer_group(group)
-    topics = [*state.offsets.topics_of(group), *(() if connected is None else connected.subscriptions)]
-    topics += [] if broker.clients.broadcasts(group) else [retry_topic(group)]
-    for topic, pause in by_weight(topics, lambda _topic: 1, _NAMES_PER_STEP):
-        yield from pause
-        names = topic, *retry_topics_of(state.tables, group, topic)
-        found.update(name for name in names if state.topics.get(name) is not None)
 
 
 class GroupReporter:
@@ -177,9 +163,9 @@ class GroupReporter:
         connected = self._broker.clients.consumer_group(group)
         reported = [] if connected is None else [connected.reported.get(each, ()) for each in connected.client_ids()]
         topics: set[str] = set()
-        yield from add_consumed_topics(self._broker, group, topics)
+        yield from add_consumed_topics(self._state, self._broker.clients, group, topics)
         more = chain(assumed, chain.from_iterable(map(list, reported)))
-        for name, pause in by_weight(more, lambda _name: 1, _NAMES_PER_STEP):
+        for name, pause in by_weight(more, lambda _name: 1, NAMES_PER_STEP):
             yield from pause
             if self._state.topics.get(name) is not None:
                 topics.add(name)

@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
 
-from broker.consume.lag import queue_lags
+from broker.consume.lag import add_consumed_topics, queue_lags
 from broker.delay_levels import MAX_LEVEL
 from broker.monitoring.ages import MessageAges
-from broker.monitoring.group_reports import add_consumed_topics
 from broker.state.topics import HALF_TOPIC, is_system_topic
 from broker.stats import SERIES_MAX, Totals
 from broker.storage.store_times import TOPICS_SAMPLED
@@ -137,7 +136,7 @@ class MessageMetrics:
         other = None
         for group in self._consumer_groups():
             topics: set[str] = set()
-            yield from (1 for _ in add_consumed_topics(broker, group, topics))
+            yield from (1 for _ in add_consumed_topics(self._state, broker.clients, group, topics))
             yield len(topics) or 1
             for topic in sorted(topics):
                 if not broker.raft.is_ready_leader:

@@ -62,8 +62,8 @@ def _memberships(table: ClientTable) -> Iterator[tuple[str, bool, Member]]:
     for group in list(table.consumer_groups()):
         for member in list(group.members.values()):
             yield group.name, True, member
-    for name, members in table.producer_groups().items():
-        for member in members:
+    for name in table.producer_group_names():
+        for member in table.producers(name):
             yield name, False, member
 
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.consume.groups import group_not_found
-from broker.consume.lag import message_state, queue_lags
+from broker.consume.lag import add_consumed_topics, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
-from broker.monitoring.group_reports import GroupReporter, add_consumed_topics
+from broker.monitoring.group_reports import GroupReporter
 from broker.monitoring.unfinished import holder_of
 from broker.remoting.client_calls import push
 from broker.remoting.incremental import Listing, LongResponses, Rows
@@ -87,7 +87,7 @@ class ProgressProcessor:
         `message` is the queue id and offset of a message whose state is added too.
         """
         if not topics:
-            yield from add_consumed_topics(self._broker, group, topics)
+            yield from add_consumed_topics(self._state, self._broker.clients, group, topics)
         for topic in listing.take(sorted(topics)):
             yield  # it may have no queues
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)

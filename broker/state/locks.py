@@ -17,12 +17,14 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
+from broker.shares import KeyedShares
 from broker.state.table import LazyRows, Operation, PendingTable
 from broker.steps import PART_ROWS
+from quorate._limits import QUEUE_LOCKS
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.pop_owners import OWNED_LOCK_S
 
@@ -106,12 +108,23 @@ class QueueLocks:
         """The committed locks of each owner. The one that was renewed or changed last comes last."""
         self._keys: dict[tuple[str, ...], dict[LockKey, None]] = {}
         """The committed locks under each of their `_labels`, so that no request scans the whole table."""
+        self.shares: KeyedShares[str] = KeyedShares()
+        """The committed locks by consumer group."""
         self._live: dict[str, LockKey | None] = {}
         """For a group, the unexpired lock that `is_ordered` last found, or None if it found none."""
 
     @property
     def count(self) -> int:
         return len(self._holders.committed)
+
+    def admitted(self, group: str, user: str, queues: list[MessageQueue]) -> list[MessageQueue]:
+        """Return the queues without the new ones that exceed the user's share. A deletion ends all locks at once."""
+        self.shares.claim(group, user)
+        room = self.shares.room(user, QUEUE_LOCKS)
+        if not user or len(queues) <= room:
+            return queues
+        holder, added = self._holders.get_pending, count(1)
+        return [each for each in queues if holder((group, each.topic, each.queue_id)) or next(added) <= room]
 
     def lock(
         self,
@@ -319,6 +332,7 @@ class QueueLocks:
     def _unindex(self, key: LockKey) -> None:
         if (holder := self._holders.get(key)) is None:
             return
+        self.shares.count(key[0], -1)
         for label in _labels(key, holder):
             del self._keys[label][key]
             if not self._keys[label]:
@@ -335,6 +349,7 @@ class QueueLocks:
             if not self._holders.is_pending(key):
                 self._leases.pop(key, None)
             return
+        self.shares.count(key[0], 1)
         for label in _labels(key, holder):
             self._keys.setdefault(label, {})[key] = None
         if holder.owner:
@@ -362,7 +377,7 @@ class QueueLocks:
         return LazyRows.of(self._holders.committed, lambda key, holder: [*key, *holder.fields])
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
-        self._holders = PendingTable()
+        self._holders, self.shares = PendingTable(), KeyedShares()
         self._leases, self._gone_at, self.owned, self._keys, self._live = {}, {}, {}, {}, {}
         for group, topic, queue_id, *holder in snapshot or ():
             self._holders.committed[group, topic, queue_id] = Holder(*holder)

@@ -208,7 +208,7 @@ class Secured:
                 broker.raft.leader_id,
                 repr(list(broker.state.offsets.snapshot())),
                 broker.clients.changes,
-                list(broker.clients.producer_groups()),
+                broker.clients.producer_group_names(),
                 dict(broker.settings.overrides),
                 broker.access_control.version,
                 len(broker.long_poll) + len(broker.pop_waits) + broker.forwarder.queued,

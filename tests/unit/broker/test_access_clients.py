@@ -81,7 +81,7 @@ async def test_a_withdrawn_right_unregisters_clients(tmp_path: Path) -> None:
         rig.set_users(user("consumer", f"Sub Group:{G}"), user("producer", is_enabled=False))
         clients = rig.broker().clients
         assert [group.name for group in clients.consumer_groups()] == [H]
-        assert list(clients.producer_groups()) == ["kept"]
+        assert clients.producer_group_names() == ["kept"]
         assert await rig.rejected("producer", send()) == "User:producer is disabled."
 
 
@@ -161,7 +161,7 @@ async def test_a_new_secret_key_ends_what_the_old_one_began(tmp_path: Path) -> N
         await wait_until(lambda: leader.long_poll and follower.long_poll and leader.pop_waits)
         rig.set_users(*(evolve(rig.users[name], secret="new-secret") for name in ("consumer", "producer")))
         assert [group.name for group in leader.clients.consumer_groups()] == [H]
-        assert list(leader.clients.producer_groups()) == ["kept"] and not follower.clients.consumer_groups()
+        assert leader.clients.producer_group_names() == ["kept"] and not follower.clients.consumer_groups()
         await wait_until(lambda: all(waiting), limit=0.1)
         assert [(each[0].code, each[0].remark) for each in waiting] == [(DENIED, "check signature failed.")] * 3
         await rig.ask("root", reply("p"))

@@ -108,6 +108,20 @@ async def test_an_owners_rights_are_checked_once_for_all_queues_of_a_topic(tmp_p
         assert allows.call_count == 1
 
 
+async def test_a_user_that_fills_the_lock_table_keeps_its_locks_and_leaves_a_share(tmp_path: Path, monkeypatch) -> None:
+    async def granted(user: str, group: str, topic: str, count: int) -> int:
+        queues = [{"topic": topic, "brokerName": "broker-a", "queueId": number} for number in range(count)]
+        request = Request(RequestCode.LOCK_BATCH_MQ, body={"consumerGroup": group, "clientId": user, "mqSet": queues})
+        return bytes((await rig.ok(user, request)).body).count(b"queueId")
+
+    monkeypatch.setattr("broker.state.locks.QUEUE_LOCKS", 16)
+    topic = {"topic": T, "readQueueNums": 32, "writeQueueNums": 32, "perm": 6}
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, topic))
+        assert [await granted("consumer", G, T, 32) for _ in range(2)] == [16, 16]
+        assert await granted("other", H, U, 1) == 1
+
+
 def _owned_locks(count: int, now: Callable[[], float]) -> tuple[QueueLocks, list[MessageQueue]]:
     def propose(rows: Any, done: Any) -> None:
         locks.stage(rows)

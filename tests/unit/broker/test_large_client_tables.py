@@ -11,7 +11,7 @@ import trio
 
 from broker.consume import groups
 from broker.consume.clients import ConsumerGroup
-from broker.consume.lag import consumed_topics
+from broker.consume.lag import add_consumed_topics
 from broker.consume.subscriptions import Subscription
 from broker.context import BrokerContext
 from broker.monitoring import group_reports
@@ -96,9 +96,8 @@ async def test_reports_examine_subscriptions_in_steps(tmp_path: Path, code: int 
                 await metrics_page_in_steps(broker)
             else:
                 await rig.ok("root", Request(code, {"consumerGroup": G, "withLag": "true"}))
-        exhaust(group_reports.add_consumed_topics(broker, G, found := set()))
-        expected = consumed_topics(broker.state, broker.clients, G, broker.state.offsets.topics_of(G))
-        assert sorted(found) == expected == sorted([T, U, retry_topic(G)])
+        exhaust(add_consumed_topics(broker.state, broker.clients, G, found := set()))
+        assert found == {T, U, retry_topic(G)}
 
 
 async def test_group_details_scan_the_members_once_and_pause_at_topics_without_queues(rig: ProcessorRig) -> None:

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import quorate
-from broker.consume.lag import consumed_topics, queue_lags
+from broker.consume.lag import add_consumed_topics, queue_lags
 from broker.pop.lease_service import EVIDENCE_WAIT_S
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -42,7 +42,7 @@ async def drain(rig, **request):
 
 def lag_of(rig):
     broker = rig.broker()
-    topics = consumed_topics(broker.state, broker.clients, G, broker.state.offsets.topics_of(G))
+    list(add_consumed_topics(broker.state, broker.clients, G, topics := set()))
     return sum(queue.lag for topic in topics for queue in queue_lags(broker.state, broker.clients, G, topic))
 
 
