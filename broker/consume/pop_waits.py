@@ -65,6 +65,7 @@ class PopWaits:
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
         self._by_group: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
+        self._woken_retries: dict[tuple[str, str], None] = {}
         self._grown: dict[tuple[str, int], None] = {}
         """The queues that have got messages in this driver iteration."""
         self._retrying: set[WaitKey] = set()
@@ -126,10 +127,10 @@ class PopWaits:
         for key in ((group, topic, queue_id), (group, topic, ANY_QUEUE)):
             if key in self._by_key:
                 self._schedule(key)
-        for key in self._by_topic.get(topic, ()) if topic.startswith(RETRY_TOPIC_PREFIX) else ():
-            if key[0] == group:  # these wait for the original topic
-                self._schedule(key)
-        if self._woken:
+        if topic.startswith(RETRY_TOPIC_PREFIX) and topic in self._by_topic:
+            self._defer_retry()
+            self._woken_retries[group, topic] = None  # any number of keys wait for the original topic
+        if self._woken or self._woken_retries:
             self._state.raft.schedule_iteration()
 
     def wake_topic(self, group: str, topic: str) -> None:
@@ -159,12 +160,15 @@ class PopWaits:
         self._woken[key] = None
 
     def _defer_retry(self) -> None:
-        if not self._woken and not self._grown:
+        if not (self._woken or self._grown or self._woken_retries):
             # New messages are readable only at the end of the driver iteration.
             self._loop.defer(self._retry_woken)
 
     def _retry_woken(self) -> None:
         woken, self._woken, self._grown = self._woken | self._keys_of(self._grown), {}, {}
+        while self._woken_retries:
+            (group, topic), _none = self._woken_retries.popitem()
+            woken |= {key: None for key in self._by_topic.get(topic, ()) if key[0] == group}
         keys = [key for key in woken if key in self._by_key and key not in self._retrying]
         self._retrying.update(keys)
         self._loop.steps.for_each(keys, self._retry_once, self._user_of)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from hashlib import sha256
 from itertools import chain
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -16,7 +17,7 @@ import trio
 from attrs import Factory, define, frozen
 
 from broker.jobs import Jobs
-from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
+from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, PUSH_USERS_REPLY, first_request_id
 from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.shares import RecentRows, Shares, user_of
@@ -24,6 +25,7 @@ from broker.state.topics import is_system_topic, topic_config_text
 from broker.storage.records import SYS_TRANSACTION_MASK, find_property, int_or_zero, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import CLIENT_ID_CHARS
+from quorate.access.windows import Windows
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes
 from quorate.remoting.names import validate_topic
@@ -64,6 +66,7 @@ _FOUND: Final = b"found "
 """Reported before the outcome, with the name of the requester's user appended."""
 
 SENDERS_MAX: Final = 100_000
+_REQUEST_NAMES: Final = b"REPLY_TO_CLIENT\x01", b"CORRELATION_ID\x01"
 
 
 class ReplyPush(Protocol):
@@ -111,6 +114,11 @@ class _Kept:
     user: str
 
 
+def _request_key(properties: bytes) -> bytes:
+    """Identify a request and its reply in few bytes."""
+    return sha256(b"\x02".join(find_property(properties, name) or b"" for name in _REQUEST_NAMES)).digest()
+
+
 class Requesters:
     """Finds the connection of a client that waits for a reply (request-reply messaging).
 
@@ -123,27 +131,35 @@ class Requesters:
         self._clients = clients
         self._senders: RecentRows[str, tuple[Caller, Principal | None]] = RecentRows(SENDERS_MAX)
         """Maps a client id to the connection and user with which it last sent a message that expects a reply."""
+        self.foreign: RecentRows[bytes, None] = RecentRows(SENDERS_MAX)
+        """The requests whose sender does not own their client id. Its owner must not get their replies."""
+        self.owner_of = access.owner_of
 
     def note(self, caller: Caller, topic: str, properties: bytes) -> None:
         """If this message expects a reply, remember `caller` as the connection to which the reply must go.
 
         Messages that a consumer resends or retries are ignored, because they do not come from the requester.
         """
-        if b"REPLY_TO_CLIENT\x01" not in properties or caller.is_forwarded:
+        if b"REPLY_TO_CLIENT\x01" not in properties:
             return
         if topic.startswith(RETRY_TOPIC_PREFIX) or b"CLUSTER\x01" in properties:
             return
         client_id = find_property(properties, b"REPLY_TO_CLIENT\x01")
         if not client_id or len(client_id) > CLIENT_ID_CHARS:
             return
-        if self._access.claim_client_id(caller.principal, client_id.decode()) is None:
-            self._senders.put(user_of(caller.principal), client_id.decode(), (caller, caller.principal))
+        user = user_of(caller.principal)
+        if self._access.claim_client_id(caller.principal, client_id.decode()) is not None:
+            if find_property(properties, b"CORRELATION_ID\x01"):
+                self.foreign.put(user, _request_key(properties), None)
+        elif not caller.is_forwarded:
+            self._senders.put(user, client_id.decode(), (caller, caller.principal))
 
-    def find(self, client_id: str) -> Caller | None:
-        """Return the client's open connection to this node, or None."""
+    def find(self, client_id: str, user: str = "") -> Caller | None:
+        """Return the client's open connection to this node, or None. With `user`, it must be that user's."""
         sender = self._senders.get(client_id)
         for caller, principal in chain(self._clients.producer_connections(client_id), [sender] if sender else ()):
-            if not caller.is_closed and self._access.may_receive_reply(principal, client_id):
+            is_usable = not caller.is_closed and user in ("", user_of(principal))
+            if is_usable and self._access.may_receive_reply(principal, client_id):
                 return caller
         return None
 
@@ -162,65 +178,68 @@ class ReplyRelay:
         self._clock = state.env.clock
         self._raft = state.raft
         self._log = state.log
-        self._requesters = requesters
+        self.requesters = requesters
         self._decode = decode
         self.jobs = Jobs(loop, PUSHES_MAX)
         self._queries: dict[int, _PeerQuery] = {}
         self._remote_users: dict[str, str] = {}
         """The users of the requesters that other nodes have found, by client id."""
+        self._windows = Windows[trio.Event]()
         self._next_id = first_request_id(state.env.ids)
         self._kept: dict[tuple[str, str], _Kept] = {}
         self._kept_count, self._kept_bytes = Shares(), Shares()
         self._work = trio.Event()
-        loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_OUTCOME)
+        loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_USERS_REPLY, PUSH_OUTCOME)
 
     def user_charged(self, replier: Caller, properties: bytes) -> str:
         """Return whose share a reply takes: its requester's if that is known, as one replier serves many."""
         client_id = (find_property(properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
-        if (requester := self._requesters.find(client_id)) is not None:
+        if (requester := self.requesters.find(client_id)) is not None:
             return user_of(requester.principal)
         return self._remote_users.get(client_id) or user_of(replier.principal)
 
-    async def push(self, client_id: str, push: ReplyPush) -> bytes:
-        """Deliver the reply to the client through this node or a peer. Cancel-safe.
+    async def push(self, client_id: str, push: ReplyPush, user: str = "") -> bytes:
+        """Deliver the reply to the client through this node or a peer, within the window of `user`. Cancel-safe.
 
         Returns TAKEN if the client accepted the reply, ABSENT if the client was not found, and FAILED otherwise.
         """
         outcome = await self._push_here(client_id, push)
-        return await self._push_elsewhere(client_id, push) if outcome is ABSENT else outcome
+        if outcome is not ABSENT:
+            return outcome
+        request_id, self._next_id = self._next_id, self._next_id + 1
+        query = self._queries[request_id] = _PeerQuery(client_id)
+        try:
+            with self._clock.move_on_after(PUSH_S):
+                if not self._windows.enter(user, admitted := trio.Event(), push.nbytes):
+                    await admitted.wait()
+                query.waiting = self._ask_peers(request_id, client_id, push)
+                if query.waiting:
+                    await query.done.wait()
+        finally:
+            del self._queries[request_id]
+            for following in self._windows.leave(user, admitted):
+                following.set()
+        return query.outcome
 
-    async def _push_here(self, client_id: str, push: ReplyPush) -> bytes:
-        caller = self._requesters.find(client_id)
+    async def _push_here(self, client_id: str, push: ReplyPush, owner: str = "") -> bytes:
+        caller = self.requesters.find(client_id, owner)
         if caller is None:
             await trio.lowlevel.checkpoint()
             return ABSENT
         return await push.deliver(caller, PUSH_S)
 
-    async def _push_elsewhere(self, client_id: str, push: ReplyPush) -> bytes:
-        raft = self._raft
-        request_id, self._next_id = self._next_id, self._next_id + 1
-        name = client_id.encode()
-        payload = b"".join(
-            (
-                _HEAD.pack(PUSH_REPLY, _WIRE_VERSION, request_id),
-                _NAME_LENGTH.pack(len(name)),
-                name,
-                push.encode(),
-            )
+    def _ask_peers(self, request_id: int, client_id: str, push: ReplyPush) -> set[str]:
+        """Pass a reply to the other nodes, and return those that will respond."""
+        raft, kind, name = self._raft, PUSH_REPLY, client_id.encode()
+        # Each node reserves client ids by itself, but only the leader has seen the request.
+        if (owner := self.requesters.owner_of(client_id)) and not raft.older_members(REQUESTER_USERS_SINCE):
+            kind, name = PUSH_USERS_REPLY, f"{owner} {client_id}".encode()
+        head = _HEAD.pack(kind, _WIRE_VERSION, request_id) + _NAME_LENGTH.pack(len(name))
+        payload, unable = (
+            b"".join((head, name, push.encode())),
+            {raft.node_id, *raft.older_members(RELAYED_REPLIES_SINCE)},
         )
-        query = self._queries[request_id] = _PeerQuery(client_id)
-        unable = {raft.node_id, *raft.older_members(RELAYED_REPLIES_SINCE)}
-        try:
-            query.waiting = {peer for peer in raft.members.all if peer not in unable}
-            for peer in sorted(query.waiting):
-                if not raft.send_app(peer, payload):
-                    query.waiting.discard(peer)
-            if query.waiting:
-                with self._clock.move_on_after(PUSH_S):
-                    await query.done.wait()
-        finally:
-            del self._queries[request_id]
-        return query.outcome
+        return {peer for peer in sorted(raft.members.all) if peer not in unable and raft.send_app(peer, payload)}
 
     # ----------------------------------------------------------------------------------------------- peer messages
 
@@ -234,13 +253,14 @@ class ReplyRelay:
         elif kind == PUSH_OUTCOME:
             self._take_outcome(peer_id, request_id, bytes(payload[_HEAD.size :]))
         else:
-            self._push_for(peer_id, request_id, bytes(payload[_HEAD.size :]))
+            self._push_for(peer_id, request_id, bytes(payload[_HEAD.size :]), has_owner=kind == PUSH_USERS_REPLY)
 
-    def _push_for(self, peer_id: str, request_id: int, rest: bytes) -> None:
+    def _push_for(self, peer_id: str, request_id: int, rest: bytes, *, has_owner: bool) -> None:
         try:
             (length,) = _NAME_LENGTH.unpack_from(rest)
             name_end = _NAME_LENGTH.size + length
-            client_id = rest[_NAME_LENGTH.size : name_end].decode()
+            name = rest[_NAME_LENGTH.size : name_end].decode()
+            owner, client_id = name.split(" ", 1) if has_owner else ("", name)
             push = self._decode(rest[name_end:])
         except (struct.error, ValueError) as error:
             self._log.warning("a reply from another node cannot be read", peer=peer_id, reason=str(error))
@@ -250,9 +270,9 @@ class ReplyRelay:
             self._raft.send_app(peer_id, _HEAD.pack(PUSH_OUTCOME, _WIRE_VERSION, request_id) + outcome)
 
         async def job() -> None:
-            report(await self._push_here(client_id, push))
+            report(await self._push_here(client_id, push, owner))
 
-        if (requester := self._requesters.find(client_id)) is None:
+        if (requester := self.requesters.find(client_id, owner)) is None:
             report(ABSENT)
             return
         if (user := user_of(requester.principal)) and peer_id not in self._raft.older_members(REQUESTER_USERS_SINCE):
@@ -327,7 +347,7 @@ class ReplyRelay:
                 await self._clock.sleep(POLL_S)
                 now = self._clock.monotonic()
                 for key, kept in list(self._kept.items()):
-                    if self._requesters.find(key[0]) is not None:
+                    if self.requesters.find(key[0]) is not None:
                         self._drop(key)
                         nursery.start_soon(self._push_kept, key, kept)
                     elif kept.until <= now:
@@ -360,7 +380,7 @@ class ReplyService:
         failure = self._validate(request)
         if failure is not None:
             done(failure)
-        elif not self.relay.jobs.start(job, done, caller.peer_text, user=user):
+        elif not self.relay.jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=user):
             done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many replies wait for their clients"))
 
     def _validate(self, request: SendRequest) -> Failure | None:
@@ -388,7 +408,10 @@ class ReplyService:
         if not client_id:
             await trio.lowlevel.checkpoint()
             return "reply message properties[REPLY_TO_CLIENT] is null"
-        outcome = await self.relay.push(client_id, push)
+        if _request_key(request.properties) in self.relay.requesters.foreign:
+            await trio.lowlevel.checkpoint()
+            return f"push reply message fail, the client id <{client_id}> belongs to another user."
+        outcome = await self.relay.push(client_id, push, user)
         if outcome is TAKEN:
             return None
         if outcome is not ABSENT:

@@ -104,6 +104,7 @@ class TimerService:
         """Queue offset up to which the timer queue has been loaded into the wheel."""
         self._reloaded_to: int | None = None
         """Queue offset reached by the scan that reloads timer messages dropped from memory, or None if idle."""
+        self._is_splitting = False
         self._begin = 0
         """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
         self._rotate_to = 0
@@ -168,7 +169,7 @@ class TimerService:
                     self._track_leadership()
                     if self._term:
                         wake_at = min(wake_at, await self._act())
-                    if self._reloaded_to is not None:
+                    if self._reloaded_to is not None or self._is_splitting:
                         wake_at = 0.0
                 except OSError as error:
                     if not is_transient(error):
@@ -231,10 +232,12 @@ class TimerService:
         wheel.forget_before(self._timers.delivered[0])
         now_ms = self._due_times.clock.now_ms()
         self._reload(now_ms)
-        while wheel.prepare(now_ms, _CHUNK_UNITS):
+        while wheel.prepare(now_ms, _CHUNK_UNITS, is_urgent=True):
             await trio.lowlevel.checkpoint()
             if state.runs != runs:
                 return
+        # The next five minutes may hold millions of messages, for which the due ones must not wait.
+        self._is_splitting = wheel.prepare(now_ms, _CHUNK_UNITS)
         self._find_begin()
 
     def _units(self, offset: int, most: int) -> bytes:

@@ -179,12 +179,12 @@ class TimerWheel:
         """Finish reloading evicted messages. Call this once the whole timer queue has been passed to `add`."""
         self.complete_to = self._loaded_to
 
-    def prepare(self, now_ms: int, most: int) -> bool:
+    def prepare(self, now_ms: int, most: int, *, is_urgent: bool = False) -> bool:
         """Cascade up to `most` messages that are due soon from a coarse level of the wheel to the next finer level.
 
-        Returns whether there may be more to move.
+        With `is_urgent`, move only what the next second needs. Returns whether there may be more to move.
         """
-        for number, ahead_ms in enumerate(AHEAD_MS):
+        for number, ahead_ms in enumerate(AHEAD_MS[1:] * 2 if is_urgent else AHEAD_MS):
             level, following = self._levels[number], self._levels[number + 1]
             wanted_ms = now_ms + ahead_ms
             if number:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -107,6 +109,34 @@ async def test_a_client_id_belongs_to_its_first_user(tmp_path: Path) -> None:
         rig.set_users(user("producer", is_enabled=False))
         assert (await rig.ask("root", reply("mine"))).code == ResponseCode.SYSTEM_ERROR
         await rig.ok("other", heartbeat("mine", {}, "PG"), via="other")
+
+
+@pytest.mark.parametrize("is_first", [False, True], ids=["requester first", "other user first"])
+@pytest.mark.parametrize("at_leader", [False, True])
+async def test_another_user_with_the_same_client_id_gets_no_reply(tmp_path: Path, is_first, at_leader) -> None:
+    properties = "REPLY_TO_CLIENT\x01mine\x02CORRELATION_ID\x011\x02"
+    async with secured(tmp_path) as rig:
+        (third,) = set(rig.cluster.nodes) - {rig.leader, rig.follower}
+        requests = [
+            partial(rig.ok, "producer", send(T, properties), rig.follower, via="producer"),
+            partial(rig.ask, "other", heartbeat("mine", {}, "PG"), rig.leader if at_leader else third, via="other"),
+        ]
+        for request in reversed(requests) if is_first else requests:
+            await request()
+        await rig.ask("root", send(REPLY_TOPIC, properties)._replace(code=Code.SEND_REPLY_MESSAGE_V2))
+        await rig.settle()
+        assert rig.pushed_to(Code.PUSH_REPLY_MESSAGE_TO_CLIENT) == ([] if is_first and at_leader else ["producer"])
+
+
+async def test_replies_to_other_nodes_stay_within_their_users_window(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 1)
+    async with secured(tmp_path) as rig:
+        relay = rig.broker().replies.relay
+        with patch.object(relay, "_ask_peers", return_value={"silent"}) as ask_peers:
+            for who in ("producer", "producer", "producer", "root"):
+                rig.in_background(who, reply(f"absent-{who}"))
+            await wait_until(lambda: len(relay._queries) == 4)
+            assert sorted(call.args[1] for call in ask_peers.call_args_list) == ["absent-producer", "absent-root"]
 
 
 async def test_client_ids_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -646,6 +646,18 @@ async def test_the_waiting_pops_of_a_group_are_found_without_a_scan(tmp_path: Pa
         assert len(waits) == 499 and sum(lines) < 100
 
 
+async def test_many_wake_ups_of_a_retry_topic_scan_its_waiting_pops_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        waits, retry, name = rig.broker().pop_waits, Mock(return_value=True), f"%RETRY%{G}+{T}"
+        for number in range(100):
+            waits.park((G, T, number), (T, name), Waiting(Mock(is_closed=False), 1e9, retry, Mock(), "careless"))
+        with lines_per_pass() as lines:
+            for _ in range(100):
+                waits.wake(G, name, 0)
+        assert sum(lines) < 3_000
+        await wait_until(lambda: retry.call_count == 100)
+
+
 async def test_a_users_large_grpc_settings_are_passed_on_at_a_limited_rate(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("quorate.access.windows.FORWARDED_POLL_BYTES", 50_000)
     large = Report("c", "JAVA", ("h", 1), "consumer", G, ((T, "x" * 10_000, "TAG"),))

@@ -750,7 +750,15 @@ async def test_the_next_message_comes_after_all_delivered_ones_were_trimmed(
 # ---------------------------------------------------------------------------------------------------------- the wheel
 
 
-def test_a_wheel_gives_everything_back_in_order() -> None:
+def test_due_messages_do_not_wait_for_the_next_five_minutes_to_be_split() -> None:
+    wheel, now_ms = TimerWheel(10_000), 250_000
+    wheel.add(b"".join(UNIT.pack(at, 1, 300_000 + at if at else now_ms) for at in range(5_000)), (0, -1))
+    assert len(list(iter(lambda: wheel.prepare(now_ms, 64, is_urgent=True), False))) == 2
+    assert wheel.take(now_ms, 10) == [(0, 1, now_ms)]
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_a_wheel_gives_everything_back_in_order(is_urgent: bool) -> None:
     """Also what was left out for lack of room, and read again."""
     rng = random.Random(3)
     units = [(position, 100, START_MS + rng.randrange(3_000_000)) for position in range(5_000)]
@@ -766,8 +774,9 @@ def test_a_wheel_gives_everything_back_in_order() -> None:
             for at in range(0, len(log), 2_000):
                 wheel.add(log[at : at + 2_000], (now_ms, 0), is_reload=True)
             wheel.end_reload()
-        while wheel.prepare(now_ms, 64):
+        while wheel.prepare(now_ms, 64, is_urgent=is_urgent):
             pass
+        wheel.prepare(now_ms, 2)
         few = wheel.take(now_ms, 7)
         wheel.put_back(few)
         while few := wheel.take(now_ms, 7):
