@@ -183,7 +183,7 @@ class GroupService:
             """It may create a group and a retry topic, and replaces or restores the client's former subscriptions."""
             group = self.clients.consumer_group(consumer.group)
             former = () if group is None else group.reported.get(client.client_id, ())
-            return 16 + len(consumer.subscriptions or ()) + len(former)
+            return 16 + sum(1 + len(each.expression) // 128 for each in consumer.subscriptions or ()) + len(former)
 
         yield from _compile_filters(consumers)
         consumer_parts = in_parts(consumers, weight=weight)

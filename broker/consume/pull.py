@@ -443,7 +443,7 @@ class PullService:
         request, group = pull.request, self._groups.clients.consumer_group(pull.request.group)
         key, subscribers = (request.group, request.topic), self._groups.subscribers
         own, reported = group.reported_by(pull.caller, request.topic) if group else None, subscribers.reported(*key)
-        members: Iterable[Filters] = (each.filters for each in reported)
+        members: Iterable[Filters] = (each.filters for each in {each.digest: each for each in reported}.values())
         if not request.has_subscription:
             if own is None:  # its filter is unknown until a heartbeat, which may come on another connection
                 is_unknown = group is not None and all(

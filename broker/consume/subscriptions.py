@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
+from hashlib import sha256
 from typing import Final
 
 from attrs import evolve, frozen
@@ -123,6 +125,11 @@ class Subscription:
     def filters(self) -> Filters:
         return as_filters(self.expression_type, self.expression)
 
+    @cached_property
+    def digest(self) -> bytes:
+        """Identifies `filters`, which are slow to parse and too large to keep. It is empty if they are."""
+        return sha256(repr(filters).encode()).digest() if (filters := self.filters) else b""
+
     @classmethod
     def of(
         cls, topic: str, expression: str | None, version: int, expression_type: str | None, class_filter: bool = False
@@ -135,9 +142,11 @@ class Subscription:
 
     def compiled(self) -> Subscription:
         """Return this subscription with its `valid_expression`, if it has an SQL92 expression that compiles."""
-        if self.expression_type != SQL92 or self.fault is not None:
-            return self
-        return evolve(self, valid_expression=self.expression, valid_version=self.version)
+        is_valid = self.expression_type == SQL92 and self.fault is None
+        result = evolve(self, valid_expression=self.expression, valid_version=self.version) if is_valid else self
+        if self.expression != ALL:
+            _ = result.digest  # otherwise one pull would compute those of all members
+        return result
 
     @property
     def tags(self) -> list[str]:
