@@ -5,8 +5,10 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, partial
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +16,7 @@ import trio
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE, LATEST_STARTS_SINCE, TASK_READERS_SINCE
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure, ignore_result
+from broker.shares import RecentRows, Shares
 from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, LATEST_START, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.task_readers import Filters
@@ -102,12 +105,13 @@ class Subscribers:
     def __init__(self, state: BrokerState, clients: ClientTable) -> None:
         self._state = state
         self._clients = clients
-        self._waiting: dict[tuple[str, str], None] = {}
-        """The (group, topic) of each member's subscription that has yet to be stored, oldest first."""
+        self._waiting: dict[str, OrderedDict[tuple[str, str], None]] = {}
+        """By user in the order of their turns, the (group, topic) of each subscription that has yet to be stored."""
+        self._shares = Shares()
         self._added = trio.Event()
         self._noting: dict[tuple[str, str], tuple[Filters, bool]] = {}
         """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
-        self._rollbacks: dict[tuple[str, str], tuple[int, float]] = {}
+        self._rollbacks: RecentRows[tuple[str, str], tuple[int, float]] = RecentRows(HEARTBEAT_SUBSCRIPTIONS)
         """By (group, topic), the term and time from which only the former filters have been in use."""
         state.offsets.on_moving.append(self._offset_moving)
 
@@ -121,22 +125,33 @@ class Subscribers:
         In a work queue, it gets one only if it may have subscribed elsewhere before the queue's last tasks.
         """
         state, holds, offsets = self._state, self._state.holds, self._state.offsets
-        in_flight = cache(state.tables.pop.first_in_flight)
         if topic not in holds or not state.is_ready_leader or (config := state.topics.get(topic)) is None:
             return
-        opened = max(config.read_queue_nums, config.write_queue_nums)
-        for queue_id in state.queues.queues_of(topic):
-            if queue_id >= opened and offsets.is_unset(group, topic, queue_id):
-                (low, high), polled = state.queues.offsets_of(topic, queue_id), holds.polled_to(topic, queue_id)
-                readers = [each for each in holds.subscribers(topic) if not offsets.is_unset(each, topic, queue_id)]
-                is_finished = readers and all(
-                    offsets.query(each, topic, queue_id) == high and queue_id not in in_flight(each, topic)
-                    for each in readers
-                )
-                if low < high and not holds.is_work_queue(topic):
-                    offsets.update(group, topic, queue_id, max(low, min(high, polled)) if is_finished else low)
-                elif max(low, polled) < high:
-                    offsets.update(group, topic, queue_id, holds.reserve_start(group, topic, queue_id))
+        used = state.queues.queues_of(topic)
+        closed = used[bisect_left(used, max(config.read_queue_nums, config.write_queue_nums)) :]
+        spans = ((at, *state.queues.offsets_of(topic, at)) for at in closed if offsets.is_unset(group, topic, at))
+        filled = [(at, low, high, holds.polled_to(topic, at)) for at, low, high in spans if low < high]
+        if filled and not holds.is_work_queue(topic):
+            finished = self._finished(topic, {at: high for at, _low, high, _polled in filled})
+            for at, low, high, polled in filled:
+                offsets.update(group, topic, at, max(low, min(high, polled)) if finished.get(at) else low)
+        elif wanted := {at: 0 for at, _low, high, polled in filled if polled < high}:
+            for at, start in holds.reserve(group, topic, wanted).items():
+                offsets.update(group, topic, at, start)
+
+    def _finished(self, topic: str, ends: Mapping[int, int]) -> dict[int, bool]:
+        """Return whether all subscribers with an offset in a queue have reached its end, if there are any."""
+        state, offsets = self._state, self._state.offsets
+        finished: dict[int, bool] = {}
+        for group in (subscribers := set(state.holds.subscribers(topic))):
+            row, in_flight = offsets.row_of(group, topic), state.tables.pop.first_in_flight(group, topic)
+            for at in row.keys() & ends.keys():
+                if row[at] >= 0 and finished.get(at, True):
+                    finished[at] = row[at] == ends[at] and at not in in_flight
+        for key in offsets.uncommitted_in(topic) if finished else ():
+            if key[0] in subscribers and offsets.query(*key) is None and not offsets.is_unset(*key):
+                finished[key[2]] = False
+        return finished
 
     async def run(self) -> None:
         """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
@@ -146,12 +161,16 @@ class Subscribers:
                 await self._added.wait()
                 self._added = trio.Event()
             if not state.is_ready_leader or state.check_open() is not None:
-                self._waiting.clear()  # the members' next heartbeats reach the new leader
+                self._waiting, self._shares = {}, Shares()  # the members' next heartbeats reach the new leader
             elif state.offsets.delta_size >= ROWS_PER_ENTRY:
                 if not await is_committed(state.proposer.log_offsets):
                     await state.env.clock.sleep(RETRY_S)
             else:
-                del self._waiting[first := next(iter(self._waiting))]
+                own = self._waiting.pop(user := next(iter(self._waiting)))
+                first, _none = own.popitem(last=False)
+                self._shares.add(user, -1)
+                if own:
+                    self._waiting[user] = own
                 self.subscribe(*first)
                 await trio.lowlevel.checkpoint()
 
@@ -172,13 +191,16 @@ class Subscribers:
         state, connected = self._state, self._clients.consumer_group(group)
         is_open = state.is_ready_leader and state.check_open() is None
         if is_open and connected is not None and connected.message_model != "BROADCASTING":
+            user = self._clients.shares.user_of(group)
             for topic in connected.reported.get(client_id, ()):
                 if topic not in state.holds or state.offsets.has_offsets(group, topic):
                     continue
                 if state.offsets.delta_size < ROWS_PER_ENTRY:
                     self.subscribe(group, topic)
-                elif len(self._waiting) < HEARTBEAT_SUBSCRIPTIONS:  # otherwise a later heartbeat adds it
-                    self._waiting[group, topic] = None
+                elif self._shares.room(user, HEARTBEAT_SUBSCRIPTIONS):  # otherwise a later heartbeat adds it
+                    own = self._waiting.setdefault(user, OrderedDict())
+                    self._shares.add(user, (group, topic) not in own)
+                    own[group, topic] = None
                     self._added.set()
 
     def filter_of(self, group: str, topic: str) -> Filters:
@@ -201,7 +223,7 @@ class Subscribers:
             return []
         # Java's manual pull consumer reports `*` without a version, whatever it pulls.
         is_pushed = connected.consume_type != "CONSUME_ACTIVELY"
-        return [each for each in connected.newest_reported(topic) if is_pushed or each.version or each.filters]
+        return [each for each in connected.newest_reported(topic) if is_pushed or each.version or each.digest]
 
     def is_deployed(self, group: str, topic: str) -> bool:
         """Return whether members read a work queue. Unlike programs that pull by hand, they can wait and go back."""
@@ -216,14 +238,13 @@ class Subscribers:
         """
         state, key = self._state, (group, topic)
         present, former = self.filter_of(*key), state.tables.task_readers.former_filter(*key)
-        term, since = self._rollbacks.pop(key, (0, 0.0))
+        term, since = self._rollbacks.pop(key) or (0, 0.0)
         for each in used:
             if not each or each == present or each != former:  # a member without a filter skips nothing
                 return each
         now = state.env.clock.monotonic()
-        self._rollbacks[key] = state.term, (since := since if term == state.term else now)
-        if len(self._rollbacks) > HEARTBEAT_SUBSCRIPTIONS:
-            del self._rollbacks[next(iter(self._rollbacks))]
+        since = since if term == state.term else now
+        self._rollbacks.put(self._clients.shares.user_of(group), key, (state.term, since))
         return former if now >= since + ROLLBACK_S else present
 
     def is_new_filter(self, group: str, topic: str, filters: Filters) -> bool:
