@@ -57,22 +57,33 @@ class TaskAudit:
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
         self._is_whole = True
+        self._moved: dict[str, set[int]] = {}
+        """By retry topic whose offsets were all corrected lately, the queues whose offsets have changed since."""
         self._wake_up = WakeUp()
+        state.on_leading.append(self._moved.clear)
         state.on_leading.append(self._wake_up.notify)  # the former leader may not have logged its corrections
         state.on_topics_changed.append(self._topics_changed)
         state.tables.claims.on_changed.append(self._correct_retries)
         state.offsets.on_moving.append(self._offset_moving)
 
-    def _offset_moving(self, group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
-        if not distance and topic in self._state.holds:  # its first offset may subscribe the group
-            self._correct_retries(group)
+    def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
+        state = self._state
+        if not distance and topic in state.holds and state.is_ready_leader:  # its first offset may subscribe the group
+            if (name := retry_topic(group)) not in self._moved:
+                self._correct_retries(group)
+            for at in self._moved.get(name, ()):
+                self._correct(group, name, at, state.offsets.query(group, name, at) or 0)
+            self._moved[name] = set()
+        if topic in self._moved and topic == retry_topic(group):
+            self._moved[topic].add(queue_id)
 
     def _correct_retries(self, group: str) -> None:
         self._rewind(group, retry_topic(group))
 
     def _topics_changed(self, names: list[str]) -> None:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
-        for topic in filter(self._state.holds.__contains__, names if self._state.is_ready_leader else ()):
+        for topic in filter(self._state.holds.uncorrected.__contains__, names if self._state.is_ready_leader else ()):
+            self._state.holds.uncorrected.remove(topic)
             self._correct_topic(topic)
 
     def prepare_hold(self, config: TopicConfig) -> None:
@@ -99,6 +110,7 @@ class TaskAudit:
         state = self._state
         async with self._examining:  # or skipped tasks would be counted twice
             self._is_whole = True
+            self._moved.clear()
             for group in list(state.tables.claims.committed):
                 self._correct_retries(group)
                 await trio.lowlevel.checkpoint()

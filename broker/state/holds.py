@@ -11,7 +11,8 @@ messages while their transaction is open.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
-from itertools import chain, islice, repeat
+from functools import cache
+from itertools import chain, filterfalse, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import trio
@@ -19,7 +20,7 @@ import trio
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
-from broker.state.retry_topics import retry_topics_of
+from broker.state.retry_topics import retry_topics_of, split_names
 from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, owner_of, retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
@@ -67,6 +68,31 @@ class PendingNeeds(NamedTuple):
     """By topic, the messages from each (queue id, offset) on."""
 
 
+class _NeededAgain(set[str]):
+    """A set of topics, of which some are given by rules, because listing them for each change would take too long."""
+
+    def __init__(self, tables: ReplicatedTables) -> None:
+        self._tables = tables
+        self.holders: set[str] = set()
+        """Stands for the POP retry topics of these groups."""
+        self.returned: set[str] = set()
+        """Stands for the topics in which these groups have offsets, and for their POP retry topics of the V1 form."""
+
+    def __contains__(self, topic: object) -> bool:
+        name, offsets, groups = str(topic), self._tables.offsets, self._tables.groups
+        if name.startswith(RETRY_TOPIC_PREFIX):
+            owner, plus, _topic = name.removeprefix(RETRY_TOPIC_PREFIX).partition("+")
+            of_v1 = (key for key in split_names(name) if key[0] in self.returned)
+            if owner in self.holders if plus else any(offsets.has_offsets(*k) or not groups.get(k[0]) for k in of_v1):
+                return True
+        has_returned = bool(self.returned) and not self.returned.isdisjoint(offsets.readers_of(name))
+        return has_returned or super().__contains__(name)
+
+    def clear(self) -> None:
+        super().clear()
+        self.holders, self.returned = set(), set()
+
+
 class Holds:
     """Knows the held topics, and how far their subscribers have come.
 
@@ -94,7 +120,9 @@ class Holds:
         """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
         self.started: dict[str, dict[int, int]] = {}
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
-        self.needed_again: set[str] = set()
+        self.uncorrected: set[str] = set()
+        """The topics that have become held, until `TaskAudit` has corrected their offsets on this node."""
+        self.needed_again = _NeededAgain(tables)
         """The topics in which older messages may have become needed, which outdates a decision to hide any."""
         self.resetting: Collection[tuple[str, str]] = ()
         """The (group, topic) of each reset that is not committed yet."""
@@ -120,6 +148,9 @@ class Holds:
         """The same without what pops have taken."""
         self.found_before = 0
         """Any held message that `found` omits lies behind this position."""
+        self._left: dict[str, list[str]] = {}
+        """The topics of the group that is being deleted, whose offsets may be gone by the time of `_groups_changed`."""
+        tables.groups.on_outdated.append(self._note_left)
         tables.topics.on_changed.append(self._topics_changed)
         tables.inheriting.on_changed = self._topics_changed
         tables.raft_groups.on_added = self._update_inheriting
@@ -149,6 +180,7 @@ class Holds:
         """Find the held topics, after the tables have been loaded."""
         self._loads += 1
         self.popping.clear()
+        self.uncorrected.clear()
         self.polled_at = 0
         self.topics, self.found, self.oldest, self.long_lived = {}, {}, None, set()
         self.note_needed(0)
@@ -179,30 +211,39 @@ class Holds:
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
             if not (has_hold(attributes) or self._may_inherit(name)):
                 self.topics.pop(name, None)
+                self.uncorrected.discard(name)
                 continue
             if self.topics.get(name) != is_work_queue:  # a work queue needs more than a held topic
+                self.uncorrected.add(name)
                 if self._queues.queues_of(name):
                     self.note_needed(0)
                 for group in self._tables.offsets.groups_of(name):
                     self._note_holder(group, [name])
             self.topics[name] = is_work_queue
 
+    def _note_left(self, group: str) -> None:
+        if self._tables.groups.get(group) is None:
+            self._left = {group: self._tables.offsets.topics_of(group)}
+
     def _groups_changed(self, names: list[str]) -> None:
         for group in filter(self.is_holder, names):  # a deleted group may have returned to the offsets that it left
-            self._note_holder(group, self._tables.offsets.topics_of(group))
-        if not all(map(self._tables.groups.get, names)):  # without a subscriber, a held topic keeps everything
-            for topic in (each for each in self.topics if not any(self.subscribers(each))):
-                self.needed_again.add(topic)
-                self.note_needed(0)
+            self.needed_again.returned.add(group)
+            self._note_holder(group)
+        for group in filterfalse(self._tables.groups.get, names):
+            for topic in filter(self.__contains__, self._left.pop(group, self.topics)):
+                if not any(self.subscribers(topic)):  # without a subscriber, a held topic keeps everything
+                    self.needed_again.add(topic)
+                    self.note_needed(0)
 
     def _note_holder(self, group: str, topics: Iterable[str] = ()) -> None:
         """Outdate the decisions to delete what a group has begun to hold."""
+        self.needed_again.holders.add(group)
         self.needed_again.update(self._held_with(group, topics))
         self.note_needed(0)
 
     def _held_with(self, group: str, topics: Iterable[str]) -> Iterator[str]:
-        """Yield `topics`, and the topics of the retries and dead letters that a group holds along with them."""
-        yield from (retry_topic(group), dlq_topic(group), *self.claimed(group))
+        """Yield `topics`, and the retry and dead-letter topics that a group holds with them, apart from `claimed`."""
+        yield from (retry_topic(group), dlq_topic(group))
         for topic in topics:
             yield from (topic, *retry_topics_of(self._tables, group, topic))
 
@@ -229,8 +270,9 @@ class Holds:
         """
         tables, offsets, needs = self._tables, self._tables.offsets, PendingNeeds(set(), {})
         needs.topics.update(topic for group, topic in self.resetting if self.is_held_for(group, topic))
+        is_holder = cache(self.is_holder)
         for group, topic, queue_id, offset in offsets.pending_rewinds():
-            if topic in self.topics or (topic.startswith(RETRY_TOPIC_PREFIX) and self.is_holder(group)):
+            if topic in self.topics or (topic.startswith(RETRY_TOPIC_PREFIX) and is_holder(group)):
                 needs.offsets.setdefault(topic, []).append((queue_id, offset))
         new = self.starting()
         for group in tables.groups.pending_keys():
@@ -242,10 +284,14 @@ class Holds:
             if self.keeps_longer(self._pending_attributes(topic)):
                 needs.topics.add(topic)
                 new += zip(offsets.groups_of(topic), repeat(topic))
+        held: dict[str, list[str]] = {
+            group: [] for group in filter(tables.claims.get_pending, tables.claims.pending_keys())
+        }
         for group, topic in new:
-            needs.topics.update(self._held_with(group, [topic]) if self.may_hold(topic) else ())
-        for group in filter(tables.claims.get_pending, tables.claims.pending_keys()):
-            needs.topics.update(self._held_with(group, ()))
+            if self.may_hold(topic):
+                held.setdefault(group, []).append(topic)
+        for group, topics in held.items():
+            needs.topics.update(self._held_with(group, topics), self.claimed(group))
         return needs
 
     def starting(self) -> list[tuple[str, str]]:
@@ -434,7 +480,7 @@ class Holds:
             groups = list(islice(self.subscribers(topic), READERS_MAX + 1))
             groups = groups or self.departed(topic)[-READERS_MAX - 1 :] or list(islice(offsets.groups_of(topic), 1))
             groups = [*groups, group] if not is_new else groups if len(groups) <= READERS_MAX else []
-        found = {}
+        found, is_filtered = {}, is_new and bool(groups or reached) and self._is_filtered(topic)
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)
             received = (
@@ -444,7 +490,7 @@ class Holds:
             )
             offset = min(received, default=reached)
             if is_new and offset > low:
-                offset = min(offset, self.checked_to(topic, queue_id), self.polled_to(topic, queue_id))
+                offset = min(offset, self._checked_to(topic, queue_id, is_filtered), self.polled_to(topic, queue_id))
             found[queue_id] = min(high, max(low, offset))
         return found
 
@@ -484,8 +530,13 @@ class Holds:
 
     def checked_to(self, topic: str, queue_id: int) -> int:
         """Return the offset from which filters may have skipped tasks that have not been counted."""
+        return self._checked_to(topic, queue_id, self._is_filtered(topic))
+
+    def _is_filtered(self, topic: str) -> bool:
+        return self.is_work_queue(topic) and self._tables.task_readers.is_filtered(topic)
+
+    def _checked_to(self, topic: str, queue_id: int, is_filtered: bool) -> int:
         readers = self._tables.task_readers
-        is_filtered = self.is_work_queue(topic) and readers.is_filtered(topic)
         is_audited = is_filtered or queue_id in readers.unchecked.get(topic, ())
         return readers.checked_to(topic, queue_id) if is_audited else NOTHING_NEEDED
 
@@ -516,28 +567,32 @@ class Holds:
             for at, (offset, group) in unfinished.items():
                 polled = self.polled_to(topic, at)
                 is_unknown = polled < offset and self.is_poll_failing
-                first[at] = min(offset, polled, self.checked_to(topic, at)), None if is_unknown else group
+                first[at] = min(offset, polled), None if is_unknown else group
                 yield from repeat(None, polled != NOTHING_NEEDED)
-            return first
+            is_filtered = self._is_filtered(topic)
+            return {at: (min(row[0], self._checked_to(topic, at, is_filtered)), row[1]) for at, row in first.items()}
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
             yield
-        for (group, _topic, queue_id), offset in (each for each in self.ordered_pops() if each[0][1] == topic):
+        for (group, _topic, queue_id), offset in self.ordered_pops(topic):
             first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
         return first
 
-    def ordered_pops(self) -> list[tuple[QueueKey, int]]:
+    def ordered_pops(self, topic: str | None = None) -> list[tuple[QueueKey, int]]:
         """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps.
 
         A pop that nobody repeats within the retention time is abandoned, and a purged one needs nothing.
         """
-        seconds = self._tables.config.group.retention_hours * 3600
-        return [
-            (key, window.next_offset)
-            for key, window in self._tables.pop_order.windows(self._monotonic() - seconds)
-            if window.messages[-1].offset >= self._queues.floor(*key[1:])
-        ]
+        offsets, pops = self._tables.offsets, self._tables.pop_order
+        since = self._monotonic() - self._tables.config.group.retention_hours * 3600
+        if topic is None:
+            windows = pops.windows(since)
+        else:  # each pop has given its group an offset
+            keys = ((group, topic, at) for group in offsets.readers_of(topic) for at in offsets.row_of(group, topic))
+            windows = [(key, each) for key in keys if (each := pops.get(key)) and each.visible_at >= since]
+        floor = self._queues.floor
+        return [(key, each.next_offset) for key, each in windows if each.messages[-1].offset >= floor(*key[1:])]
 
     def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
         first: dict[int, int] = {}
