@@ -7,7 +7,7 @@ and otherwise its tasks are counted as skipped.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import define
 
@@ -15,6 +15,7 @@ from broker.consume.clients import ClientTable
 from broker.consume.subscribers import Subscribers
 from broker.peer_versions import TASK_READERS_SINCE
 from broker.service import Caller, ErrorCode, Failure
+from broker.shares import RecentRows, user_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
@@ -25,9 +26,6 @@ QUEUES_MAX: Final = 50_000
 READERS_MAX: Final = 4
 """How many connections are remembered for a group in one queue."""
 FILTERS_MAX: Final = 256
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
 @define
@@ -40,7 +38,7 @@ class _Read:
 
 
 class TaskReads:
-    """Remembers the latest pulls from work queues. Each table drops its least recently used row when it is full."""
+    """Remembers the latest pulls from work queues. A full table drops a row of the user that has the most."""
 
     def __init__(
         self, state: BrokerState, clients: ClientTable, subscribers: Subscribers, flush_pops: Callable[[], None]
@@ -49,13 +47,13 @@ class TaskReads:
         self._state = state
         self._clients = clients
         self._subscribers = subscribers
-        self._reads: dict[QueueKey, dict[str, _Read]] = {}
+        self._reads: RecentRows[QueueKey, dict[str, _Read]] = RecentRows(QUEUES_MAX)
         """By queue and client address."""
-        self._filters: dict[int, Filters] = {}
+        self._filters: RecentRows[int, Filters] = RecentRows(FILTERS_MAX)
         """By hash, because a filter may be too long to keep for each read."""
-        self._served: dict[tuple[QueueKey, str, int], tuple[int, int]] = {}
+        self._served: RecentRows[tuple[QueueKey, str, int], tuple[int, int]] = RecentRows(QUEUES_MAX)
         """On a follower, the range of the latest pull by queue, client address and filter hash."""
-        self._popped: dict[tuple[str, str], None] = {}
+        self._popped: RecentRows[tuple[str, str], None] = RecentRows(QUEUES_MAX)
         """Each (group, topic) whose latest read was a pop. Members that pop commit no offsets."""
         state.on_leading.append(self._reads.clear)  # another leader may have served those connections since
 
@@ -73,30 +71,32 @@ class TaskReads:
             self._flush_pops()
             self._subscribers.note_filter(group, topic, filters)
 
-    def note_pop(self, group: str, topic: str) -> None:
-        _put(self._popped, (group, topic), None, QUEUES_MAX)
+    def note_pop(self, user: str, group: str, topic: str) -> None:
+        self._popped.put(user, (group, topic), None)
 
     def note_pull(self, caller: Caller, key: QueueKey, offset: int, filters: Filters) -> int | None:
         """Record a pull. Return the offset to which it must go back, if it may be ahead because of a former filter."""
-        self._popped.pop(key[:2], None)
+        self._popped.pop(key[:2])
         self.note_filter(*key[:2], filters)
-        _put(self._filters, used := hash(str(filters)), filters, FILTERS_MAX)
-        _put(self._reads, key, reads := self._reads.get(key, {}), QUEUES_MAX)
-        read = reads.get(caller.peer_text)
+        self._filters.put(user := user_of(caller.principal), used := hash(str(filters)), filters)
+        self._reads.put(user, key, reads := self._reads.get(key) or {})
+        read = reads.pop(caller.peer_text, None)
         # Except during a change, what the cache has served shows only in the offset of a later pull.
         has_gap = read is not None and offset > read.end and self.is_changing(key)
         if read is None or read.filter_hash != used or offset < read.start or has_gap:
             read = _Read(used, offset, offset)
         read.end = max(read.end, offset)
-        _put(reads, caller.peer_text, read, READERS_MAX)
+        reads[caller.peer_text] = read
+        if len(reads) > READERS_MAX:
+            del reads[next(iter(reads))]
         is_ahead = self.is_changing(key) and read.start > self._reached(key)
         return self._reached(key) if is_ahead and self._subscribers.is_deployed(*key[:2]) else None
 
     def note_served(self, caller: Caller, key: QueueKey, served: tuple[int, int], filters: Filters) -> None:
         """Record the (start, end) of a response. It extends only a range that it adjoins."""
-        read, used = self._reads.get(key, {}).get(caller.peer_text), hash(str(filters))
+        read, used = (self._reads.get(key) or {}).get(caller.peer_text), hash(str(filters))
         if not self._state.is_ready_leader:
-            _put(self._served, (key, caller.peer_text, used), served, QUEUES_MAX)
+            self._served.put(user_of(caller.principal), (key, caller.peer_text, used), served)
         elif read is not None and read.filter_hash == used and served[0] <= read.end:
             read.end = max(read.end, served[1])
 
@@ -121,8 +121,8 @@ class TaskReads:
             return []
         self._flush_pops()
         state.proposer.log_offsets()  # these were reached with unknown filters
-        for key in [key for key in self._reads if key[1] == topic]:  # no pull was recorded since it was a work queue
-            del self._reads[key]
+        for key in [key for key, _reads in self._reads.items() if key[1] == topic]:
+            self._reads.pop(key)  # no pull was recorded since it was a work queue
         # Anyone may have read the backlog, with any filter and on any node. So commits within it need evidence.
         queues = state.queues.pending.get(topic.encode(), {}).items()
         ends = sorted([at, each.next_offset] for at, each in queues if each.min_offset < each.next_offset)
@@ -160,7 +160,8 @@ class TaskReads:
         is_member = connected is not None and caller in connected.members
         # On a new connection or at a new leader, a member may commit before its first heartbeat and its first pull.
         is_member |= not is_tool and self._subscribers.is_deployed(group, topic)
-        is_reader = (is_member and (group, topic) not in self._popped) or caller.peer_text in self._reads.get(key, ())
+        reads = self._reads.get(key) or {}
+        is_reader = (is_member and (group, topic) not in self._popped) or caller.peer_text in reads
         holds = self._state.holds
         is_filtered = holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
         if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`, whose source may have skipped tasks
@@ -168,7 +169,7 @@ class TaskReads:
             return self._log(self.skipping(key, offset, is_clone=has_source or bool(holds.departed(topic))))
         if not (is_changing or is_filtered) or offset <= (start := self._reached(key)):
             return None
-        reads, present = self._reads.get(key, {}), hash(str(self._subscribers.filter_of(group, topic)))
+        present = hash(str(self._subscribers.filter_of(group, topic)))
         served = {peer: each.filter_hash for peer, each in reads.items() if each.start <= start and offset <= each.end}
         own = served.get(caller.peer_text)
         if not is_changing and own in (None, present):  # an unfiltered pull may have outlasted the change
@@ -192,10 +193,3 @@ class TaskReads:
         if ops:
             self._state.proposer.propose_ops(ops, outcome.append)
         return outcome[0] if outcome else None
-
-
-def _put(table: dict[_Key, _Value], key: _Key, value: _Value, limit: int) -> None:
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > limit:
-        del table[next(iter(table))]

@@ -376,7 +376,7 @@ class PopService:
         """
         request, subscribers = pop.request, self._groups.subscribers
         key, own = (request.group, request.topic), as_filters(request.expression_type, request.expression)
-        self._tasks.note_pop(*key)
+        self._tasks.note_pop(user_of(pop.principal), *key)
         if (recent := self._filters.get(key)) is None:
             recent = self._filters[key] = self._former_filters(*key)
         recent.pop(used := tuple(*own) or _EVERYTHING, None)
