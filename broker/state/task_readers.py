@@ -40,8 +40,15 @@ class Credit(NamedTuple):
     excluded: list[int]
 
 
+def _copied(table: dict[str, dict[Any, Any]]) -> dict[str, dict[Any, Any]]:
+    return {name: rows.copy() for name, rows in table.items()}
+
+
 class TaskReaders:
-    """Holds rows only for existing topics, and for groups that exist or have left their offsets."""
+    """Holds rows only for existing topics, and for groups that exist or have left their offsets.
+
+    Snapshots share the lists of filters and credits, so those are replaced, and never modified.
+    """
 
     def __init__(self, groups: GroupTable, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable) -> None:
         self._groups = groups
@@ -169,14 +176,15 @@ class TaskReaders:
             self.unchecked[topic] = left
 
     def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, is_deployed: bool, *ends: int) -> None:
-        rows = self._filters.setdefault(topic, {}).setdefault(group, [[[], {}]])
+        groups = self._filters.setdefault(topic, {})
+        rows = groups[group] = groups.get(group, [[[], {}]]).copy()
         starts = self._offsets.of_topic(group, topic)
         if rows[-1][0] != filters:
             self._credit_windows(group, topic, rows[-1][0])
             if len(rows) > 2 and rows[-2][1] == rows[-1][1]:  # nothing was passed with these
                 del rows[-2]
             rows.append([filters, starts])
-        rows[-1][2:] = is_deployed, *ends
+        rows[-1] = [*rows[-1][:2], is_deployed, *ends]
         del rows[:-FILTERS_KEPT]
 
     def _credit_windows(self, group: str, topic: str, filters: Filters | None) -> None:
@@ -192,9 +200,10 @@ class TaskReaders:
         group, topic, queue_id = key
         if not (self.has_begun(topic) or self.has_had_filter(group, topic)):  # the topic has been deleted
             return
-        rows = self._credits.setdefault(topic, {}).setdefault(group, {}).setdefault(queue_id, [])
+        queues = self._credits.setdefault(topic, {}).setdefault(group, {})
+        rows = queues[queue_id] = queues.get(queue_id, []).copy()
         if rows and (last := Credit(*rows[-1]))[2:] == new[2:] and last.start <= new.start <= last.end:
-            rows[-1][1] = max(last.end, new.end)
+            rows[-1] = list(last._replace(end=max(last.end, new.end)))
         else:
             rows.append(list(new))
         if len(rows) > CREDITS_KEPT:
@@ -202,16 +211,18 @@ class TaskReaders:
 
     def _acknowledged(self, _term: int, group: str, topic: str, queue_id: int, _pop_ms: int, offset: int) -> None:
         """Credit a task of an ordered pop to the former filter that matched it, now that it is finished."""
-        for row in self._credits.get(topic, {}).get(group, {}).get(queue_id, ()):
-            if row[2] is not None:
-                row[3] = [each for each in row[3] if each != offset]
+        if queue_id in (queues := self._credits.get(topic, {}).get(group, {})):
+            queues[queue_id] = [
+                row if row[2] is None else [*row[:3], [each for each in row[3] if each != offset]]
+                for row in queues[queue_id]
+            ]
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)
         self._keep_unchecked(topic, self.unchecked.pop(topic, {}))
         for queues in self._credits.get(topic, {}).values():
             for queue_id, kept in queues.items():
-                kept[:] = [row for row in kept if Credit(*row).end > self.checked_to(topic, queue_id)]
+                queues[queue_id] = [row for row in kept if Credit(*row).end > self.checked_to(topic, queue_id)]
         for listener in self.on_skipped:
             listener(topic, count)
 
@@ -226,7 +237,9 @@ class TaskReaders:
             table.pop(topic, None)
 
     def snapshot(self) -> list[Any]:
-        return deepcopy([self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked])
+        credited = {topic: _copied(groups) for topic, groups in self._credits.items()}
+        others = self.deleted_ms.copy(), _copied(self._backlogs), _copied(self.unchecked)
+        return [_copied(self._filters), credited, _copied(self._checked), *others]
 
     def restore(self, snapshot: list[Any] | None) -> None:
         tables = deepcopy(snapshot or [{}, {}, {}, {}, {}, {}])
