@@ -57,7 +57,6 @@ class Move(NamedTuple):
 class _Check:
     """Implements `broker.cluster.forwarding.Operation` for one check. A check that fails moves no consumer."""
 
-    principal = None
     is_long_poll = False
     is_oneway = False
     is_ordered = False
@@ -67,6 +66,7 @@ class _Check:
 
     def __init__(self, caller: Caller, position: Position, done: Callback[Move | None]) -> None:
         self.caller = caller
+        self.principal = caller.principal  # the leader serves requests without one at once, and not in turns
         self._is_needed = position.filters is not None
         self.payload = _ENCODING, msgspec.msgpack.encode(position if self._is_needed else position[:4]), b""
         self._done = done
