@@ -1,0 +1,216 @@
+"""One user's large held topics and work queues neither delay other users, nor evict their rows."""
+
+from contextlib import asynccontextmanager, contextmanager
+from copy import deepcopy
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from broker.cluster.forward_server import ForwardServer
+from broker.consume import subscribers, subscriptions, task_reads
+from broker.consume.leader_checks import Position
+from broker.consume.task_audit import TaskAudit
+from broker.state import holds, task_readers
+from broker.state.offsets import OffsetTable
+from broker.state.pop_order import PopOrder
+from broker.state.topics import retry_topic
+from quorate.access.control import Principal
+from quorate.remoting.codes import RequestCode
+from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
+from tests.support.broker.passes import at_most_per_pass, set_step_clock, slow_clock
+from tests.support.broker.secured import G, H, Request, T, U, heartbeat, pull, secured
+from tests.support.broker.trims import log
+from tests.support.client.jobs import HELD, WORK, declare
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+MANY = 20
+GROUPS = [f"g{number}" for number in range(MANY)]
+
+
+def calls_of(owner, name):
+    return patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
+
+
+@contextmanager
+def at_most(limit, owner, name):
+    with calls_of(owner, name) as counted:
+        yield
+    assert counted.call_count <= limit
+
+
+def caller_of(user):
+    return SimpleNamespace(peer=(user, 1), peer_text=user, principal=Principal(user, ""), is_closed=False)
+
+
+@pytest.fixture
+def jobs(tmp_path):
+    """Return a function that runs a broker with the topic `jobs`, which has one message in each of many queues."""
+
+    @asynccontextmanager
+    async def run(attributes, *groups):
+        async with whole_cluster(tmp_path) as (mq, _, cluster):
+            await declare(mq, MANY, attributes, *groups, queues=MANY)
+            yield cluster.nodes["n0"], cluster.nodes["n0"].state
+
+    return run
+
+
+async def test_a_new_subscriber_of_closed_queues_lists_the_others_once(jobs):
+    async with jobs(HELD, "a", "b") as (node, state):
+        await log(node, "offsets", [["a", "jobs", 1, 1], ["b", "jobs", 1, 1], ["a", "jobs", 2, 1]])
+        narrow = replace(state.topics.get("jobs"), read_queue_nums=1, write_queue_nums=1)
+        with patch.dict(state.topics.committed, jobs=narrow), at_most(1, holds.Holds, "subscribers"):
+            node.broker.consumers.subscribers._start_closed("new", "jobs")
+        assert [state.offsets.unlogged("new", "jobs", at) for at in range(4)] == [None, 1, 0, 0]
+
+
+async def hold(rig, topic, attributes):
+    ext = {"topic": topic, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": attributes}
+    await rig.ok("root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, ext))
+    await rig.settle()
+
+
+async def test_a_pull_does_not_parse_the_filter_of_each_member(tmp_path):
+    async with secured(tmp_path) as rig:
+        await hold(rig, T, "+work.queue=true")
+        for number in range(MANY):
+            request = heartbeat(f"c{number}", {G: [T]})
+            request.body["consumerDataSet"][0]["subscriptionDataSet"][0]["subString"] = "||" * (number + 1)
+            await rig.ok("consumer", request, via=str(number))
+        with at_most(3, subscriptions, "as_filters"):
+            await rig.ask("consumer", pull(sysFlag=0))
+
+
+async def test_a_heartbeat_parses_long_filters_in_steps(tmp_path):
+    async with secured(tmp_path) as rig:
+        request = heartbeat("c", {group: [T] for group in GROUPS})
+        for consumer in request.body["consumerDataSet"]:
+            consumer["subscriptionDataSet"][0]["subString"] = "x" * 60_000
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with at_most_per_pass(MANY // 2, subscriptions, "as_filters"):
+            await rig.ok("root", request)
+
+
+async def test_first_offsets_examine_the_groups_retries_once(jobs):
+    async with jobs(HELD) as (_node, state):
+        retries = retry_topic("g")
+        with at_most(1, TaskAudit, "_correct_retries"), at_most(0, holds.Holds, "claimed"):
+            rows = [["g", "jobs", at, 0] for at in range(MANY)]
+            rows.insert(MANY // 2, ["g", retries, 0, 7])
+            state.offsets.stage(rows)
+            state.offsets.apply(rows)
+        assert state.offsets.unlogged("g", retries, 0) == 0
+        assert pop_retry_topic("g", "claimed", RETRY_V2) in state.holds.needed_again
+
+
+async def test_an_update_of_a_held_topic_does_not_examine_its_offsets_again(jobs):
+    async with jobs(HELD, "g") as (_node, state):
+        with at_most(0, TaskAudit, "_correct_offsets"):
+            state.topics.notify_changed("jobs")
+
+
+async def test_a_change_of_a_group_outdates_its_topics_without_listing_them(jobs):
+    async with jobs(HELD, "g") as (_node, state):
+        state.holds.needed_again.clear()
+        with at_most(0, holds, "retry_topics_of"):
+            state.groups.notify_changed("g")
+        own = ["jobs", retry_topic("g"), *(pop_retry_topic("g", "jobs", form) for form in (RETRY, RETRY_V2))]
+        others = ["other", retry_topic("g_h"), pop_retry_topic("h", "jobs", RETRY_V2)]
+        assert [each for each in own + others if each in state.holds.needed_again] == own
+        state.holds.needed_again.clear()
+        assert not any(each in state.holds.needed_again for each in own)
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_a_deletion_of_a_group_examines_only_its_own_held_topics(jobs, clean):
+    async with jobs(HELD, "g") as (_node, state):
+        state.holds.needed_again.clear()
+        operations = state.tables._operations["group_del"]
+        with patch.dict(state.holds.topics, dict.fromkeys(GROUPS, False)), at_most(3, holds.Holds, "subscribers"):
+            state.groups.stage_change("g", None)
+            for operation in operations:
+                operation.apply(state.term, "g", clean, 0)
+            state.groups.notify_changed("g")
+        assert "jobs" in state.holds.needed_again
+
+
+async def test_pending_offsets_examine_their_group_once(jobs):
+    async with jobs(HELD, "g") as (_node, state):
+        for at in range(MANY):
+            state.offsets.update("g", retry_topic("g"), at, 0)
+        with at_most(1, OffsetTable, "topics_of"):
+            assert len(state.holds.pending_needs().offsets[retry_topic("g")]) == MANY
+
+
+async def test_a_topics_needs_are_found_without_the_ordered_pops_of_other_topics(jobs):
+    async with jobs({}, "g") as (node, state):
+        await log(node, "pop_ordered", "g", "jobs", 3, 0, 1, "attempt", [[0, 0, 60_000, False]])
+        with at_most(0, PopOrder, "windows"):
+            assert await state.holds.run_steps(state.holds.first_needed("jobs")) == {3: (0, "g")}
+
+
+async def test_the_filters_of_a_work_queue_are_examined_once_for_all_its_queues(jobs):
+    async with jobs(WORK, "g") as (node, state):
+        await log(node, "offsets", [["g", "jobs", at, 1] for at in range(MANY)])
+        with at_most(2, task_readers.TaskReaders, "is_filtered"):
+            list(state.holds.first_needed("jobs"))
+            state.holds.lowest("new", "jobs", range(MANY))
+
+
+async def test_users_take_turns_with_their_waiting_subscriptions(tmp_path):
+    async with secured(tmp_path) as rig:
+        broker, stored = rig.broker(), []
+        await rig.ok("root", heartbeat("many", {group: [T] for group in GROUPS}))
+        await rig.ok("other", heartbeat("one", {H: [U]}), via="other")
+        service = broker.consumers.subscribers
+        with patch.object(service, "subscribe", lambda group, _topic: stored.append(group)):
+            with (
+                patch.dict(broker.state.holds.topics, {T: False, U: False}),
+                patch.object(subscribers, "ROWS_PER_ENTRY", 0),
+            ):
+                for group in GROUPS:
+                    service.joined(group, "many")
+                service.joined(H, "one")
+            await wait_until(lambda: len(stored) > MANY)
+        assert stored.index(H) == 1
+
+
+async def test_one_user_evicts_neither_the_reads_nor_the_rollback_of_another(tmp_path, monkeypatch):
+    monkeypatch.setattr(subscribers, "HEARTBEAT_SUBSCRIPTIONS", 4)
+    monkeypatch.setattr(task_reads, "QUEUES_MAX", 4)
+    async with secured(tmp_path) as rig:
+        await rig.ok("other", heartbeat("one", {H: [U]}))
+        service, tasks = rig.broker().consumers.subscribers, rig.broker().offsets.tasks
+        for user, group in [("other", H), *(("consumer", group) for group in GROUPS)]:
+            service.agreed_filter(group, U, [])
+            tasks.note_pull(caller_of(user), (group, U, 0), 0, [])
+        assert (H, U) in service._rollbacks and (H, U, 0) in tasks._reads
+
+
+async def test_a_snapshot_shares_the_task_accounts_and_does_not_change(jobs):
+    async with jobs(WORK, "g") as (_node, state):
+        table, key, tags = state.tables.task_readers, ("g", "jobs", 0), [["TAG", "a"]]
+        for change in (
+            lambda: table._add_filter(1, "g", "jobs", tags, False),
+            lambda: table._add_filter(1, "g", "jobs", tags, True, 5),
+            lambda: table._credit(key, task_readers.Credit(0, 2, tags, [1])),
+            lambda: table._credit(key, task_readers.Credit(2, 3, tags, [1])),
+            lambda: table._acknowledged(1, *key, 0, 1),
+            lambda: table._advance(1, "jobs", [[0, 3]], 0),
+        ):
+            before = deepcopy(snapshot := table.snapshot())
+            change()
+            assert snapshot == before != table.snapshot()
+        assert table.snapshot()[0]["jobs"]["g"] is table._filters["jobs"]["g"]
+
+
+async def test_a_followers_checks_take_their_users_turn(tmp_path):
+    async with secured(tmp_path) as rig:
+        checks, results = rig.broker(rig.follower).pulls._leader_checks, []
+        with calls_of(ForwardServer, "_execute_in_slice") as executed:
+            assert checks.start_if_due(caller_of("consumer"), Position(G, T, 0, 0), results.append)
+            await wait_until(lambda: results)
+        assert "consumer" in [each.args[-1] for each in executed.call_args_list]
