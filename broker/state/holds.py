@@ -68,29 +68,29 @@ class PendingNeeds(NamedTuple):
     """By topic, the messages from each (queue id, offset) on."""
 
 
-class _NeededAgain(set[str]):
+class _NeededAgain:
     """A set of topics, of which some are given by rules, because listing them for each change would take too long."""
 
     def __init__(self, tables: ReplicatedTables) -> None:
         self._tables = tables
+        self.topics: set[str] = set()
         self.holders: set[str] = set()
         """Stands for the POP retry topics of these groups."""
         self.returned: set[str] = set()
         """Stands for the topics in which these groups have offsets, and for their POP retry topics of the V1 form."""
 
-    def __contains__(self, topic: object) -> bool:
-        name, offsets, groups = str(topic), self._tables.offsets, self._tables.groups
+    def __contains__(self, name: str) -> bool:
+        offsets, groups = self._tables.offsets, self._tables.groups
         if name.startswith(RETRY_TOPIC_PREFIX):
             owner, plus, _topic = name.removeprefix(RETRY_TOPIC_PREFIX).partition("+")
             of_v1 = (key for key in split_names(name) if key[0] in self.returned)
             if owner in self.holders if plus else any(offsets.has_offsets(*k) or not groups.get(k[0]) for k in of_v1):
                 return True
         has_returned = bool(self.returned) and not self.returned.isdisjoint(offsets.readers_of(name))
-        return has_returned or super().__contains__(name)
+        return has_returned or name in self.topics
 
     def clear(self) -> None:
-        super().clear()
-        self.holders, self.returned = set(), set()
+        self.topics, self.holders, self.returned = set(), set(), set()
 
 
 class Holds:
@@ -200,7 +200,7 @@ class Holds:
         return has_hold(attributes) or self.is_long_lived(attributes)
 
     def _topics_changed(self, names: list[str]) -> None:
-        self.needed_again.update(names)
+        self.needed_again.topics.update(names)
         for name in names:
             attributes = self._tables.topics.attributes_of(name)
             if not self.is_long_lived(attributes):
@@ -232,13 +232,13 @@ class Holds:
         for group in filterfalse(self._tables.groups.get, names):
             for topic in filter(self.__contains__, self._left.pop(group, self.topics)):
                 if not any(self.subscribers(topic)):  # without a subscriber, a held topic keeps everything
-                    self.needed_again.add(topic)
+                    self.needed_again.topics.add(topic)
                     self.note_needed(0)
 
     def _note_holder(self, group: str, topics: Iterable[str] = ()) -> None:
         """Outdate the decisions to delete what a group has begun to hold."""
         self.needed_again.holders.add(group)
-        self.needed_again.update(self._held_with(group, topics))
+        self.needed_again.topics.update(self._held_with(group, topics))
         self.note_needed(0)
 
     def _held_with(self, group: str, topics: Iterable[str]) -> Iterator[str]:
@@ -251,7 +251,7 @@ class Holds:
         if distance > 0 or not self._raft.is_serving:
             return
         if (is_held := topic in self.topics) or topic.startswith(RETRY_TOPIC_PREFIX):
-            self.needed_again.add(topic)
+            self.needed_again.topics.add(topic)
             if not distance and is_held:  # its first offset may subscribe the group
                 self._note_holder(group, [topic])
             try:
@@ -334,7 +334,7 @@ class Holds:
         tables = self._tables
         if tables.claims.get_pending(group):
             return True
-        return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
+        return tables.groups.get(group) is not None and tables.offsets.has_any_of(group, self.__contains__)
 
     def claim(self, group: str, topics: Iterable[str]) -> list[tuple[Any, ...]]:
         """Return the operations by which a group claims those of `topics` that another Raft group may hold."""

@@ -229,6 +229,11 @@ class OffsetTable:
         """Return the topics in which a consumer group has offsets, sorted."""
         return sorted(topic for topic, queues in self._committed.get(group, _NO_TOPICS).items() if _has_any(queues))
 
+    def has_any_of(self, group: str, is_wanted: Callable[[str], bool]) -> bool:
+        """Return whether a consumer group has offsets in a topic that `is_wanted`."""
+        topics = self._committed.get(group, _NO_TOPICS)
+        return any(_has_any(topics[topic]) for topic in filter(is_wanted, topics))
+
     def subscriptions_of(self, group: str) -> list[str]:
         """Like `topics_of`, with the topics in which the group has begun only in other Raft groups."""
         return sorted(topic for topic in self._committed.get(group, _NO_TOPICS) if self.is_subscribed(group, topic))
