@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from broker.state.holds import STEPS_AT_ONCE
 from broker.state.topics import retry_topic
 from broker.storage.key_index import KeysLost, index_key
 from broker.storage.records import Record, decode_record, find_property
@@ -75,13 +76,17 @@ class ResentLetters:
         """Return the floors that hide resent letters, in the queues whose oldest letter lies before `position`."""
         state, known = self._state, {}
         self.progress, self.copies = "done", {queue: row for queue, row in self.copies.items() if not queue.gone}
-        for hold in [each for each in state.holds.found.values() if each.position < position]:
+        for number, hold in enumerate([each for each in state.holds.found.values() if each.position < position], 1):
+            if not number % STEPS_AT_ONCE:
+                await trio.lowlevel.checkpoint()
             group, queue = state.holds.owner_of_letters(hold.topic), state.queues.get(hold.topic, hold.queue_id)
             if group is None or queue is None:
                 continue
             known[queue] = await self._scan(queue)
         self._known = known
-        return {queue: to for queue in known if (to := self._first_kept(queue)) > queue.min_offset}
+        # No pause may follow, because a purge of its copy makes a letter needed again.
+        resent = (queue for queue, row in known.items() if row.offset > queue.min_offset)
+        return {queue: to for queue in resent if (to := self._first_kept(queue)) > queue.min_offset}
 
     async def _scan(self, queue: QueueState) -> _Resent:
         first, purged = max(queue.min_offset, self.resent_to(queue)), self._purged(queue)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -18,7 +18,7 @@ from broker.peer_versions import PINNED_COPIES_SINCE
 from broker.retention.dead_letters import ResentLetters
 from broker.retention.visible import Floors, offset_at
 from broker.state.floors import floor_operation
-from broker.state.holds import NOTHING_NEEDED
+from broker.state.holds import NOTHING_NEEDED, QUEUES_PER_STEP
 from broker.state.pop_batches import offsets_of
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, dlq_topic, owner_of, retry_topic
@@ -80,12 +80,19 @@ class Hider:
         )
         if needed is None:
             return {}
-        return {
-            queue: min(offset, needed.get(queue.queue_id, (offset,))[0], self._first_undelivered(queue, assumed or {}))
-            for queue, offset in floors.items()
-            if not queue.gone
-            and (queue.queue_id in needed or topic not in holds)  # otherwise the queue is newer than the search
-        }
+
+        def lower() -> Steps[Floors]:
+            lowered = {}
+            for queue, offset in floors.items():
+                # A held queue that `needed` omits is newer than the search.
+                if not queue.gone and (queue.queue_id in needed or topic not in holds):
+                    first = needed.get(queue.queue_id, (offset,))[0]
+                    lowered[queue] = min(offset, first, self._first_undelivered(queue, assumed or {}))
+                readers = state.offsets.readers_of(topic) if owner_of(topic) else ()
+                yield from repeat(None, 1 + len(readers) // QUEUES_PER_STEP)
+            return lowered
+
+        return await holds.run_steps(lower()) or {}
 
     def _first_undelivered(self, queue: QueueState, assumed: Floors) -> int:
         """Return the first offset that is needed as a delayed message, a half message, a retry or a dead letter."""
@@ -174,7 +181,7 @@ class Hider:
         queues, pins = self._state.queues, []
         own = sum(map(len, queues.pins.get(topic, {}).values()))
         free = min(PINS_PER_TOPIC_MAX - own, PINS_MAX - self._state.tables.pins.count)
-        for queue_id, offsets in in_flight.items():
+        for queue_id, offsets in (each for each in in_flight.items() if each[1]):
             low = queues.min_offset(topic, queue_id)
             new = sorted(offset for offset in offsets if offset >= low)
             if len(new) > max(0, free):
@@ -187,17 +194,18 @@ class Hider:
                 pins.append([queue_id, offset, queues.units(topic, queue_id, offset, 1)])
         return pins
 
-    def _popped_meanwhile(self, operation: Operation) -> Iterator[tuple[int, int]]:
+    def _popped_meanwhile(self, operation: Operation, ordered: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
         """Yield the (queue id, offset) of the visible messages in flight that a floor operation does not pin.
 
-        They were popped after its pins were chosen, or their pop is not committed yet.
+        They were popped after its pins were chosen, or their pop is not committed yet. `ordered` has the starts of
+        the topic's ordered pops.
         """
         state, (_name, topic, rows, _is_finished, *pins) = self._state, operation
         floors, pinned = dict(rows), {(queue_id, offset) for queue_id, offset, _unit in chain(*pins)}
         batches = (each for group in state.offsets.groups_of(topic) for each in state.tables.pop.of_topic(group, topic))
         popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
         popped += [(pop.queue_id, pop.offset) for pop in chain(*state.holds.popping.values()) if pop.topic == topic]
-        popped += [(key[2], offset) for key, offset in state.holds.ordered_pops(topic)]
+        popped += ordered
         # Only the start of these pops is known, and that alone may be purged, or pinned for another group.
         pins_of, low_of = partial(state.queues.pinned, topic), partial(state.queues.min_offset, topic)
         yield from ((at, max(start, low_of(at))) for at, start in popped if start not in pins_of(at))
@@ -219,13 +227,17 @@ class Hider:
     def _still_valid(self, floors: list[Operation], *, is_finished: bool) -> Iterator[Operation]:
         """Yield what remains of floor operations at the end of the log, where more may be needed than they assumed."""
         state, holds, needs = self._state, self._state.holds, self._state.holds.pending_needs()
+        ordered: dict[str, list[tuple[int, int]]] = {operation[1]: [] for operation in floors}
+        for (_group, topic, queue_id), offset in () if is_finished else holds.ordered_pops():
+            if topic in ordered:
+                ordered[topic].append((queue_id, offset))
         for operation in floors:
             topic = operation[1]
             if topic in holds.needed_again or topic in needs.topics or state.topics.is_pending(topic):
                 continue
             # A finished task is popped only after a start or a rewind, which saves a search of all pops.
             starts = (row for each in (self.started, holds.started) for row in each.get(topic, {}).items())
-            taken = starts if is_finished else self._popped_meanwhile(operation)
+            taken = starts if is_finished else self._popped_meanwhile(operation, ordered[topic])
             yield self._lowered(operation, chain(taken, needs.offsets.get(topic, ())))
 
     async def hide(self, floors: list[Operation], *, is_finished: bool = False) -> bool:
