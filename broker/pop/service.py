@@ -490,7 +490,7 @@ class PopService:
         )
         if not request.is_ordered:
             return self._selector.select(*where, *limits)
-        if self._is_kept_for_another(request, where):
+        if self._is_kept_for_another(request, where) or not self._batcher.admits_ordered(where, pop.user):
             return None
         return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
 
@@ -580,6 +580,7 @@ class PopService:
 
         def release(failure: Failure | None) -> None:
             batcher.busy_queues.difference_update(queues)
+            self._state.tables.pop_order.shares.claim(request.group, pop.user)
             for queue in queues:
                 self._waits.wake(*queue)  # other pops have skipped this queue meanwhile
             logged(failure)

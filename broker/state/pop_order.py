@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
+from broker.shares import KeyedShares
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import PopLeases
@@ -73,6 +74,8 @@ class PopOrder:
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: dict[QueueKey, Window] = {}
+        self.shares: KeyedShares[str] = KeyedShares()
+        """The number of messages in the windows, by consumer group."""
         self.opening: deque[tuple[str, int, int]] = deque()
         """The (topic, queue id, first offset) of each pop that is not committed yet, oldest first."""
 
@@ -130,7 +133,11 @@ class PopOrder:
         self.opening.popleft()
         self._offsets.move(group, topic, queue_id, next_offset)
         self._drop((group, topic, queue_id))
-        self._windows[group, topic, queue_id] = self._window(pop_ms, attempt_id, rows)
+        self._add((group, topic, queue_id), self._window(pop_ms, attempt_id, rows))
+
+    def _add(self, key: QueueKey, window: Window) -> None:
+        self._windows[key] = window
+        self.shares.count(key[0], len(window.messages))
 
     def _window(self, pop_ms: int, attempt_id: str, rows: list[list[Any]]) -> Window:
         now = self._monotonic()
@@ -182,7 +189,7 @@ class PopOrder:
                     # Only the leader may have known that the time was over, from a lease that has now ended.
                     message.invisible_ms, message.visible_at = min(0, message.invisible_ms), self._monotonic()
                 if window.messages:
-                    self._windows[key] = window
+                    self._add(key, window)
 
     def _forget(self, keys: Iterable[list[Any]]) -> None:
         if self._windows:
@@ -201,6 +208,7 @@ class PopOrder:
     def _drop(self, key: QueueKey) -> None:
         window = self._windows.pop(key, None)
         if window is not None:
+            self.shares.count(key[0], -len(window.messages))
             self._leases.finish(BatchKey(*key, window.messages[0].offset, window.pop_ms))
 
     def snapshot(self) -> LazyRows:
@@ -212,7 +220,6 @@ class PopOrder:
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.opening.clear()
-        self._windows = {
-            (group, topic, queue_id): self._window(pop_ms, attempt_id, rows)
-            for group, topic, queue_id, pop_ms, attempt_id, rows in snapshot or ()
-        }
+        self._windows, self.shares = {}, KeyedShares()
+        for group, topic, queue_id, pop_ms, attempt_id, rows in snapshot or ():
+            self._add((group, topic, queue_id), self._window(pop_ms, attempt_id, rows))
