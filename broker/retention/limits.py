@@ -30,7 +30,7 @@ from broker.service import (
     ignore_result,
 )
 from broker.shares import user_of
-from broker.state.deletions import pop_retry_topics_of
+from broker.state.deletions import pop_retry_topics_of, purge_in_parts
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.topics import owner_of
@@ -416,7 +416,9 @@ class TopicRetention:
         limits: dict[QueueState, int] = {}
         assumed: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
-        for topic in sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)):
+        for number, topic in enumerate(sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)), 1):
+            if not number % STEPS_AT_ONCE:
+                await trio.lowlevel.checkpoint()
             reachable, pinned = await hider.reachable(topic, end, assumed)
             if letters_first and not pinned and topic not in state.queues.pins:  # a pinned letter keeps its retries
                 assumed |= reachable
@@ -509,7 +511,9 @@ class TopicRetention:
     async def needed_bytes(self) -> int:
         async def measure() -> int:
             nbytes = sum(await self.live_bytes([0, end]))
-            for topic in queues.topics():
+            for number, topic in enumerate(queues.topics(), 1):
+                if not number % STEPS_AT_ONCE:
+                    await trio.lowlevel.checkpoint()
                 floors, pinned = await self._hider.reachable(topic, end)
                 nbytes -= await visible.bytes_within(queues, {}, floors) - sum(size for _position, size in pinned)
             return nbytes
@@ -537,7 +541,7 @@ class TopicRetention:
         elif state.topics.get_pending(topic) is None:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
-            self._purge_all(topic, done)
+            self._purge_all(topic, done, partial(self.purge, caller, topic, None, done))
         elif not self._jobs.start(
             partial(self._purge_before, topic, before_ms, done), done, caller.peer_text, user=user_of(caller.principal)
         ):
@@ -556,15 +560,16 @@ class TopicRetention:
             is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
             self._log_purge(topic, floors, [("topic_purge_before", topic, before_ms)] if is_logged else [], done)
 
-    def _purge_all(self, topic: str, done: Callback[int]) -> None:
+    def _purge_all(self, topic: str, done: Callback[int], again: Callable[[], None]) -> None:
         try:
             ops: list[Operation] = [("topic_purge", topic, self._state.raft.position_for(0))]
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
             return
-        for name in pop_retry_topics_of(self._state, topic):
-            ops += self._purging(name, self._hider.ends(name))
-        self._log_purge(topic, self._hider.ends(topic), ops, done)
+        retries, ends = pop_retry_topics_of(self._state, topic), self._hider.ends
+        purges = purge_in_parts(self._state, retries, done, again, lambda name: self._purging(name, ends(name)))
+        if purges is not None:
+            self._log_purge(topic, ends(topic), ops + purges, done)
 
     def _count_below(self, queue: QueueState, offset: int) -> int:
         """Return the number of a queue's visible messages below an offset."""

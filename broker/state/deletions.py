@@ -40,7 +40,7 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
         kept = {*_kept_topics(group, _work_queues_left(state, group)), *state.holds.claimed(group)}
         topics += [topic for topic in others if topic not in kept]
     again = partial(delete_topic, state, name, done, has_returned=has_returned)
-    _delete(state, remaining_holds(state, name, None) if name in topics else [], topics, done, again)
+    _delete(state, partial(remaining_holds, state, name, None) if name in topics else list, topics, done, again)
 
 
 def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | None) -> list[tuple[Any, ...]]:
@@ -111,10 +111,12 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
-    for topic in filter(state.holds.keeps_finished, work_queues) if clean else ():
+    rewinds: list[tuple[Any, ...]] = []
+    for topic in filter(state.holds.keeps_finished, reversed(work_queues)) if clean else ():
         # A group of the same name starts at the first message, as if the offsets were gone.
         lows = [[name, topic, at, state.queues.min_offset(topic, at)] for at in state.offsets.of_topic(name, topic)]
-        ops.insert(0, ("offsets", lows))
+        rewinds.append(("offsets", lows))
+    ops[:0] = rewinds
     if not state.raft.older_members(TASK_READERS_SINCE):
         upgraded = filter(state.holds.is_work_queue, work_queues)
         ops[:0] = [("tasks_begin", each) for each in upgraded if not state.tables.task_readers.has_begun(each)]
@@ -131,7 +133,7 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     topics = [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
-    _delete(state, ops, topics, done, partial(delete_group, state, name, done, clean=clean))
+    _delete(state, ops.copy, topics, done, partial(delete_group, state, name, done, clean=clean))
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -200,32 +202,51 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
 
 
 def _delete(
-    state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done, again: Callable[[], None]
+    state: BrokerState,
+    ops: Callable[[], list[tuple[Any, ...]]],
+    topics: list[str],
+    done: Done,
+    again: Callable[[], None],
 ) -> None:
-    """Log `ops` and the deletion of `topics`. If those are many, the entry only purges the last, which go later.
+    """Log `ops()` and the deletion of `topics`. If those are many, the entry only purges the last, which go later.
 
     If even the purges are too many for one entry, it has only some of them. `again` then repeats the whole request.
     """
     count = len(topics) if state.raft.older_members(FLOORS_SINCE) else TOPICS_PER_ENTRY
     later = [topic for topic in topics[count:] if not state.topics.is_being_deleted(topic)]
-    purges: list[tuple[Any, ...]] = []
-    rows = 0
-    for topic in filter(partial(_has_messages, state), later):
-        if rows >= PURGED_ROWS_PER_ENTRY:
-            steps = _log_and_pause(state, purges)
-            state.steps.start(None, steps, lambda failure: again() if failure is None else done(failure), 0)
-            return
+
+    def purging(topic: str) -> list[tuple[Any, ...]]:
         queues = state.queues.pending.get(topic.encode(), {})
-        purges.append(floor_operation(topic, {at: queue.next_offset for at, queue in queues.items()}, is_purge=True))
-        rows += _ROWS_PER_TOPIC + len(queues)
-    ops += purges
+        return [floor_operation(topic, {at: queue.next_offset for at, queue in queues.items()}, is_purge=True)]
 
     def logged(failure: Failure | None) -> None:
         if later and failure is None:
             state.steps.start(None, _delete_if_empty(state, later), ignore_result, 0)
         done(failure)
 
-    _propose(state, ops, topics[:count], logged)
+    if (purges := purge_in_parts(state, later, done, again, purging)) is not None:
+        _propose(state, ops() + purges, topics[:count], logged)
+
+
+def purge_in_parts(
+    state: BrokerState,
+    topics: list[str],
+    failed: Callable[[Failure], None],
+    again: Callable[[], None],
+    purging: Callable[[str], list[tuple[Any, ...]]],
+) -> list[tuple[Any, ...]] | None:
+    """Return the purges of `topics` if they fit into one entry. Otherwise log some, and call `again` afterwards."""
+    purges: list[tuple[Any, ...]] = []
+    rows = 0
+    for topic in filter(partial(_has_messages, state), topics):
+        if rows >= PURGED_ROWS_PER_ENTRY:
+            steps = _log_and_pause(state, purges)
+            state.steps.start(None, steps, lambda failure: again() if failure is None else failed(failure), 0)
+            return None
+        for operation in purging(topic):
+            purges.append(operation)
+            rows += _ROWS_PER_TOPIC + len(operation[2])
+    return purges
 
 
 def _log_and_pause(state: BrokerState, ops: list[tuple[Any, ...]]) -> Steps[Failure | None]:
