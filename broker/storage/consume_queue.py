@@ -271,11 +271,12 @@ class QueueTable:
         first = self.floor(topic, queue_id) if self.is_hidden(topic, queue_id, offset) else offset
         return self.is_removed(topic, queue_id, first)
 
-    def some(self, topics: int) -> Iterator[QueueState]:
-        """Yield the queues of an evenly spaced sample of at most `topics` topics."""
-        names = sorted(self._topics)
-        for topic in names[:: -(-len(names) // topics) or 1]:
-            for queue_id in sorted(self._topics[topic]):
+    def some(self, topics: int, queues: int = 2_048) -> Iterator[QueueState]:
+        """Yield an evenly spaced sample of at most `topics` topics, and of about `queues` of their queues at most."""
+        names = sorted(self._topics)[:: -(-len(self._topics) // topics) or 1]
+        spacing = -(-sum(len(self._topics[topic]) for topic in names) // queues) or 1
+        for topic in names:
+            for queue_id in sorted(self._topics[topic])[::spacing]:
                 queue = self.get(topic, queue_id)
                 if queue is not None:
                     yield queue
