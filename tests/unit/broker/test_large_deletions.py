@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from broker.service import ignore_result
+from broker.state.deletions import delete_topic
 from broker.state.floors import floor_operation
+from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageQueue
-from tests.support.broker.passes import lines_per_pass
+from tests.support.broker.passes import at_most_per_pass, lines_per_pass
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.secured import (
     G,
@@ -23,6 +26,7 @@ from tests.support.broker.secured import (
     U,
     create_topic,
     heartbeat,
+    pop,
     pull,
     secured,
     send,
@@ -149,3 +153,97 @@ async def test_open_starts_are_evicted_from_the_user_with_the_most(
             keys = [row[:3] for row in node.state.tables.open_starts.snapshot()]
             newest = [[G, f"{T}-new", queue_id] for queue_id in range(2 * LIMIT + 2, 3 * LIMIT)]
             assert keys == [["new", "new", 0], *newest, ["new", "new", 1]]
+
+
+def with_messages(tmp_path: Path, topics: list[str], queues: int = 1) -> ProcessorRig:
+    rig = ProcessorRig(tmp_path)
+    for topic in topics:
+        rig.create_topic(topic, queues)
+        for queue_id in range(queues):
+            rig.send(topic, b"m", queue=queue_id)
+    return rig
+
+
+def log(rig: ProcessorRig, *ops: tuple[Any, ...]) -> None:
+    rig.state.proposer.propose_ops(list(ops), ignore_result)
+    rig.group.commit()
+
+
+async def test_the_floors_of_one_entry_share_a_scan_of_the_ordered_pops(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, topics := ["A", "B", "C"])
+    log(rig, ("pop_ordered", "g", "B", 0, 0, 1, "", [[0, 0, 9_000, False]]))
+    rig.state.holds.needed_again.clear()
+    floors = [floor_operation(topic, {0: 1}, is_purge=False) for topic in topics]
+    with at_most_per_pass(1, rig.state.holds, "ordered_pops"):
+        valid = list(rig.broker.topic_retention._hider._still_valid(floors, is_finished=False))
+    assert [op[2] for op in valid] == [[[0, 1]], [[0, 0]], [[0, 1]]]
+
+
+async def test_the_floors_of_a_wide_topic_are_found_in_steps(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["T"], 3 * STEPS_AT_ONCE)
+    hider = rig.broker.topic_retention._hider
+    with at_most_per_pass(STEPS_AT_ONCE, hider, "_first_undelivered"):
+        assert await hider.unneeded("T", hider.ends("T")) == hider.ends("T")
+
+
+async def test_limits_pause_between_empty_topics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rig, topics = ProcessorRig(tmp_path), [f"T{number}" for number in range(3 * STEPS_AT_ONCE)]
+    monkeypatch.setattr(type(rig.state.queues), "topics", lambda _self: topics)
+    retention = rig.broker.topic_retention
+    for work in (retention.needed_bytes, lambda: retention._hide_within(topics, 0, 0)):
+        with at_most_per_pass(STEPS_AT_ONCE, retention._hider, "reachable"):
+            await work()
+
+
+async def test_unchanged_dead_letters_are_checked_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = with_messages(tmp_path, ["T"], count := 3 * STEPS_AT_ONCE)
+    rig.state.holds.found = {("T", at): Hold(0, "T", "g", at, 0) for at in range(count)}
+    monkeypatch.setattr(rig.state.holds, "owner_of_letters", lambda _topic: "g")
+    letters = rig.broker.topic_retention._letters
+    await letters.floors(1)
+    monkeypatch.setattr(letters, "_first_kept", None)
+    with at_most_per_pass(STEPS_AT_ONCE, letters, "_scan"):
+        assert not await letters.floors(1)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_many_retry_topics_are_purged_in_several_entries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+) -> None:
+    rig, results = with_messages(tmp_path, topics := ["T", *(f"R{number}" for number in range(6))]), []
+    for module in ("retention.limits", "state.deletions"):
+        monkeypatch.setattr(f"broker.{module}.pop_retry_topics_of", lambda *_arguments: topics[1:])
+    monkeypatch.setattr("broker.state.deletions.PURGED_ROWS_PER_ENTRY", 16)
+    monkeypatch.setattr("broker.state.deletions.TOPICS_PER_ENTRY", 4)
+    monkeypatch.setattr("broker.state.deletions.remaining_holds", claims := Mock(return_value=[]))
+    entries = len(rig.group.entries)
+    if is_deleted:
+        delete_topic(rig.state, "T", results.append)
+    else:
+        rig.broker.topic_retention.purge(Mock(), "T", None, results.append)
+    for _ in range(4):
+        rig.group.commit()
+    assert len(rig.group.entries) >= entries + 3
+    assert (results, claims.call_count) == (([None], 1) if is_deleted else ([1], 0))
+    assert all(low == high for low, high in (rig.state.queues.offsets_of(topic, 0) for topic in topics))
+
+
+async def test_ordered_pops_leave_a_share_and_are_still_repeated(tmp_path: Path) -> None:
+    def ordered(number: int) -> Request:
+        return pop(group=f"{G}{number}", order="true", attemptId="a")
+
+    async with secured(tmp_path, max_popped=LIMIT) as rig:
+        rig.set_users(TENANT)
+        await rig.ok("root", send())
+        for _repeat in range(2):
+            served = [bool((await rig.ask("tenant", ordered(number))).body) for number in range(2 * LIMIT)]
+            assert served == [True] * LIMIT + [False] * LIMIT
+        assert (await rig.ok("other", pop(U, H, order="true"))).body
+        await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": f"{G}0"}))
+        await recreate(rig, U)
+        assert (await rig.ok("tenant", ordered(LIMIT))).body
+
+
+async def test_a_sample_has_only_some_queues_of_a_wide_topic(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["A", "B"], 6)
+    assert [queue.queue_id for queue in rig.state.queues.some(2, 4)] == [0, 3, 0, 3]
