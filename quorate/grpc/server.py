@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import trio
 
+from quorate._limits import GRPC_METADATA_BYTES
 from quorate._native import hot
 from quorate.grpc.arrivals import CONFIRM, PING_AFTER_S, RECEIVE, Arrivals
 from quorate.grpc.http2 import (
@@ -34,6 +35,7 @@ from quorate.grpc.signature import SENDER_HEADERS
 from quorate.remoting.connection import Connection
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.server import ServerResources
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 from quorate.runtime.env import Buffer
 
 LARGE_BYTES_AT_ONCE: Final = 16 * 1024 * 1024
@@ -280,15 +282,17 @@ class GrpcConnection:
             return False
         self.has_cancelled = False
         self.http2.receive(data)
+        # One read can complete many large requests. If a receive is not noted, a PING checks the response before it.
+        room = GRPC_METADATA_BYTES
+        for call in self._ready if self._arrivals.unread else ():
+            if call.method == RECEIVE and not call.is_done and (room := room - len(call.body)) >= 0:
+                self._arrivals.note_request(call.headers, call.body)
         return self._dispatch()
 
     def _dispatch(self) -> bool:
         calls, self._ready = self._ready, []
         if self.has_cancelled:
             calls = [call for call in calls if not call.is_done]
-        for call in calls if self._arrivals.unread else ():
-            if call.method == RECEIVE:
-                self._arrivals.note_request(call.headers, call.body)
         if calls:
             self._ready = self._server.handler.on_calls(self, calls) or []
         streamed = self._streamed
@@ -617,8 +621,12 @@ class GrpcServer:
             if now >= self._wake_at:
                 self._wake_at = now + self.limits.idle_s / 4
                 for connection in list(self._connections):
-                    with self._boundaries.connection(connection.peer_text, connection.close):
-                        self.wake_by(connection.expire(now))
+                    if clock.monotonic() - now > SOFT_LIMIT_S:
+                        await trio.lowlevel.checkpoint()
+                        now = clock.monotonic()
+                    if connection in self._connections:
+                        with self._boundaries.connection(connection.peer_text, connection.close):
+                            self.wake_by(connection.expire(now))
                 await clock.sleep(DEADLINE_STEP_S)
             self._woken = trio.Event()
             with clock.move_on_at(max(self._wake_at, now + DEADLINE_STEP_S)):
