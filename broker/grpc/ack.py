@@ -13,7 +13,8 @@ from broker.grpc.handles import Handle, handle_prefix, parse_handle, split_handl
 from broker.grpc.rpc import Rpc, status_of
 from broker.pop.ack import Receipt, Renewal, report_expired, validate_invisible_time
 from broker.service import ErrorCode, Failure
-from quorate._limits import GRPC_ACKS, GRPC_METADATA_BYTES
+from quorate._limits import GRPC_ACKS
+from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field
@@ -93,12 +94,13 @@ class AckHandlers:
         """Serve the typical calls that directly follow `rpc`, with one validation for each batch. Return their number.
 
         A typical call names the same group and topic, and has one entry, with an unexpired handle of this Raft group.
+        It is also small, because no time limit applies here.
         """
         group, topic, parse = first.group, first.topic, pb.AckMessageRequest.FromString
         batches: dict[str, _Batch] = {}
         for call in rpc.followers():
             try:
-                request = parse(call.body) if len(call.body) <= GRPC_METADATA_BYTES else None
+                request = parse(call.body) if len(call.body) <= LARGE_BYTES else None
             except DecodeError:
                 break
             if request is None or request.group != group or request.topic != topic:
