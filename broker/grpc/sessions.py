@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 LEADER_WAIT_S: Final = 1.0
 """How long a follower waits for the leader's settings. A starting client gives up after 3 s."""
+CLIENT_STREAMS_MAX: Final = 32
+"""The most streams of one client of a user. Heartbeats and check-backs search them all."""
 
 
 class _Settings(NamedTuple):
@@ -88,6 +90,11 @@ class SessionHandlers:
             self._nbytes.add(user_of(rpc.principal), growth)
             self._warn_of_old_topics(rpc, settings)
             rpc.on_cancel = partial(self._forget, rpc)
+            if report.user:
+                # The oldest are ended, as a client may have left them behind on dead connections.
+                own = [each for each in self._streams[rpc.client_id] if _user_of(each) == report.user]
+                for oldest in own[:-CLIENT_STREAMS_MAX]:
+                    oldest.interrupt(pb.Code.TOO_MANY_REQUESTS, f"the client has over {CLIENT_STREAMS_MAX} streams")
             self._respond(rpc, command, report, rpc.write)
 
     def _warn_of_old_topics(self, rpc: Rpc, settings: pb.Settings) -> None:
