@@ -25,17 +25,19 @@ from namesrv.relay import Place, Relay
 from namesrv.route_manager import RouteManager
 from quorate._limits import (
     GRPC_CLIENT_TOPICS,
+    GRPC_METADATA_BYTES,
     GRPC_RELAYED_BYTES,
     GRPC_RELAYED_CALLS,
     GRPC_RELAYED_REQUEST_BYTES,
     GRPC_RELAYED_SEND_BYTES,
     GRPC_RELAYED_WAITS,
+    GRPC_SESSIONS_BYTES,
 )
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
-from quorate.access.windows import LargeRequests, Windows
+from quorate.access.windows import LARGE_BYTES, LargeRequests, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
@@ -58,7 +60,11 @@ TIMEOUT_S: Final = 5.0
 """The longest time that a call waits for brokers, even if its deadline is later."""
 POLL_TIMEOUT_S: Final = 33.0
 """The same for a long poll. The first broker gets two thirds of it, which covers the longest wait."""
+RIGHTS_PER_STEP: Final = 10_000
 
+_RIGHT_BYTES: Final = 128
+"""The memory for one of a stream's rights, apart from its name."""
+_UNSENT_POLL_S: Final = 0.05
 _TOO_MANY: Final = "too many calls wait for a broker: try again later"
 _SEND: Final = "SendMessage"
 _SESSION: Final = (TELEMETRY, "Heartbeat", "NotifyClientTermination")
@@ -100,6 +106,7 @@ class _Stream:
     """The stream's user, if access control is enforced and the signature is valid."""
     rights: list[tuple[Action, Kind, str]] = field(factory=list)
     """Those of the user's rights that the stream's settings rely on."""
+    rights_bytes: int = 0
     user: User | None = None
     """The user's entry when `rights` were last checked."""
     outdated: trio.Event = field(factory=trio.Event)
@@ -143,6 +150,7 @@ class AccessPoint:
         self._streams: dict[int, _Stream] = {}
         """The open Telemetry streams, by call id."""
         self._noting: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._rights_bytes, self._must_recheck = Shares(), trio.Event()
         access.control.on_changed.append(self._rights_changed)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -150,6 +158,10 @@ class AccessPoint:
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self._client.run)
             task_status.started()
+            while True:
+                await self._must_recheck.wait()
+                self._must_recheck = trio.Event()
+                await self._recheck_rights()
 
     async def _prove(self, _address: str, connection: Connection) -> None:
         await self._access.proofs.prove(connection, "broker")
@@ -157,8 +169,12 @@ class AccessPoint:
     def on_open(self, connection: GrpcConnection) -> None:
         connection.is_authenticated = not self._is_enforcing
 
-    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
-        for call in calls:
+    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> list[Call]:
+        nbytes = 0
+        for at, call in enumerate(calls):
+            if nbytes >= GRPC_METADATA_BYTES:  # one read can complete many large requests, which are slow to parse
+                return calls[at:]
+            nbytes += len(call.body)
             principal = None
             if self._is_enforcing and (call.method == TELEMETRY or not connection.is_authenticated):
                 found = identify(self._access.control, Signature.of(call.headers), connection.peer[0])
@@ -174,6 +190,7 @@ class AccessPoint:
                 call.finish(GrpcCode.UNIMPLEMENTED, f"the RPC {call.method} is not supported")
             elif _has_allowed_size(call, call.body):
                 self._start_call(call)
+        return []
 
     def on_read_done(self) -> None:
         """Do nothing: a name server does not batch calls."""
@@ -246,24 +263,46 @@ class AccessPoint:
         topic, broker_name = _destination(relayed)
         name = qualified_name(topic, relayed.sender.namespace, self._has_namespaces)
         addresses = self._relay.brokers_for(name, broker_name)
+        _respond(call, await self._ask_in_window(call, relayed, addresses, place))
+
+    async def _ask_in_window(
+        self, call: Call, relayed: RelayedCall, addresses: list[str], place: Place | None = None
+    ) -> list[bytes]:
+        """Relay a call once its user's window has room, and return the response messages."""
         # Each broker has windows of its own, so that a silent one holds up no calls to another.
         user, admitted, began = call.connection.connection.user, trio.Event(), self._clock.monotonic()
-        window = user and f"{user} {addresses[:1]}"
+        window, nbytes, is_lost = user and f"{user} {addresses[:1]}", len(relayed.body), False
+
+        def lost() -> str:
+            nonlocal is_lost
+            is_lost = True
+            return _note_loss(call)
+
         try:
             with self._clock.move_on_after(max(relayed.timeout_s, 0)) as waiting:
                 if place is not None:
                     await place.wait(addresses[:1])
-                nbytes = len(relayed.body)
                 if needs_window(call.method, relayed.body) and not self._windows.enter(window, admitted, nbytes):
                     await admitted.wait()
             if waiting.cancelled_caught or (call.is_done and call.method == _SEND):
-                _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
-                return
+                return [status_response(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)]
             relayed = replace(relayed, timeout_s=began + relayed.timeout_s - self._clock.monotonic())
-            _respond(call, await self._relay.ask(addresses, relayed, partial(_note_loss, call), place))
+            return await self._relay.ask(addresses, relayed, lost, place)
         finally:
-            for event in self._windows.leave(window, admitted):
-                event.set()
+            if is_lost and user and nbytes > LARGE_BYTES and call.method != RECEIVE:
+                self._nursery.start_soon(self._leave_once_sent, window, admitted, addresses, began + TIMEOUT_S)
+            else:
+                self._leave(window, admitted)
+
+    async def _leave_once_sent(self, window: str, admitted: trio.Event, addresses: list[str], until: float) -> None:
+        """Keep a request in its window while it may be unsent, so that a short deadline gains its user nothing."""
+        while self._relay.has_unsent(addresses) and self._clock.monotonic() < until:
+            await self._clock.sleep(_UNSENT_POLL_S)
+        self._leave(window, admitted)
+
+    def _leave(self, window: str, admitted: trio.Event) -> None:
+        for event in self._windows.leave(window, admitted):
+            event.set()
 
     async def _ask_all_groups(self, call: Call, relayed: RelayedCall, respond: Callable[[list[bytes]], None]) -> None:
         """Relay a call to every Raft group. Pass the first success to `respond`, or else the last error."""
@@ -272,7 +311,7 @@ class AccessPoint:
 
         async def ask(addresses: list[str]) -> None:
             nonlocal awaited
-            responses = await self._relay.ask(addresses, relayed, partial(_via, call))
+            responses = await self._ask_in_window(call, relayed, addresses)
             awaited -= 1
             # The status is field 1 of every response type.
             is_success = all(_parse(pb.HeartbeatResponse, each).status.code == pb.Code.OK for each in responses)
@@ -313,8 +352,11 @@ class AccessPoint:
         async def note_and_serve(call: Call, relayed: RelayedCall) -> None:
             # One message of each user in each pass of the event loop.
             async with self._noting.setdefault(call.connection.connection.user, trio.Lock()):
-                self._note_rights(stream, relayed.sender, command.settings)
-            await serve(call, relayed)
+                has_room = self._note_rights(stream, relayed.sender, command.settings)
+            if has_room:
+                await serve(call, relayed)
+            else:
+                _reject(call, pb.Code.TOO_MANY_REQUESTS, "the clients of this name server use too many topics")
 
         self._start(call, relayed, budget, note_and_serve)
 
@@ -338,12 +380,15 @@ class AccessPoint:
                 stream.call.connection.flush()
 
     def _forget(self, call_id: int) -> None:
-        self._streams.pop(call_id).outdated.set()
+        stream = self._streams.pop(call_id)
+        stream.outdated.set()
+        if stream.principal is not None:
+            self._rights_bytes.add(stream.principal.user, -stream.rights_bytes)
 
-    def _note_rights(self, stream: _Stream, sender: Sender, settings: Any) -> None:
-        """Remember which rules allow what a stream's settings announce. The broker decides whether they suffice."""
-        if (principal := stream.principal) is None:
-            return
+    def _note_rights(self, stream: _Stream, sender: Sender, settings: Any) -> bool:
+        """Remember the rights that a stream's settings use, if they fit. The broker decides whether they suffice."""
+        if (principal := stream.principal) is None or stream.call.is_done:
+            return True
         subscription = settings.subscription
         name_of = partial(qualified_name, default_namespace=sender.namespace, has_namespaces=self._has_namespaces)
         rights = [(Action.SUB, Kind.GROUP, name_of(subscription.group))]
@@ -354,20 +399,39 @@ class AccessPoint:
             (Action.PUB, Kind.TOPIC, name_of(topic)) for topic in settings.publishing.topics[:GRPC_CLIENT_TOPICS]
         ]
         denial, stream.user = self._access.control.denial, self._access.control.user(principal.user)
-        stream.rights = [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
+        rights = [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
+        growth = sum(_RIGHT_BYTES + len(name) for _action, _kind, name in rights) - stream.rights_bytes
+        if has_room := growth <= self._rights_bytes.room(principal.user, GRPC_SESSIONS_BYTES):
+            self._rights_bytes.add(principal.user, growth)
+            stream.rights, stream.rights_bytes = rights, stream.rights_bytes + growth
+        return has_room
 
     def _rights_changed(self) -> None:
-        """End the streams whose user is gone or has a new key, or has lost a right that they rely on."""
-        control = self._access.control
+        """End the streams whose user is gone or has a new key, and have the rights of the others checked."""
+        self._must_recheck.set()
         for stream in list(self._streams.values()):
-            if (principal := stream.principal) is None:
+            if (principal := stream.principal) is not None and (reason := self._access.control.revocation(principal)):
+                self._revoke(stream.call, principal, reason)
+
+    async def _recheck_rights(self) -> None:
+        """End the streams that have lost a right that they rely on, in steps."""
+        control, checked = self._access.control, 0
+        for stream in list(self._streams.values()):
+            if (principal := stream.principal) is None or stream.call.is_done:
                 continue
             former, stream.user = stream.user, control.user(principal.user)
-            denials = (control.denial(principal, *right) for right in (stream.rights if former != stream.user else ()))
-            if reason := control.revocation(principal) or next(filter(None, denials), None):
-                control.reject(principal, reason, action=TELEMETRY)
-                stream.call.cancel(stream_error(pb.Code.FORBIDDEN), reason)
-                stream.call.connection.flush()
+            rights = stream.rights if former != stream.user else ()
+            with self._failures.request(TELEMETRY, stream.call.connection.peer_text):
+                if reason := next(filter(None, (control.denial(principal, *right) for right in rights)), None):
+                    self._revoke(stream.call, principal, reason)
+            if (checked := checked + len(rights)) >= RIGHTS_PER_STEP:
+                checked = 0
+                await trio.lowlevel.checkpoint()
+
+    def _revoke(self, call: Call, principal: Principal, reason: str) -> None:
+        self._access.control.reject(principal, reason, action=TELEMETRY)
+        call.cancel(stream_error(pb.Code.FORBIDDEN), reason)
+        call.connection.flush()
 
 
 def _has_allowed_size(call: Call, body: bytes) -> bool:

@@ -108,15 +108,19 @@ class Relay:
             except RemotingError as error:
                 problem = f"the broker at {address} did not respond: {error}"
                 if not isinstance(error, ConnectFailed):
+                    call = replace(call, via=lost())
                     if not is_repeatable:
                         return [status_response(pb.Code.PROXY_TIMEOUT, f"outcome unknown: {problem}")]
-                    call = replace(call, via=lost())
                 continue
             if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 problem = f"the broker at {address} does not serve gRPC clients: upgrade it to Quorate 0.3.0 or newer"
             else:
                 problem = f"the broker at {address} rejected the call: {response.remark}"
         return [status_response(pb.Code.HA_NOT_AVAILABLE, f"{problem}. Check the cluster with `quorate status`.")]
+
+    def has_unsent(self, addresses: list[str]) -> bool:
+        """Return whether any bytes wait to be sent to one of these brokers."""
+        return any(each is not None and each.outbox_bytes for each in map(self._client.connection, addresses))
 
     def cancel(self, call: RelayedCall) -> None:
         """End a long poll or a stream at whichever brokers have it."""
