@@ -1,0 +1,200 @@
+"""One user's burst of gRPC calls causes bounded work in each step, and bounded traffic between nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import trio
+
+from broker.grpc.ack import AckHandlers
+from namesrv.access_point import TIMEOUT_S, AccessPoint
+from quorate._limits import FORWARDED_BYTES, GRPC_METADATA_BYTES
+from quorate.access.config import AccessMode
+from quorate.access.control import AccessControl
+from quorate.grpc import arrivals
+from quorate.grpc import messages as pb
+from quorate.grpc.clients import RUST
+from quorate.grpc.wire import field
+from quorate.remoting.errors import RequestTimeout
+from quorate.remoting.pool import RemotingClient
+from quorate.runtime.env import Env
+from tests.support.broker.secured import G, T, user
+from tests.support.env import wait_until
+from tests.support.grpc.client import ClientStream, GrpcClient, connect, framed
+from tests.support.grpc.echo import echo_server
+from tests.support.grpc.rig import (
+    NAME_SERVER,
+    ack_request,
+    grpc_rig,
+    headers_of,
+    open_telemetry,
+    receive_request,
+    send_request,
+    status_in,
+)
+from tests.support.virtual import JumpingTime
+
+PADDING = field(15, bytes(50_000))
+
+
+class Steps(trio.abc.Instrument):
+    """Counts operations by the task step in which they happen."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[int] = Counter()
+        self._step = 0
+        trio.lowlevel.add_instrument(self)
+
+    def before_task_step(self, task: Any) -> None:
+        self._step += 1
+
+    def add(self, amount: int = 1) -> None:
+        self.counts[self._step] += amount
+
+
+async def end_together(client: GrpcClient, method: str, requests: list[bytes]) -> list[ClientStream]:
+    """Upload the requests, and then complete them all with one small write."""
+    streams = [client.open(method) for _ in requests]
+    for stream, request in zip(streams, requests, strict=True):
+        stream.send_raw(framed(request))
+    await wait_until(lambda: not any(stream.unsent for stream in streams))
+    await trio.sleep(0.1)
+    for stream in streams:
+        stream.end()
+    return streams
+
+
+def wide_stream(client: GrpcClient, topics: int) -> ClientStream:
+    return open_telemetry(client, publishing=pb.Publishing(topics=[{"name": f"t{n}"} for n in range(topics)]))
+
+
+async def test_few_receives_of_a_read_are_noted_and_only_once(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with echo_server(env) as server, connect(env, server.address) as client:
+        await client.call("Echo", b"")
+        noted, on_calls = Mock(), server.on_calls
+        monkeypatch.setattr(arrivals.Arrivals, "note_request", noted)
+        monkeypatch.setattr(server, "on_calls", lambda source, calls: on_calls(source, calls[:1]) or calls[1:])
+        server.opened[0]._arrivals.unread[0] = Mock()
+        await end_together(client, "ReceiveMessage", [receive_request().SerializeToString() + PADDING] * 40)
+        await wait_until(lambda: len(server.held) == 40)
+        assert 0 < sum(len(call.args[1]) for call in noted.call_args_list) <= GRPC_METADATA_BYTES
+
+
+async def test_expiry_pauses_between_connections(env: Env) -> None:
+    async with echo_server(env) as server, connect(env, server.address) as one, connect(env, server.address) as two:
+        steps, clock = Steps(), trio.lowlevel.current_clock()
+        assert isinstance(clock, JumpingTime)
+
+        def cancel_slowly() -> None:
+            steps.add()
+            clock.jump(0.1)
+
+        for client in (one, two):
+            client.start("Hold", b"", timeout=5)
+        await wait_until(lambda: len(server.held) == 2)
+        for call in server.held:
+            call.on_cancel = cancel_slowly
+        clock.jump(6)
+        await wait_until(lambda: steps.counts.total() == 2)
+        assert list(steps.counts.values()) == [1, 1]
+
+
+async def test_large_acknowledgements_are_served_one_by_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.receive(wait_s=0)
+        await rig.ok("SendMessage", send_request())
+        [message] = await rig.receive()
+        shared = Mock(side_effect=AckHandlers._respond_to_all)
+        monkeypatch.setattr(AckHandlers, "_respond_to_all", lambda *arguments: shared(*arguments))
+        request = ack_request(message).SerializeToString() + PADDING
+        for stream in await end_together(await rig.client(), "AckMessage", [request] * 5):
+            assert pb.AckMessageResponse.FromString(await stream.receive()).status.code == pb.Code.OK
+        assert shared.call_count == 0
+
+
+async def test_a_client_keeps_only_its_newest_streams(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, streams = await rig.connect(headers=headers_of("producer")), []
+        for _ in range(35):
+            streams.append(open_telemetry(client))
+            assert (await streams[-1].receive()).HasField("settings")
+        await trio.sleep(0.1)
+        assert [stream.status is None for stream in streams] == [False] * 3 + [True] * 32
+
+
+async def test_a_name_server_starts_large_sends_in_steps_and_in_order(tmp_path: Path, monkeypatch: Any) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        steps, start = Steps(), AccessPoint._start_call
+
+        def counted(self: AccessPoint, call: Any) -> None:
+            steps.add(len(call.body))
+            start(self, call)
+
+        monkeypatch.setattr(AccessPoint, "_start_call", counted)
+        requests = [send_request(body=bytes(50_000), message_group="a").SerializeToString() for _ in range(50)]
+        streams = await end_together(await rig.client(NAME_SERVER), "SendMessage", requests)
+        offsets = [pb.SendMessageResponse.FromString(await each.receive()).entries[0].offset for each in streams]
+        assert offsets == list(range(50))
+        assert max(steps.counts.values()) < GRPC_METADATA_BYTES + len(requests[0])
+
+
+@pytest.mark.parametrize("method", ["Heartbeat", "SendMessage"])
+async def test_a_name_server_queues_one_window_for_a_slow_broker(tmp_path: Path, monkeypatch: Any, method: str) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.connect(NAME_SERVER, headers_of("root") | {"x-mq-language": RUST})
+        await client.call("SendMessage", send_request())
+        queued: list[int] = []
+
+        async def never_sent(_self: Any, _address: str, request: Any, timeout: float) -> None:
+            queued.append(len(request.body))
+            await trio.sleep(timeout)
+            raise RequestTimeout("test")
+
+        request = send_request() if method == "SendMessage" else pb.HeartbeatRequest(group={"name": G})
+        with monkeypatch.context() as slow:
+            slow.setattr(RemotingClient, "invoke", never_sent)
+            slow.setattr(RemotingClient, "connection", lambda *_: Mock(outbox_bytes=1))
+            for _ in range(3):
+                for _ in range(15):
+                    client.start(method, request.SerializeToString() + PADDING, timeout=0.5)
+                await trio.sleep(1)
+            assert FORWARDED_BYTES <= sum(queued) < FORWARDED_BYTES + 2 * len(PADDING)
+        assert status_in(await client.call("SendMessage", send_request(), timeout=TIMEOUT_S / 5)).code == pb.Code.OK
+
+
+async def test_users_share_the_room_for_the_rights_of_streams(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("namesrv.access_point.GRPC_SESSIONS_BYTES", 30_000, raising=False)
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, streams = await rig.connect(NAME_SERVER, headers_of("root")), []
+        for _ in range(3):
+            streams.append(wide_stream(client, 100))
+            await trio.sleep(0.5)
+        assert [stream.status is None for stream in streams] == [True, True, False]
+        other = await rig.connect(NAME_SERVER, headers_of("producer"))
+        assert (await open_telemetry(other).receive()).HasField("settings")
+        streams[0].cancel()
+        assert (await wide_stream(client, 100).receive()).HasField("settings")
+
+
+async def test_the_rights_of_streams_are_rechecked_in_steps(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("namesrv.access_point.RIGHTS_PER_STEP", 50, raising=False)
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        rig.set_users(user("wide", "Pub Topic:t*", f"Pub Topic:{T}"))
+        client = await rig.connect(NAME_SERVER, headers_of("wide"))
+        streams = [wide_stream(client, 50) for _ in range(5)]
+        for stream in streams:
+            assert (await stream.receive()).HasField("settings")
+        steps, denial = Steps(), AccessControl.denial
+
+        def counted(*arguments: Any) -> str | None:
+            steps.add()
+            return denial(*arguments)
+
+        monkeypatch.setattr(AccessControl, "denial", counted)
+        rig.set_users(user("wide", *(f"Pub Topic:t{n}" for n in range(49)), f"Pub Topic:{T}"))
+        await wait_until(lambda: all(stream.status for stream in streams))
+        assert max(steps.counts.values()) < 100
