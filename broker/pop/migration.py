@@ -29,6 +29,7 @@ from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.steps import by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.access.config import AccessMode
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY_V2, normal_topic, pop_retry_topic
@@ -222,17 +223,27 @@ class RetryMigration:
         """Return a copy of a message of `%RETRY%<group>`, addressed to the POP retry topic of its original topic.
 
         If no pop could read it there, it becomes a dead letter. Topics that must be created are added to `needed`.
-        Returns None for the POP retry of another group, whose V1 retry topic has the same name.
+        Returns None for a purged message, and for the POP retry of another group whose V1 retry topic has this name.
         """
         state, record = self._state, decode_record(data)
         origin = properties_dict(record.properties).get(b"RETRY_TOPIC")
         if origin is None and pop_readers_of(state.tables, topic):
             return None
         source = state.tables.origin_of(group, (origin or b"").decode(errors="replace"))
+        if self._is_outdated(group, source, record):
+            return None
         target = pop_retry_queue(state, group, source, record.properties, needed)
         if target is None:
             return self._dead_letter(group, record, needed)
         return as_sent(record, target[0].encode(), target[1])
+
+    def _is_outdated(self, group: str, origin: str, retry: Record) -> bool:
+        """Return whether a retry's topic has been purged or recreated. A copy would lie behind that fence."""
+        tables = self._state.tables
+        is_fenced = (
+            each.is_origin_fenced(group, origin, retry.physical_offset) for each in (tables.fences, tables.purges)
+        )
+        return tables.topics.get_pending(origin) is not None and any(is_fenced)
 
     def _dead_letter(self, group: str, record: Record, needed: dict[str, TopicConfig]) -> Reappend:
         if self._state.topics.get_pending(name := dlq_topic(group)) is None:
@@ -247,9 +258,13 @@ class RetryMigration:
             if named is None:  # it may not have fitted, so this may be a task
                 return self._for_pops(group, topic, data, needed)
             origin = state.tables.origin_of(group, named.decode(errors="replace"))
-        config = state.topics.get_pending(origin)
-        if config is None or not (state.holds.is_work_queue(origin) or group in state.holds.departed(origin)):
-            if state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group
+        if self._is_outdated(group, origin, record):
+            return None
+        config, is_task = state.topics.get_pending(origin), state.holds.is_work_queue(origin)
+        # A consumer can name any topic in a retry that it sends, even one on which it has no rights.
+        is_trusted = state.config.access.mode is not AccessMode.ENFORCE or state.offsets.is_subscribed(group, origin)
+        if config is None or not ((is_task and is_trusted) or group in state.holds.departed(origin)):
+            if is_task or state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group
                 return self._dead_letter(group, record, needed)
             # It waits for a group of the same name, if the offsets do.
             is_kept = config is not None and state.offsets.has_offsets(group, origin)

@@ -57,9 +57,12 @@ class TopicFences(PendingTable[str, int]):
         origin = find_property(properties, b"RETRY_TOPIC\x01") if topic.startswith(_RETRY_PREFIX) else None
         name = topic.decode(errors="replace")
         source = self._origin_of(owner_of(name) or "", origin.decode(errors="replace")) if origin else ""
-        return position < abs(self.get_pending(name) or 0) or (
-            position < abs(self.get_pending(source) or 0) and not self._is_exempt(owner_of(name) or "", source)
-        )
+        is_own = position < abs(self.get_pending(name) or 0)
+        return is_own or self.is_origin_fenced(owner_of(name) or "", source, position)
+
+    def is_origin_fenced(self, group: str, origin: str, position: int) -> bool:
+        """Return whether the original topic of a group's retry was deleted after the retry was stored."""
+        return position < abs(self.get_pending(origin) or 0) and not self._is_exempt(group, origin)
 
     def operations(self) -> dict[str, Operation]:
         """Return the handler of the operation that records a topic and a log position."""

@@ -15,7 +15,7 @@ from tests.support.broker.small_disks import DELETING, fill_to, interleave, smal
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.jobs import WORK, declare, expired, finish_all, receive, reject, send_retry
 from tests.support.client.stock_member import StockMember
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 from tests.support.env import wait_until
 
 
@@ -381,3 +381,39 @@ async def test_a_purged_retry_does_not_return_to_its_queue_when_its_group_is_del
         await mq.admin.delete_group("g")
         await trio.sleep(10)
         assert await finish_all(mq, "new") == []
+
+
+async def test_with_access_control_a_retry_enters_no_work_queue_that_its_group_never_read(tmp_path):
+    async with secured_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, WORK, "h")
+        await mq.admin.create_topic("mails", queues=1, attributes=WORK)
+        await mq.admin.create_group("g", topics=["mails"])
+        await send_retry(mq, cluster)
+        await mq.admin.delete_group("g")
+        await trio.sleep(60)
+        assert await finish_all(mq, "h") == []
+        assert cluster.nodes["n0"].state.queues.max_offset("%DLQ%g", 0) == 1
+
+
+@pytest.mark.parametrize("reader", ["g", "successor"])
+@pytest.mark.parametrize("change", [None, "purged", "recreated"])
+async def test_a_due_retry_is_not_copied_past_a_purge_or_a_deletion(tmp_path, change, reader):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        async with mq.subscribe("jobs", group="g") as inbox:
+            await (await receive(inbox)).nak(5)
+        await wait_until(lambda: cluster.nodes["n0"].state.queues.max_offset("%RETRY%g", 0), limit=10)
+        if change == "purged":
+            await mq.admin.purge_topic("jobs")
+        elif change == "recreated":
+            await mq.admin.delete_topic("jobs")
+            await declare(mq, 0, WORK, "g")
+        if reader == "g":  # a stock POP consumer reads only the copies in its POP retry topic
+            fields = {"consumerGroup": "g", "topic": "jobs", "queueId": -1, "invisibleTime": 1_000, "maxMsgNums": 0}
+            await mq.admin.call(cluster.address("n0"), RequestCode.POP_MESSAGE, fields, accept=(0, 210))
+        else:
+            await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        queues, target = cluster.nodes["n0"].state.queues, "%RETRY%g+jobs" if reader == "g" else "jobs"
+        low, high = queues.offsets_of(target, 0)
+        assert high - low == (change is None)
