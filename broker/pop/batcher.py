@@ -17,7 +17,6 @@ import trio
 
 from broker.peer_versions import POPS_SINCE, upgrade_problem
 from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure, ignore_result
-from broker.shares import Shares
 from broker.state.pop_batches import NO_OFFSET, Batch, BatchKey, QueueKey
 from dledger.wake_up import WakeUp
 
@@ -170,15 +169,12 @@ class PopBatcher:
             config.max_popped_per_group - table.shares.by_key.get(group, 0) - opening,
         )
 
-    def admits_ordered(self, queue: QueueKey, user: str) -> bool:
-        """Return whether an ordered pop fits into the user's share of `max_popped`. One that replaces another does."""
-        order, both = self._state.tables.pop_order, Shares()
-        if not user or order.get(queue) is not None:
-            return True
+    def ordered_capacity(self, queue: QueueKey, user: str) -> int:
+        """Return how many messages a user's ordered pop may take. It may always repeat the queue's previous one."""
+        order = self._state.tables.pop_order
         order.shares.claim(queue[0], user)
-        both.add(user, self._table.shares.by_user.get(user, 0) + order.shares.by_user.get(user, 0))
-        both.total = self._table.shares.total + order.shares.total
-        return both.room(user, self._state.config.max_popped) > len(self.busy_queues)
+        former = 0 if (window := order.get(queue)) is None else len(window.messages)
+        return former + order.shares.room(user, self._state.config.max_popped)
 
     def pop_ms(self, queues: Sequence[tuple[QueueKey, int]]) -> int:
         """Return the timestamp for a new pop, in Unix milliseconds.

@@ -483,16 +483,14 @@ class PopService:
         is_shared = topic != request.topic and holds_pull_retries(self._state.tables, topic)
         # A held message that the group has once received must not be skipped by a filter that has changed since.
         is_held_retry = topic != request.topic and self._state.holds.holds_retries(request.group, request.topic)
-        limits = (
-            _POP_RETRIES if is_shared else MessageFilter() if is_held_retry else pop.wanted,
-            messages_max,
-            bytes_max,
-        )
+        wanted = _POP_RETRIES if is_shared else MessageFilter() if is_held_retry else pop.wanted
         if not request.is_ordered:
-            return self._selector.select(*where, *limits)
-        if self._is_kept_for_another(request, where) or not self._batcher.admits_ordered(where, pop.user):
+            return self._selector.select(*where, wanted, messages_max, bytes_max)
+        if pop.user:
+            messages_max = min(messages_max, self._batcher.ordered_capacity(where, pop.user))
+        if not messages_max or self._is_kept_for_another(request, where):
             return None
-        return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
+        return self._ordered.select(*where, wanted, messages_max, bytes_max, attempt_id=request.attempt_id)
 
     def _is_kept_for_another(self, request: PopRequest, queue: QueueKey) -> bool:
         """Return whether another member may still run a call from before a reset."""
@@ -577,10 +575,12 @@ class PopService:
         queues = [selection.queue for selection in selections]
         ops = [self._ordered.operation(each, pop_ms, invisible_ms, request.attempt_id) for each in selections]
         batcher.busy_queues.update(queues)
+        (shares := self._state.tables.pop_order.shares).add(pop.user, count)  # they count before their commit too
 
         def release(failure: Failure | None) -> None:
             batcher.busy_queues.difference_update(queues)
-            self._state.tables.pop_order.shares.claim(request.group, pop.user)
+            shares.add(pop.user, -count)
+            shares.claim(request.group, pop.user)
             for queue in queues:
                 self._waits.wake(*queue)  # other pops have skipped this queue meanwhile
             logged(failure)

@@ -22,6 +22,7 @@ from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.shares import RecentRows, Shares, user_of
 from broker.state.topics import is_system_topic, topic_config_text
+from broker.steps import by_weight
 from broker.storage.records import SYS_TRANSACTION_MASK, find_property, int_or_zero, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import CLIENT_ID_CHARS
@@ -142,7 +143,7 @@ class Requesters:
         """
         if b"REPLY_TO_CLIENT\x01" not in properties:
             return
-        if topic.startswith(RETRY_TOPIC_PREFIX) or b"CLUSTER\x01" in properties:
+        if topic.startswith(RETRY_TOPIC_PREFIX) or find_property(properties, b"CLUSTER\x01"):
             return
         client_id = find_property(properties, b"REPLY_TO_CLIENT\x01")
         if not client_id or len(client_id) > CLIENT_ID_CHARS:
@@ -346,7 +347,11 @@ class ReplyRelay:
                     await self._work.wait()
                 await self._clock.sleep(POLL_S)
                 now = self._clock.monotonic()
-                for key, kept in list(self._kept.items()):
+                for (key, kept), pause in by_weight(list(self._kept.items()), lambda _row: 1):
+                    if pause:
+                        await trio.lowlevel.checkpoint()
+                    if self._kept.get(key) is not kept:
+                        continue
                     if self.requesters.find(key[0]) is not None:
                         self._drop(key)
                         nursery.start_soon(self._push_kept, key, kept)

@@ -194,18 +194,17 @@ class Hider:
                 pins.append([queue_id, offset, queues.units(topic, queue_id, offset, 1)])
         return pins
 
-    def _popped_meanwhile(self, operation: Operation, ordered: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    def _popped_meanwhile(self, operation: Operation) -> Iterator[tuple[int, int]]:
         """Yield the (queue id, offset) of the visible messages in flight that a floor operation does not pin.
 
-        They were popped after its pins were chosen, or their pop is not committed yet. `ordered` has the starts of
-        the topic's ordered pops.
+        They were popped after its pins were chosen, or their pop is not committed yet.
         """
         state, (_name, topic, rows, _is_finished, *pins) = self._state, operation
         floors, pinned = dict(rows), {(queue_id, offset) for queue_id, offset, _unit in chain(*pins)}
         batches = (each for group in state.offsets.groups_of(topic) for each in state.tables.pop.of_topic(group, topic))
         popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
         popped += [(pop.queue_id, pop.offset) for pop in chain(*state.holds.popping.values()) if pop.topic == topic]
-        popped += ordered
+        popped += [(key[2], offset) for key, offset in state.holds.ordered_pops(topic)]
         # Only the start of these pops is known, and that alone may be purged, or pinned for another group.
         pins_of, low_of = partial(state.queues.pinned, topic), partial(state.queues.min_offset, topic)
         yield from ((at, max(start, low_of(at))) for at, start in popped if start not in pins_of(at))
@@ -227,17 +226,13 @@ class Hider:
     def _still_valid(self, floors: list[Operation], *, is_finished: bool) -> Iterator[Operation]:
         """Yield what remains of floor operations at the end of the log, where more may be needed than they assumed."""
         state, holds, needs = self._state, self._state.holds, self._state.holds.pending_needs()
-        ordered: dict[str, list[tuple[int, int]]] = {operation[1]: [] for operation in floors}
-        for (_group, topic, queue_id), offset in () if is_finished else holds.ordered_pops():
-            if topic in ordered:
-                ordered[topic].append((queue_id, offset))
         for operation in floors:
             topic = operation[1]
             if topic in holds.needed_again or topic in needs.topics or state.topics.is_pending(topic):
                 continue
             # A finished task is popped only after a start or a rewind, which saves a search of all pops.
             starts = (row for each in (self.started, holds.started) for row in each.get(topic, {}).items())
-            taken = starts if is_finished else self._popped_meanwhile(operation, ordered[topic])
+            taken = starts if is_finished else self._popped_meanwhile(operation)
             yield self._lowered(operation, chain(taken, needs.offsets.get(topic, ())))
 
     async def hide(self, floors: list[Operation], *, is_finished: bool = False) -> bool:

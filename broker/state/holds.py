@@ -20,6 +20,7 @@ import trio
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
+from broker.state.pop_order import Window
 from broker.state.retry_topics import retry_topics_of, split_names
 from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, owner_of, retry_topic
 from broker.storage.queue_repair import is_transient
@@ -579,20 +580,20 @@ class Holds:
             first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
         return first
 
-    def ordered_pops(self, topic: str | None = None) -> list[tuple[QueueKey, int]]:
-        """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps.
-
-        A pop that nobody repeats within the retention time is abandoned, and a purged one needs nothing.
-        """
+    def ordered_pops(self, topic: str) -> list[tuple[QueueKey, int]]:
+        """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps."""
         offsets, pops = self._tables.offsets, self._tables.pop_order
+        groups = filter(pops.shares.by_key.__contains__, offsets.readers_of(topic))  # each pop sets an offset
+        keys = ((group, topic, at) for group in groups for at in offsets.row_of(group, topic))
+        return list(filter(None, self._needed_by_ordered((key, each) for key in keys if (each := pops.get(key)))))
+
+    def _needed_by_ordered(self, pops: Iterable[tuple[QueueKey, Window]]) -> Iterator[tuple[QueueKey, int] | None]:
+        """Yield None for a pop that needs nothing: it is purged, or nobody has repeated it in the retention time."""
         since = self._monotonic() - self._tables.config.group.retention_hours * 3600
-        if topic is None:
-            windows = pops.windows(since)
-        else:  # each pop has given its group an offset
-            keys = ((group, topic, at) for group in offsets.readers_of(topic) for at in offsets.row_of(group, topic))
-            windows = [(key, each) for key in keys if (each := pops.get(key)) and each.visible_at >= since]
-        floor = self._queues.floor
-        return [(key, each.next_offset) for key, each in windows if each.messages[-1].offset >= floor(*key[1:])]
+        for key, window in pops:
+            first = window.first_awaited(since)
+            is_purged = window.messages[-1].offset < self._queues.floor(key[1], key[2])
+            yield None if first is None or is_purged else (key, first)
 
     def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
         first: dict[int, int] = {}
@@ -671,8 +672,11 @@ class Holds:
         for group, topic in tables.pop.readers():
             in_flight = yield from self._first_in_flight(group, topic)
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
-        for (group, topic, queue_id), offset in self.ordered_pops():
-            yield from add(topic, {queue_id: (offset, group)}, is_held=False)
+        for needed in self._needed_by_ordered(tables.pop_order.windows()):
+            if needed is not None:
+                (group, topic, queue_id), offset = needed
+                yield from add(topic, {queue_id: (offset, group)}, is_held=False)
+            yield
         for topic in sorted(self.long_lived):
             yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
         # The due times of trimmed timer messages are unknown, so only the logged start shows which were delivered.

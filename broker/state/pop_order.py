@@ -7,7 +7,7 @@ the first unacknowledged message. If the invisible time expires first, the next 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, ItemsView, Iterable
 from typing import Any, Final
 
 from attrs import define, evolve
@@ -57,6 +57,16 @@ class Window:
         """The monotonic time at which all of the unacknowledged messages are visible again."""
         return max((message.visible_at for message in self.messages if not message.is_acknowledged), default=0.0)
 
+    def first_awaited(self, since: float) -> int | None:
+        """Return `next_offset`, or None if `visible_at` is before `since`. This is faster than both."""
+        first = None
+        for message in self.messages:
+            if not message.is_acknowledged:
+                first = message.offset if first is None else first
+                if message.visible_at >= since:
+                    return first
+        return None
+
     @property
     def next_offset(self) -> int:
         """The offset of the first unacknowledged message. If all are acknowledged, the offset after the last one."""
@@ -82,9 +92,9 @@ class PopOrder:
     def get(self, key: QueueKey) -> Window | None:
         return self._windows.get(key)
 
-    def windows(self, expired_since: float) -> list[tuple[QueueKey, Window]]:
-        """Return each queue's latest pop, unless its invisible time ended before `expired_since`."""
-        return [(key, each) for key, each in self._windows.items() if each.visible_at >= expired_since]
+    def windows(self) -> ItemsView[QueueKey, Window]:
+        """Return each queue's latest pop. Later log entries do not change the result."""
+        return self._windows.copy().items()
 
     def expire(self, key: QueueKey) -> None:
         """End the invisible time of the queue's latest pop now, on this node only."""

@@ -133,7 +133,7 @@ def need_of(state: BrokerState, stored: Mapping[QueueKey, StoredQueue], topic: s
     kind = Kind.LONG_LIVED if hours_of(state, topic) > state.config.group.retention_hours else Kind.ORDINARY
     if not _is_held(state, topic):
         ordered = (
-            window.next_offset for key, window in state.tables.pop_order.windows(0.0) if key[1:] == (topic, queue_id)
+            window.next_offset for key, window in state.tables.pop_order.windows() if key[1:] == (topic, queue_id)
         )
         return Need(min(ordered, default=sys.maxsize), kind, in_flight=in_flight)
     groups = (group for group in state.offsets.groups_of(topic) if state.groups.get(group) is not None)

@@ -114,7 +114,7 @@ async def test_a_client_id_belongs_to_its_first_user(tmp_path: Path) -> None:
 @pytest.mark.parametrize("is_first", [False, True], ids=["requester first", "other user first"])
 @pytest.mark.parametrize("at_leader", [False, True])
 async def test_another_user_with_the_same_client_id_gets_no_reply(tmp_path: Path, is_first, at_leader) -> None:
-    properties = "REPLY_TO_CLIENT\x01mine\x02CORRELATION_ID\x011\x02"
+    properties = "REPLY_TO_CLIENT\x01mine\x02CORRELATION_ID\x011\x02K8S_CLUSTER\x01a\x02"
     async with secured(tmp_path) as rig:
         (third,) = set(rig.cluster.nodes) - {rig.leader, rig.follower}
         requests = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -13,6 +13,7 @@ from broker.state.deletions import delete_topic
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
+from broker.state.pop_order import Window
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageQueue
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass
@@ -169,12 +170,12 @@ def log(rig: ProcessorRig, *ops: tuple[Any, ...]) -> None:
     rig.group.commit()
 
 
-async def test_the_floors_of_one_entry_share_a_scan_of_the_ordered_pops(tmp_path: Path) -> None:
+async def test_floors_are_checked_without_a_scan_of_all_ordered_pops(tmp_path: Path) -> None:
     rig = with_messages(tmp_path, topics := ["A", "B", "C"])
     log(rig, ("pop_ordered", "g", "B", 0, 0, 1, "", [[0, 0, 9_000, False]]))
     rig.state.holds.needed_again.clear()
     floors = [floor_operation(topic, {0: 1}, is_purge=False) for topic in topics]
-    with at_most_per_pass(1, rig.state.holds, "ordered_pops"):
+    with patch.object(rig.state.tables.pop_order, "windows", None):
         valid = list(rig.broker.topic_retention._hider._still_valid(floors, is_finished=False))
     assert [op[2] for op in valid] == [[[0, 1]], [[0, 0]], [[0, 1]]]
 
@@ -242,6 +243,28 @@ async def test_ordered_pops_leave_a_share_and_are_still_repeated(tmp_path: Path)
         await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": f"{G}0"}))
         await recreate(rig, U)
         assert (await rig.ok("tenant", ordered(LIMIT))).body
+
+
+async def test_a_repeated_ordered_pop_grows_only_within_its_users_share(tmp_path: Path) -> None:
+    async with secured(tmp_path, max_popped=LIMIT) as rig:
+        rig.set_users(TENANT)
+        for _ in range(2 * LIMIT):
+            await rig.ok("root", send())
+        for count in (1, 32):
+            await rig.ok("tenant", pop(group=f"{G}0", order="true", attemptId="a", maxMsgNums=count))
+        await rig.ok("tenant", pop(group=f"{G}1", maxMsgNums=32))
+        assert rig.broker().state.tables.pop_order.shares.by_user == {"tenant": LIMIT}
+        assert (await rig.ok("other", pop(U, H, order="true"))).body
+
+
+async def test_abandoned_ordered_pops_are_examined_in_steps(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["T"])
+    log(
+        rig,
+        *[("pop_ordered", f"g{each}", "T", 0, 0, 1, "", [[0, 0, 9_000, False]]) for each in range(3 * STEPS_AT_ONCE)],
+    )
+    with at_most_per_pass(STEPS_AT_ONCE, Window, "first_awaited"):
+        await rig.state.holds.refresh()
 
 
 async def test_a_sample_has_only_some_queues_of_a_wide_topic(tmp_path: Path) -> None:
