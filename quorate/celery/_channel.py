@@ -1,7 +1,8 @@
 """kombu's `Channel` for Quorate.
 
-A queue is a topic with one POP consumer group. A queue that is temporary, or is bound to a fanout exchange, has no
-topic: it listens to the topic of its exchange, which gets every message that no ordinary queue matches.
+A queue is a topic with one POP consumer group. A queue that is temporary, or is bound to a fanout exchange, listens to
+the topic of its exchange, which gets every message that no ordinary queue matches. Only a durable one has a topic too,
+to which senders that know of its binding write directly.
 """
 
 from __future__ import annotations
@@ -57,6 +58,8 @@ Envelope = dict[str, Any]
 
 UNLIMITED_PREFETCH: Final = 64
 """How many messages are popped ahead for a channel without a prefetch count."""
+_STORED_IN: Final = "quorate_stored_in"
+"""A property of a broadcast: the queues in whose own topics it is too, and whose listeners therefore skip it."""
 RPC_BACKEND: Final = "the result backend rpc://, which needs a queue for each client: use Redis, a database or none"
 
 
@@ -147,6 +150,14 @@ class Channel(virtual.Channel):
         options = self.connection.declared.get(queue, {})
         return bool(options.get("auto_delete") and not options.get("durable"))
 
+    def _has_topic(self, queue: str) -> bool:
+        options = self.connection.declared.get(queue, {})
+        return queue not in self.connection.listeners or bool(options.get("durable") and not options.get("auto_delete"))
+
+    def _heard(self, queue: str) -> list[Broadcast]:
+        listener = self.connection.listeners.get(queue)
+        return [] if listener is None else listener.waiting
+
     def _is_for_results(self, queue: str) -> bool:
         """Return whether the result backend rpc:// has declared a queue. It names one by a UUID for each thread."""
         is_like = self.connection.declared.get(queue, {}).get("auto_delete") and re.fullmatch("[0-9a-f-]{36}", queue)
@@ -174,19 +185,22 @@ class Channel(virtual.Channel):
                 raise
 
     def _size(self, queue: str) -> int:
-        if (listener := self.connection.listeners.get(queue)) is not None:
-            return len(listener.waiting)
-        return self.connection.call(self.connection.session.topics.size, self._topic(queue))
+        transport = self.connection
+        stored = transport.call(transport.session.topics.size, self._topic(queue)) if self._has_topic(queue) else 0
+        return stored + len(self._heard(queue))
 
     def _purge(self, queue: str) -> int:
-        if (listener := self.connection.listeners.get(queue)) is not None:
-            return len([heappop(listener.waiting) for _ in range(len(listener.waiting))])
-        return self.connection.call(self.connection.session.topics.purge, self._topic(queue))
+        transport, heard = self.connection, self._heard(queue)
+        stored = transport.call(transport.session.topics.purge, self._topic(queue)) if self._has_topic(queue) else 0
+        return stored + len([heappop(heard) for _ in range(len(heard))])
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        """Remove a queue's messages and bindings. Its topic stays, because other processes may be using it."""
+        """Remove a queue's messages and bindings. Its topic stays, because other processes may be using it.
+
+        A conditional deletion removes no message: the queue may have deferred ones, or consumers in other processes.
+        """
         if not (if_empty and self._size(queue)):
-            if not self._is_temporary(queue):
+            if not (if_unused or if_empty or self._is_temporary(queue)):
                 self._purge(queue)
             self._forget(queue)
 
@@ -209,9 +223,9 @@ class Channel(virtual.Channel):
             self._put(routing_key, message)
             return
         transport, is_task = self.connection, self._is_task(message)
-        if is_task:
-            self._bind_task_queues(exchange, message["properties"].get("reply_to"))
-        is_fanout = self.typeof(exchange).type == "fanout"
+        durable = self._bind_task_queues(exchange, message["properties"].get("reply_to")) if is_task else set()
+        if is_fanout := self.typeof(exchange).type == "fanout":
+            durable.update(filter(self._has_topic, (queue for _key, _pattern, queue in self.get_table(exchange))))
         # Reports have no binding in their sender, which must not make them undeliverable.
         is_broadcast = is_fanout or (self.deadletter_queue and self._is_for_reports(exchange))
         matched = set() if is_broadcast else set(self._lookup(exchange, routing_key))
@@ -220,10 +234,12 @@ class Channel(virtual.Channel):
                 f"no queue is bound to exchange {exchange} with routing key {routing_key}, so the task would be lost: "
                 "add the queue to task_queues in this process"
             )
-        queues = matched - transport.listeners.keys()
-        for queue in queues:
+        queues = set(filter(self._has_topic, matched))
+        for queue in sorted(queues | durable):
             self._put(queue, message)
         if not queues or queues != matched:
+            if durable:
+                message["properties"][_STORED_IN] = sorted(durable)
             topic, body = transport.topic("exchange", exchange), _encoded(message)
             priority = self._get_message_priority(message)
             broadcasts = transport.session.broadcasts
@@ -249,8 +265,12 @@ class Channel(virtual.Channel):
         is_reply = exchange.startswith("reply.") and exchange.endswith(".pidbox")
         return is_reply or any(app.conf.event_exchange == exchange for app in self._applications(None))
 
-    def _bind_task_queues(self, exchange: str, sender: str | None) -> None:
-        """Declare what the applications' settings bind to `exchange`, because the cluster stores no bindings."""
+    def _bind_task_queues(self, exchange: str, sender: str | None) -> set[str]:
+        """Declare what the applications' settings bind to `exchange`, because the cluster stores no bindings.
+
+        The queues of a fanout exchange would start to listen. So the durable ones are returned instead.
+        """
+        durable = set()
         for each in [each for app in self._applications(sender) for each in list(app.amqp.queues.values())]:
             for binding in (each, *each.bindings):
                 bound = binding.exchange
@@ -258,8 +278,11 @@ class Channel(virtual.Channel):
                     continue
                 if bound.type == "fanout":
                     bound(self).declare()
+                    if each.durable and not each.auto_delete:
+                        durable.add(each.name)
                 elif not self.state.has_binding(each.name, exchange, binding.routing_key):
                     each(self).declare()
+        return durable
 
     def _applications(self, sender: str | None) -> Iterator[Any]:
         """Yield the Celery applications with this broker, and the one whose tasks have the reply address `sender`.
@@ -321,7 +344,7 @@ class Channel(virtual.Channel):
         self._awaits_results = self._is_for_results(queue)
         if self._awaits_results:  # Celery subscribes while it sends a group, which must not fail halfway
             return
-        if queue not in self.connection.listeners:
+        if self._has_topic(queue):
             self._feed(queue).is_wanted = True
         (self._without_acks.add if no_ack else self._without_acks.discard)(queue)
         self._consuming_session = self.connection.session
@@ -353,7 +376,7 @@ class Channel(virtual.Channel):
             self._forget(queue)
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
-        if queue not in self.connection.listeners and not (feed := self._feed(queue)).waiting:
+        if self._has_topic(queue) and not (feed := self._feed(queue)).waiting:
             assert self._receiver is not None
             self.connection.call(self._receiver.pop_once, feed)
         try:
@@ -365,8 +388,9 @@ class Channel(virtual.Channel):
 
     def _get(self, queue: str, timeout: float | None = None) -> Any:
         """Take a message that has already arrived. Raises Empty."""
-        source = self.connection.listeners.get(queue) or self._feed(queue)
         while True:
+            is_heard = bool(self._heard(queue)) or not self._has_topic(queue)
+            source = self.connection.listeners[queue] if is_heard else self._feed(queue)
             tag = next(self._delivery_tags)
             try:
                 if isinstance(source, Listener):
@@ -387,7 +411,8 @@ class Channel(virtual.Channel):
                 envelope["properties"]["delivery_tag"] = tag
                 route = envelope["properties"]["delivery_info"]
                 route["redelivered"] = is_again
-                if not isinstance(source, Listener) or queue in self._lookup(route["exchange"], route["routing_key"]):
+                is_copy = queue in envelope["properties"].pop(_STORED_IN, ())
+                if not is_heard or (not is_copy and queue in self._lookup(route["exchange"], route["routing_key"])):
                     return self.Message(envelope, channel=self)
                 self._settle(tag)
 
@@ -397,11 +422,11 @@ class Channel(virtual.Channel):
             raise InvalidArgument(f"Quorate does not support {RPC_BACKEND}")
         if self._consuming_session is None or self._consuming_session.has_ended:
             return False  # a child that gevent has forked keeps running the consumer's greenlet
-        queues, listeners = self._active_queues, self.connection.listeners
+        queues = self._active_queues
         for place, queue in enumerate(queues):
             no_ack = queue in self._without_acks
-            source = listeners.get(queue) or (self._receiver and self._receiver.feeds.get(queue))
-            if source and source.waiting and (no_ack or self._has_room()):
+            feed = self._receiver and self._receiver.feeds.get(queue)
+            if ((feed and feed.waiting) or self._heard(queue)) and (no_ack or self._has_room()):
                 try:
                     message = self._get(queue)
                 except Empty:

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import Celery, group
-from kombu import Connection, Consumer, Exchange, Producer, Queue, pools
+from kombu import Connection, Consumer, Exchange, Producer, Queue, binding, pools
 from kombu.exceptions import OperationalError
 from kombu.transport.virtual.base import UndeliverableWarning
 
@@ -419,7 +419,7 @@ def test_a_running_producer_creates_a_deleted_queue_again_as_a_work_queue(connec
 
 @pytest.mark.parametrize("finish", ["ack", "reject"])
 def test_a_queue_is_read_again_after_a_broadcast_has_filled_the_prefetch_count(connection, finish):
-    news, found = Queue("news", Exchange("news", "fanout")), []
+    news, found = Queue("news", Exchange("news", "fanout"), auto_delete=True), []
     Consumer(connection, [JOBS, news], on_message=found.append, prefetch_count=1).consume()
 
     def receive():
@@ -435,6 +435,38 @@ def test_a_queue_is_read_again_after_a_broadcast_has_filled_the_prefetch_count(c
     wait_for(lambda: feed.requeued_at > 0, HANG_S, "the release of the task, for which there is no room")
     getattr(broadcast, finish)()
     assert receive().payload == "task"
+
+
+def test_a_task_for_a_fanout_exchange_waits_in_its_durable_queues(url, connection):
+    queues = [Queue(name, Exchange("orders", "fanout")) for name in ("billing", "mail")]
+    with Celery(broker=url, set_as_current=False) as app:
+        app.conf.update(task_queues=[Queue("celery"), *queues])
+        app.send_task("run", queue="billing")
+    pools.reset()
+    assert [get(connection, each).headers["task"] for each in queues] == ["run", "run"]
+
+
+def test_a_durable_queue_of_a_fanout_exchange_gets_each_message_once_on_every_route(url, connection):
+    news, topics = Exchange("news", "fanout"), Exchange("topics", "topic")
+    queue = Queue("mixed", bindings=[binding(news), binding(topics, routing_key="a.*")])
+    receive = consume(connection, queue, no_ack=True)
+    Producer(connection, news).publish("known binding")
+    Producer(connection, topics).publish("topic", routing_key="a.b")
+    Producer(connection).publish("name", routing_key="mixed")
+    with Connection(url) as stranger:
+        Producer(stranger, news).publish("unknown binding")  # behind the copy that the listener must skip
+    assert sorted(receive().payload for _ in range(4)) == ["known binding", "name", "topic", "unknown binding"]
+    assert size(connection, queue) == 0
+
+
+@pytest.mark.parametrize("condition", ["if_empty", "if_unused", "exchange"])
+def test_a_conditional_deletion_keeps_a_queues_unfinished_tasks(connection, condition):
+    queue = Queue("kept", exchange := Exchange("direct"), routing_key="kept")
+    put(connection, "running", queue=queue)
+    running = get(connection, queue)
+    exchange(connection).delete() if condition == "exchange" else queue(connection).delete(**{condition: True})
+    running.requeue()
+    assert get(connection, queue).payload == "running"
 
 
 def test_reading_a_result_of_the_rpc_backend_names_the_cause_and_creates_no_topic(url, mq):
