@@ -192,6 +192,7 @@ class RetryMigration:
             needed[retry_topic(group)] = one_queue_topic(retry_topic(group))
         copy_of = self._for_pops if topic == retry_topic(group) else self._for_pull_consumers
         copy_of = self._for_next_group if settings is None else copy_of
+        records = [data for data in records if not state.tables.is_outdated(group, decode_record(data))]
         messages = [message for data in records if (message := copy_of(group, topic, data, needed)) is not None]
         # A pop without messages only advances the offset, and later pops see it before it is committed.
         advance = ("pop", [[*queue, offset, start, 0, 0, 0]])
@@ -223,27 +224,17 @@ class RetryMigration:
         """Return a copy of a message of `%RETRY%<group>`, addressed to the POP retry topic of its original topic.
 
         If no pop could read it there, it becomes a dead letter. Topics that must be created are added to `needed`.
-        Returns None for a purged message, and for the POP retry of another group whose V1 retry topic has this name.
+        Returns None for the POP retry of another group, whose V1 retry topic has the same name.
         """
         state, record = self._state, decode_record(data)
         origin = properties_dict(record.properties).get(b"RETRY_TOPIC")
         if origin is None and pop_readers_of(state.tables, topic):
             return None
         source = state.tables.origin_of(group, (origin or b"").decode(errors="replace"))
-        if self._is_outdated(group, source, record):
-            return None
         target = pop_retry_queue(state, group, source, record.properties, needed)
         if target is None:
             return self._dead_letter(group, record, needed)
         return as_sent(record, target[0].encode(), target[1])
-
-    def _is_outdated(self, group: str, origin: str, retry: Record) -> bool:
-        """Return whether a retry's topic has been purged or recreated. A copy would lie behind that fence."""
-        tables = self._state.tables
-        is_fenced = (
-            each.is_origin_fenced(group, origin, retry.physical_offset) for each in (tables.fences, tables.purges)
-        )
-        return tables.topics.get_pending(origin) is not None and any(is_fenced)
 
     def _dead_letter(self, group: str, record: Record, needed: dict[str, TopicConfig]) -> Reappend:
         if self._state.topics.get_pending(name := dlq_topic(group)) is None:
@@ -258,8 +249,6 @@ class RetryMigration:
             if named is None:  # it may not have fitted, so this may be a task
                 return self._for_pops(group, topic, data, needed)
             origin = state.tables.origin_of(group, named.decode(errors="replace"))
-        if self._is_outdated(group, origin, record):
-            return None
         config, is_task = state.topics.get_pending(origin), state.holds.is_work_queue(origin)
         # A consumer can name any topic in a retry that it sends, even one on which it has no rights.
         is_trusted = state.config.access.mode is not AccessMode.ENFORCE or state.offsets.is_subscribed(group, origin)

@@ -161,11 +161,13 @@ class PopReviver:
             self._batcher.log((), gone, ignore_result)
 
     def _redelivery_of(self, key: BatchKey, bit: int, data: bytes) -> _Redelivery | None:
-        """Build the retry or dead-letter copy of a message. Return None if its topic no longer exists."""
+        """Build the retry or dead-letter copy of a message. Return None if its topic is deleted or purged."""
         state = self._state
         if state.topics.get_pending(key.topic) is None or state.topics.is_being_deleted(key.topic):
             return None
         record = decode_record(data)
+        if state.tables.is_outdated(key.group, record):
+            return None
         pairs = pairs_of_retry(record)
         pairs.setdefault(b"1ST_POP_TIME", b"%d" % key.pop_ms)
         batch = self._table.get(key)
@@ -233,6 +235,7 @@ class PopReviver:
             is_purging(origin)
             or self._state.topics.is_being_deleted(origin)
             or self._state.is_hidden(redelivery.message.record)
+            or self._state.tables.is_outdated(redelivery.key.group, redelivery.message.record)
         )
 
     def _addressed(self, redelivery: _Redelivery, needed: dict[str, TopicConfig]) -> Reappend:

@@ -169,6 +169,8 @@ class _Pop:
     principal: Principal | None
     user: str
     is_owned: bool = False
+    is_at_limit: bool = False
+    """Whether it has skipped a queue because of the limit on ordered pops."""
     nbytes: int = 0
     """The size of the selected messages."""
 
@@ -367,7 +369,11 @@ class PopService:
             return self._take(pop, found)
         if selections:
             self._complete_empty(pop)  # a scan ended early, and the client pops again at once
-        return bool(selections)
+        elif pop.is_at_limit:
+            pop.done(
+                Failure(ErrorCode.TOO_MANY_POLLS, "this user's ordered pops have too many unacknowledged messages")
+            )
+        return bool(selections) or pop.is_at_limit
 
     def _share_tasks(self, pop: _Pop) -> bool:
         """Let a pop skip only the tasks that no recent pop of its group wants, as while a deploy changes the filter.
@@ -488,6 +494,7 @@ class PopService:
             return self._selector.select(*where, wanted, messages_max, bytes_max)
         if pop.user:
             messages_max = min(messages_max, self._batcher.ordered_capacity(where, pop.user))
+            pop.is_at_limit |= not messages_max
         if not messages_max or self._is_kept_for_another(request, where):
             return None
         return self._ordered.select(*where, wanted, messages_max, bytes_max, attempt_id=request.attempt_id)

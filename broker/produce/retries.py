@@ -274,7 +274,8 @@ class SendBackService:
         The group's retry or dead-letter topic is created if needed.
         """
         state, name = self._state, request.group
-        if state.tables.is_dropped(record.topic, record.properties, request.position):
+        is_dropped = state.tables.is_dropped(record.topic, record.properties, request.position)
+        if is_dropped or state.tables.is_outdated(name, record):
             state.proposer.after_in_flight(done)  # the deletion or purge of its topic may never be committed
             return
         denied = self._access.check_stored(principal, Action.SUB, record, name)

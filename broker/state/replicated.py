@@ -39,9 +39,11 @@ from broker.state.retry_limits import PopRetryLimits, PopUsers
 from broker.state.table import Operation, ReplicatedTable, materialized, nothing
 from broker.state.task_readers import TaskReaders
 from broker.state.timers import DelayProgress, TimerTable
-from broker.state.topics import TopicTable
+from broker.state.topics import TopicTable, retry_topic
 from broker.state.transactions import TransactionTable
 from broker.state.windows import WindowTable
+from broker.storage.records import Record, find_property
+from quorate.remoting.pop_info import normal_topic
 from quorate.runtime.env import Files
 
 if TYPE_CHECKING:
@@ -173,6 +175,18 @@ class ReplicatedTables:
         """Return whether `topic` was deleted or purged after the message at a log position was stored."""
         fenced = self.fences.is_fenced(topic, properties, position)
         return fenced or self.purges.is_fenced(topic, properties, position)
+
+    def is_outdated(self, group: str, record: Record) -> bool:
+        """Return whether a record is a retry whose topic has since been purged or recreated.
+
+        It must not be copied, because the copy would lie behind that fence.
+        """
+        topic = record.topic.decode()
+        named = find_property(record.properties, b"RETRY_TOPIC\x01") if topic == retry_topic(group) else None
+        origin = self.origin_of(group, named.decode(errors="replace")) if named else normal_topic(group, topic)
+        if origin == topic or self.topics.get_pending(origin) is None:
+            return False
+        return any(each.is_origin_fenced(group, origin, record.physical_offset) for each in (self.fences, self.purges))
 
     # ------------------------------------------------------------------------------------------------------ operations
 

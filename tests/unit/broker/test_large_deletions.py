@@ -239,6 +239,7 @@ async def test_ordered_pops_leave_a_share_and_are_still_repeated(tmp_path: Path)
         for _repeat in range(2):
             served = [bool((await rig.ask("tenant", ordered(number))).body) for number in range(2 * LIMIT)]
             assert served == [True] * LIMIT + [False] * LIMIT
+        assert (await rig.ask("tenant", ordered(LIMIT))).code == ResponseCode.POLLING_FULL
         assert (await rig.ok("other", pop(U, H, order="true"))).body
         await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": f"{G}0"}))
         await recreate(rig, U)

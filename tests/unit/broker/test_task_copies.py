@@ -13,7 +13,7 @@ from tests.support.broker.compaction import (
 )
 from tests.support.broker.small_disks import DELETING, fill_to, interleave, small_disks
 from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import WORK, declare, expired, finish_all, receive, reject, send_retry
+from tests.support.client.jobs import WORK, declare, expire, expired, finish_all, receive, reject, send_retry
 from tests.support.client.stock_member import StockMember
 from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 from tests.support.env import wait_until
@@ -417,3 +417,25 @@ async def test_a_due_retry_is_not_copied_past_a_purge_or_a_deletion(tmp_path, ch
         queues, target = cluster.nodes["n0"].state.queues, "%RETRY%g+jobs" if reader == "g" else "jobs"
         low, high = queues.offsets_of(target, 0)
         assert high - low == (change is None)
+
+
+@pytest.mark.parametrize("end", ["nak", "reject", "shutdown"])
+@pytest.mark.parametrize("retry", ["of a pop", "of a pull"])
+async def test_a_retry_that_a_worker_has_during_a_purge_never_returns(tmp_path, retry, end):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        if retry == "of a pop":
+            await expire(mq, cluster, "g", 1)
+        else:
+            async with mq.subscribe("jobs", group="g") as inbox:
+                await (await receive(inbox)).nak(1)
+        async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+            message = await receive(inbox)
+            await mq.admin.purge_topic("jobs")
+            if end != "shutdown":
+                await message.nak(5) if end == "nak" else message.reject()
+        await trio.sleep(30)
+        assert await mq.admin.dead_letters("g") == [] and not cluster.nodes["n0"].state.tables.pop.in_flight
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert await finish_all(mq, "new") == []
