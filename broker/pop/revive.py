@@ -166,7 +166,7 @@ class PopReviver:
         if state.topics.get_pending(key.topic) is None or state.topics.is_being_deleted(key.topic):
             return None
         record = decode_record(data)
-        if state.tables.is_outdated(key.group, record):
+        if state.tables.is_purged_retry(key.group, record):
             return None
         pairs = pairs_of_retry(record)
         pairs.setdefault(b"1ST_POP_TIME", b"%d" % key.pop_ms)
@@ -235,7 +235,7 @@ class PopReviver:
             is_purging(origin)
             or self._state.topics.is_being_deleted(origin)
             or self._state.is_hidden(redelivery.message.record)
-            or self._state.tables.is_outdated(redelivery.key.group, redelivery.message.record)
+            or self._state.tables.is_purged_retry(redelivery.key.group, redelivery.message.record)
         )
 
     def _addressed(self, redelivery: _Redelivery, needed: dict[str, TopicConfig]) -> Reappend:

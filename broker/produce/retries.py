@@ -275,7 +275,7 @@ class SendBackService:
         """
         state, name = self._state, request.group
         is_dropped = state.tables.is_dropped(record.topic, record.properties, request.position)
-        if is_dropped or state.tables.is_outdated(name, record):
+        if is_dropped or state.tables.is_purged_retry(name, record):
             state.proposer.after_in_flight(done)  # the deletion or purge of its topic may never be committed
             return
         denied = self._access.check_stored(principal, Action.SUB, record, name)

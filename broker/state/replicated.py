@@ -43,6 +43,7 @@ from broker.state.topics import TopicTable, retry_topic
 from broker.state.transactions import TransactionTable
 from broker.state.windows import WindowTable
 from broker.storage.records import Record, find_property
+from quorate.remoting.message import PROPERTY_RESENT
 from quorate.remoting.pop_info import normal_topic
 from quorate.runtime.env import Files
 
@@ -176,17 +177,16 @@ class ReplicatedTables:
         fenced = self.fences.is_fenced(topic, properties, position)
         return fenced or self.purges.is_fenced(topic, properties, position)
 
-    def is_outdated(self, group: str, record: Record) -> bool:
-        """Return whether a record is a retry whose topic has since been purged or recreated.
+    def is_purged_retry(self, group: str, record: Record) -> bool:
+        """Return whether a record is a retry from before a purge of its topic. A copy would lie behind that fence.
 
-        It must not be copied, because the copy would lie behind that fence.
+        A resent dead letter is kept, because a purge does not affect dead letters.
         """
         topic = record.topic.decode()
         named = find_property(record.properties, b"RETRY_TOPIC\x01") if topic == retry_topic(group) else None
         origin = self.origin_of(group, named.decode(errors="replace")) if named else normal_topic(group, topic)
-        if origin == topic or self.topics.get_pending(origin) is None:
-            return False
-        return any(each.is_origin_fenced(group, origin, record.physical_offset) for each in (self.fences, self.purges))
+        is_purged = origin != topic and self.purges.is_origin_fenced(group, origin, record.physical_offset)
+        return is_purged and find_property(record.properties, PROPERTY_RESENT.encode() + b"\x01") is None
 
     # ------------------------------------------------------------------------------------------------------ operations
 

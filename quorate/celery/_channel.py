@@ -152,7 +152,9 @@ class Channel(virtual.Channel):
 
     def _has_topic(self, queue: str) -> bool:
         options = self.connection.declared.get(queue, {})
-        return queue not in self.connection.listeners or bool(options.get("durable") and not options.get("auto_delete"))
+        return queue not in self.connection.listeners or _is_lasting(
+            queue, options.get("durable"), options.get("auto_delete")
+        )
 
     def _heard(self, queue: str) -> list[Broadcast]:
         listener = self.connection.listeners.get(queue)
@@ -187,12 +189,12 @@ class Channel(virtual.Channel):
     def _size(self, queue: str) -> int:
         transport = self.connection
         stored = transport.call(transport.session.topics.size, self._topic(queue)) if self._has_topic(queue) else 0
-        return stored + len(self._heard(queue))
+        return stored + _count_originals(queue, list(self._heard(queue)))
 
     def _purge(self, queue: str) -> int:
         transport, heard = self.connection, self._heard(queue)
         stored = transport.call(transport.session.topics.purge, self._topic(queue)) if self._has_topic(queue) else 0
-        return stored + len([heappop(heard) for _ in range(len(heard))])
+        return stored + _count_originals(queue, [heappop(heard) for _ in range(len(heard))])
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         """Remove a queue's messages and bindings. Its topic stays, because other processes may be using it.
@@ -278,7 +280,7 @@ class Channel(virtual.Channel):
                     continue
                 if bound.type == "fanout":
                     bound(self).declare()
-                    if each.durable and not each.auto_delete:
+                    if _is_lasting(each.name, each.durable, each.auto_delete):
                         durable.add(each.name)
                 elif not self.state.has_binding(each.name, exchange, binding.routing_key):
                     each(self).declare()
@@ -544,6 +546,17 @@ def _decoded(body: bytes) -> Any:
         with suppress(ValueError):
             return msgspec.json.decode(body)
     return loads(body)
+
+
+def _count_originals(queue: str, heard: list[Broadcast]) -> int:
+    """Count the broadcasts that are not in the queue's topic too."""
+    marked = (_decoded(body) for *_order, body in heard if _STORED_IN.encode() in body)
+    return len(heard) - sum(queue in each["properties"].get(_STORED_IN, ()) for each in marked)
+
+
+def _is_lasting(queue: str, durable: bool | None, auto_delete: bool | None) -> bool:
+    """Return whether a queue outlasts its process. kombu's `Broadcast` ends the name of one that cannot in a UUID."""
+    return bool(durable) and not auto_delete and not re.search(r"\.[0-9a-f-]{36}$", queue)
 
 
 def _tag_of(routing_key: str | None) -> str:

@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from celery import Celery, group
 from kombu import Connection, Consumer, Exchange, Producer, Queue, binding, pools
+from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from kombu.transport.virtual.base import UndeliverableWarning
 
@@ -437,13 +438,14 @@ def test_a_queue_is_read_again_after_a_broadcast_has_filled_the_prefetch_count(c
     assert receive().payload == "task"
 
 
-def test_a_task_for_a_fanout_exchange_waits_in_its_durable_queues(url, connection):
+def test_a_task_for_a_fanout_exchange_waits_in_its_durable_queues(url, connection, mq):
     queues = [Queue(name, Exchange("orders", "fanout")) for name in ("billing", "mail")]
     with Celery(broker=url, set_as_current=False) as app:
-        app.conf.update(task_queues=[Queue("celery"), *queues])
+        app.conf.update(task_queues=[Queue("celery"), *queues, Broadcast("orders", auto_delete=False)])
         app.send_task("run", queue="billing")
     pools.reset()
     assert [get(connection, each).headers["task"] for each in queues] == ["run", "run"]
+    assert not [topic for topic in mq.admin.topics() if "bcast" in topic and url.rpartition("/")[2] in topic]
 
 
 def test_a_durable_queue_of_a_fanout_exchange_gets_each_message_once_on_every_route(url, connection):

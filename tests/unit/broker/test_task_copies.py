@@ -397,7 +397,7 @@ async def test_with_access_control_a_retry_enters_no_work_queue_that_its_group_n
 
 @pytest.mark.parametrize("reader", ["g", "successor"])
 @pytest.mark.parametrize("change", [None, "purged", "recreated"])
-async def test_a_due_retry_is_not_copied_past_a_purge_or_a_deletion(tmp_path, change, reader):
+async def test_a_due_retry_stays_out_of_a_purged_or_recreated_queue(tmp_path, change, reader):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 1, WORK, "g")
         async with mq.subscribe("jobs", group="g") as inbox:
@@ -416,7 +416,19 @@ async def test_a_due_retry_is_not_copied_past_a_purge_or_a_deletion(tmp_path, ch
         await trio.sleep(30)
         queues, target = cluster.nodes["n0"].state.queues, "%RETRY%g+jobs" if reader == "g" else "jobs"
         low, high = queues.offsets_of(target, 0)
-        assert high - low == (change is None)
+        assert high - low == (change is None or (change, reader) == ("recreated", "g"))  # a deletion keeps due retries
+        assert queues.max_offset("%DLQ%g", 0) == ((change, reader) == ("recreated", "successor"))
+
+
+async def test_a_resent_dead_letter_outlasts_a_purge(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        assert await mq.admin.resend_dead_letters("g") == 1
+        await mq.admin.purge_topic("jobs")
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert await finish_all(mq, "new") == [b"0"]
 
 
 @pytest.mark.parametrize("end", ["nak", "reject", "shutdown"])
