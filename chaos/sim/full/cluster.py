@@ -242,7 +242,9 @@ class ClusterSystem(ServerSystem):
             if not process.is_dead:
                 self._note_limits(node)
                 purged_to = node.state.tables.purges.committed.get(MIXED_TOPIC, 0)
-                self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to)
+                limit = node.config.group.retention_bytes
+                excess_to = node.group.trim_limit() if limit is not None and _stored_bytes(node) > limit else 0
+                self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to, excess_to)
 
         if self._checks_deletions:
             self._deletions.watch(node)

@@ -187,8 +187,11 @@ class Workloads:
             self._unpurged[unit.position] = number
             self.hidden({}, 0)
 
-    def hidden(self, floors: Mapping[int, int], purged_to: int) -> None:
-        """Report what a broker hides of the "mixed" workload, given its floors and the position of its last purge."""
+    def hidden(self, floors: Mapping[int, int], purged_to: int, excess_to: int = 0) -> None:
+        """Report what a broker hides of the "mixed" workload, given its floors and the position of its last purge.
+
+        `retention_bytes` may hide the messages before `excess_to`. They are checked like those that a trim removes.
+        """
         history, self._purged_to = self._history, max(self._purged_to, purged_to)
         for position in [each for each in self._unpurged if each < self._purged_to]:
             history.add(Hidden(history.now(), "all", self._unpurged.pop(position), True))
@@ -196,8 +199,10 @@ class Workloads:
         for queue, floor in self.floors.items():
             while self._visible[queue] and self._visible[queue][0][0] < floor:
                 _offset, position, number = self._visible[queue].popleft()
-                if position >= self._first_position():  # otherwise `_record_deletions` reports it
-                    history.add(Hidden(history.now(), "all", number, False))
+                if position < self._first_position():
+                    continue  # `_record_deletions` reports it
+                now = history.now()
+                history.add(Removed(now, "all", number) if position < excess_to else Hidden(now, "all", number, False))
 
     def _record_deletions(self) -> None:
         position = self._first_position()
