@@ -143,6 +143,8 @@ class GrpcClient:
         self.language = JAVA
         self.failures = 0
         """The number of calls without a response, and of connections that had to be opened."""
+        self.host = ""
+        """The host of the newest connection."""
 
     async def call(
         self, endpoints: Sequence[Address], method: str, request: Any, timeout: float = TIMEOUT_S
@@ -177,6 +179,7 @@ class GrpcClient:
                 else:
                     connection = self._connections[endpoints] = _Connection(stream)
                     self._nursery.start_soon(connection.run)
+                    self.host = host
                     return connection
         raise CallFailed(f"cannot connect to {'; '.join(problems)}")
 

@@ -65,7 +65,7 @@ class _SlowConsumer(GrpcConsumer):
     def __init__(self, context: WorkloadContext, client: GrpcClient, name: str) -> None:
         super().__init__(context, client, GROUP, name, is_push=True)
         assert context.raft_groups is not None
-        self._failovers = context.raft_groups.failovers
+        self._failures = context.raft_groups.failures
         self._rng = context.rng(name)
         # The long pause comes second, because the consumer's start would explain a repeat of its first message.
         self._long_work = [LONG_WORK_S, max(WORK_S)] * (self._rng.random() < LONG_WORK_SHARE)
@@ -85,7 +85,8 @@ class _SlowConsumer(GrpcConsumer):
         self._note_failures()
 
     def _note_failures(self) -> None:
-        if (seen := (self._client.failures, self._failed_receives, self._failovers())) != self._seen:
+        # A frozen node cannot send its PING before the deadline of the receive, although no call need fail.
+        if (seen := (self._client.failures, self._failed_receives, self._failures(self._client.host))) != self._seen:
             self._seen = seen
             super().interrupted()
 

@@ -78,8 +78,8 @@ class RaftGroups(NamedTuple):
     """Returns whether each Raft group that has a held topic has learned its subscribers in the other."""
     are_listed: Callable[[], bool]
     """Returns whether the name server lists each Raft group that has a leader."""
-    failovers: Callable[[], object]
-    """Returns a value that changes with every election, and whenever a follower loses a forwarded gRPC call."""
+    failures: Callable[[str], object]
+    """Returns a value that changes with every election, lost forwarded gRPC call, and freeze of the given host."""
 
 
 @frozen(kw_only=True)

@@ -124,10 +124,10 @@ class ClusterSystem(ServerSystem):
                 self._committed = group.committed_position, now
         return leader if now - self._committed[1] < STALL_SECONDS else None
 
-    def _failovers(self) -> object:
+    def _failures(self, host: str) -> object:
         fronts = [node.broker.grpc.front for node in self.nodes.values() if node.group.is_serving]
         losses = [front.forwarder.backlog.via if isinstance(front, Front) else "/0" for front in fronts]
-        return self.elections, losses
+        return self.elections, losses, [each.pauses for each in self._world.machines.values() if each.host == host]
 
     @property
     def entries(self) -> int:
@@ -148,7 +148,7 @@ class ClusterSystem(ServerSystem):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
                 groups = RaftGroups(
-                    self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed, self._failovers
+                    self._excess_bytes, self._remove_second, self._know_subscribers, self._are_listed, self._failures
                 )
                 nursery.start_soon(self._workloads.run, groups, self._serving, lambda: self.transfer(""))
                 if RETENTION in self._plan.workloads:

@@ -58,7 +58,7 @@ class Machine:
         """Memory that outlives processes, but not a power loss."""
         self.process: BaseProcess | None = None
         self._held: list[Callable[[], None]] = []
-        self._pauses = 0
+        self.pauses = 0
 
     @property
     def is_paused(self) -> bool:
@@ -77,13 +77,13 @@ class Machine:
         If several pauses overlap, only the token of the latest pause resumes the machine. If `stops` is True, the
         machine's monotonic clock freezes too.
         """
-        self._pauses += 1
+        self.pauses += 1
         if not self.clock.is_paused:
             self.clock.pause(stops=stops)
-        return self._pauses
+        return self.pauses
 
     def resume(self, number: int | None = None) -> None:
-        if self.clock.is_paused and number in (None, self._pauses):
+        if self.clock.is_paused and number in (None, self.pauses):
             self.clock.resume()
             held, self._held = self._held, []
             for act in held:
