@@ -28,8 +28,6 @@ PUSH_REPLY: Final = 17
 PUSH_OUTCOME: Final = 18
 """Message kinds for request-reply messaging. PUSH_REPLY asks another node to deliver a consumer's reply to the
 requester. PUSH_OUTCOME reports whether the reply was delivered."""
-PUSH_USERS_REPLY: Final = 20
-"""Like PUSH_REPLY, with the requester's user and a space before its client id."""
 CLIENT_REPORT: Final = 32
 """Message kind: a node tells the other nodes about one of its gRPC clients (`broker.consume.sessions`)."""
 OWNERS_ATTACHED: Final = 33

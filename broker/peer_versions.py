@@ -61,7 +61,7 @@ POSTPONED_DECISIONS_SINCE: Final = 8  # the `half_postponed` operation
 RECALL_TOKENS_SINCE: Final = 8  # the property that tells apart timer messages with the same id and due time
 POP_USERS_SINCE: Final = 8  # the table of each popping group's user
 WITHHELD_SINCE: Final = 8  # the `pop_lease_withheld` operation
-REQUESTER_USERS_SINCE: Final = 8  # the report of the user to whom a relayed reply goes
+REQUESTER_USERS_SINCE: Final = 8  # the user in REPLY_TO_CLIENT, and in the report about a relayed reply
 
 
 def upgrade_problem(raft: RaftGroup, version: int, action: str) -> str | None:

@@ -327,11 +327,6 @@ class AccessService:
         self._owned[principal.user] += 1
         return None
 
-    def owner_of(self, client_id: str) -> str:
-        """Return the user that has reserved a client id on this node, or ""."""
-        key = client_id[:CLIENT_ID_LENGTH]
-        return self._owners[key][0] if self.is_enforcing and self._is_taken(_NOBODY, key) else ""
-
     def may_receive_reply(self, principal: Principal | None, client_id: str) -> bool:
         """Return whether the principal may receive a reply message (request-reply messaging) sent to `client_id`."""
         if not self.is_enforcing:

@@ -124,7 +124,7 @@ class PlainSender:
                 if self._is_repeat(send, topic, identities) or self._store_natively(send, topic, queue_id):
                     return
                 self._check_slow_batch(send)
-            messages, total_bytes = self._read(request.body, overhead_bytes)
+            messages, total_bytes = self._read(send, overhead_bytes)
         except BodyError as error:
             send.done(Failure(ErrorCode.INVALID_MESSAGE, f"the batch is illegal: {error}"))
             return
@@ -258,7 +258,7 @@ class PlainSender:
         self._raft.add_records(records)
         return positions, dedup_rows
 
-    def _read(self, body: bytes, overhead_bytes: int) -> tuple[list[_Message], int]:
+    def _read(self, send: IncomingSend, overhead_bytes: int) -> tuple[list[_Message], int]:
         """Parse the body of a client batch. Return its messages and the total size that they will take in the log.
 
         Each message takes `overhead_bytes` in addition to its body and properties. Raises BodyError if the batch is
@@ -270,8 +270,11 @@ class PlainSender:
         limit = self._config.max_properties_bytes - len(self._suffix)
         keyed = self._completer.keyed
         messages: list[_Message] = []
-        for flag, content, given in iter_batch(body):
+        for flag, content, given in iter_batch(send.request.body):
             properties, unique, facts = keyed(given)
+            if not facts[2]:
+                user = user_of(send.caller.principal)
+                properties = self._completer.with_requester(send.request.topic, properties, user)
             if not content or not unique or len(properties) > limit:
                 raise BodyError("a message of the batch is empty, or its properties are too long or broken")
             if not facts[2] and _is_delayed(pairs_of_send(properties)):

@@ -2,13 +2,38 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import re
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
 
+from broker.peer_versions import REQUESTER_USERS_SINCE
 from broker.storage.records import Facts, find_property
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import UniqKeyGenerator
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
+
+_REPLY_TO: Final = b"REPLY_TO_CLIENT\x01"
+_USER_SUFFIX: Final = re.compile(r"#user-[0-9a-f]{32}\Z")
+
+
+def user_suffix(user: str) -> str:
+    """Identify a user after a client id, without showing its access key to consumers."""
+    return "#user-" + sha256(user.encode()).hexdigest()[:32]
+
+
+def split_requester(reply_to: str) -> tuple[str, str]:
+    """Return the client id in a REPLY_TO_CLIENT, and its `user_suffix` or ""."""
+    found = _USER_SUFFIX.search(reply_to)
+    return (reply_to, "") if found is None else (reply_to[: found.start()], found[0])
+
+
+def requester_of(topic: str, properties: bytes) -> bytes | None:
+    """Return the id of the client that awaits a reply. None also if a consumer resends or retries the message."""
+    if _REPLY_TO not in properties or topic.startswith(RETRY_TOPIC_PREFIX) or find_property(properties, b"CLUSTER\x01"):
+        return None
+    return find_property(properties, _REPLY_TO)
 
 
 class PropertyCompleter:
@@ -25,6 +50,7 @@ class PropertyCompleter:
         ).encode()
         """The bytes that end the properties of every stored message."""
         self._facts = state.facts
+        self._raft = state.raft
         ids = state.env.ids
         self._unique_keys = UniqKeyGenerator(state.store_host[:-4], ids.pid, ids.salt(4))
         self._wall_ms = state.env.clock.wall_ms
@@ -45,6 +71,19 @@ class PropertyCompleter:
             return properties, *found
         properties, unique, rest = self.complete(properties)
         return properties, unique, self._facts.of(rest)
+
+    def with_requester(self, topic: str, properties: bytes, user: str) -> bytes:
+        """Add the sender's user to the REPLY_TO_CLIENT of a request, which the consumer copies into its reply.
+
+        Each node reserves client ids by itself, so another user may have the same id wherever the reply arrives.
+        """
+        client_id = requester_of(topic, properties) if user else None
+        if client_id is None or self._raft.older_members(REQUESTER_USERS_SINCE):
+            return properties
+        if split_requester(client_id.decode(errors="replace"))[1]:  # a service passes on another's request
+            return properties
+        before, pair, after = (b"\x02" + properties).rpartition(b"\x02" + _REPLY_TO + client_id)
+        return b"".join((before, pair, user_suffix(user).encode(), after))[1:]
 
     def new_key(self) -> bytes:
         """Generate a UNIQ_KEY."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from hashlib import sha256
 from itertools import chain
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -17,8 +16,9 @@ import trio
 from attrs import Factory, define, frozen
 
 from broker.jobs import Jobs
-from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, PUSH_USERS_REPLY, first_request_id
+from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
 from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
+from broker.produce.properties import requester_of, split_requester, user_suffix
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.shares import RecentRows, Shares, user_of
 from broker.state.topics import is_system_topic, topic_config_text
@@ -27,7 +27,6 @@ from broker.storage.records import SYS_TRANSACTION_MASK, find_property, int_or_z
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import CLIENT_ID_CHARS
 from quorate.access.windows import Windows
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes
 from quorate.remoting.names import validate_topic
 
@@ -67,7 +66,6 @@ _FOUND: Final = b"found "
 """Reported before the outcome, with the name of the requester's user appended."""
 
 SENDERS_MAX: Final = 100_000
-_REQUEST_NAMES: Final = b"REPLY_TO_CLIENT\x01", b"CORRELATION_ID\x01"
 
 
 class ReplyPush(Protocol):
@@ -115,11 +113,6 @@ class _Kept:
     user: str
 
 
-def _request_key(properties: bytes) -> bytes:
-    """Identify a request and its reply in few bytes."""
-    return sha256(b"\x02".join(find_property(properties, name) or b"" for name in _REQUEST_NAMES)).digest()
-
-
 class Requesters:
     """Finds the connection of a client that waits for a reply (request-reply messaging).
 
@@ -132,34 +125,21 @@ class Requesters:
         self._clients = clients
         self._senders: RecentRows[str, tuple[Caller, Principal | None]] = RecentRows(SENDERS_MAX)
         """Maps a client id to the connection and user with which it last sent a message that expects a reply."""
-        self.foreign: RecentRows[bytes, None] = RecentRows(SENDERS_MAX)
-        """The requests whose sender does not own their client id. Its owner must not get their replies."""
-        self.owner_of = access.owner_of
 
     def note(self, caller: Caller, topic: str, properties: bytes) -> None:
-        """If this message expects a reply, remember `caller` as the connection to which the reply must go.
+        """If this message expects a reply, remember `caller` as the connection to which the reply must go."""
+        client_id = requester_of(topic, properties)
+        if client_id is None or len(client_id) > CLIENT_ID_CHARS:
+            return
+        if self._access.claim_client_id(caller.principal, client_id.decode()) is None and not caller.is_forwarded:
+            self._senders.put(user_of(caller.principal), client_id.decode(), (caller, caller.principal))
 
-        Messages that a consumer resends or retries are ignored, because they do not come from the requester.
-        """
-        if b"REPLY_TO_CLIENT\x01" not in properties:
-            return
-        if topic.startswith(RETRY_TOPIC_PREFIX) or find_property(properties, b"CLUSTER\x01"):
-            return
-        client_id = find_property(properties, b"REPLY_TO_CLIENT\x01")
-        if not client_id or len(client_id) > CLIENT_ID_CHARS:
-            return
-        user = user_of(caller.principal)
-        if self._access.claim_client_id(caller.principal, client_id.decode()) is not None:
-            if find_property(properties, b"CORRELATION_ID\x01"):
-                self.foreign.put(user, _request_key(properties), None)
-        elif not caller.is_forwarded:
-            self._senders.put(user, client_id.decode(), (caller, caller.principal))
-
-    def find(self, client_id: str, user: str = "") -> Caller | None:
-        """Return the client's open connection to this node, or None. With `user`, it must be that user's."""
+    def find(self, reply_to: str) -> Caller | None:
+        """Return the open connection to this node of the client, and any user, that a REPLY_TO_CLIENT names."""
+        client_id, suffix = split_requester(reply_to)
         sender = self._senders.get(client_id)
         for caller, principal in chain(self._clients.producer_connections(client_id), [sender] if sender else ()):
-            is_usable = not caller.is_closed and user in ("", user_of(principal))
+            is_usable = not caller.is_closed and suffix in ("", user_suffix(user_of(principal)))
             if is_usable and self._access.may_receive_reply(principal, client_id):
                 return caller
         return None
@@ -190,7 +170,7 @@ class ReplyRelay:
         self._kept: dict[tuple[str, str], _Kept] = {}
         self._kept_count, self._kept_bytes = Shares(), Shares()
         self._work = trio.Event()
-        loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_USERS_REPLY, PUSH_OUTCOME)
+        loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_OUTCOME)
 
     def user_charged(self, replier: Caller, properties: bytes) -> str:
         """Return whose share a reply takes: its requester's if that is known, as one replier serves many."""
@@ -222,8 +202,8 @@ class ReplyRelay:
                 following.set()
         return query.outcome
 
-    async def _push_here(self, client_id: str, push: ReplyPush, owner: str = "") -> bytes:
-        caller = self.requesters.find(client_id, owner)
+    async def _push_here(self, client_id: str, push: ReplyPush) -> bytes:
+        caller = self.requesters.find(client_id)
         if caller is None:
             await trio.lowlevel.checkpoint()
             return ABSENT
@@ -231,15 +211,10 @@ class ReplyRelay:
 
     def _ask_peers(self, request_id: int, client_id: str, push: ReplyPush) -> set[str]:
         """Pass a reply to the other nodes, and return those that will respond."""
-        raft, kind, name = self._raft, PUSH_REPLY, client_id.encode()
-        # Each node reserves client ids by itself, but only the leader has seen the request.
-        if (owner := self.requesters.owner_of(client_id)) and not raft.older_members(REQUESTER_USERS_SINCE):
-            kind, name = PUSH_USERS_REPLY, f"{owner} {client_id}".encode()
-        head = _HEAD.pack(kind, _WIRE_VERSION, request_id) + _NAME_LENGTH.pack(len(name))
-        payload, unable = (
-            b"".join((head, name, push.encode())),
-            {raft.node_id, *raft.older_members(RELAYED_REPLIES_SINCE)},
-        )
+        raft, name = self._raft, client_id.encode()
+        head = _HEAD.pack(PUSH_REPLY, _WIRE_VERSION, request_id) + _NAME_LENGTH.pack(len(name))
+        payload = b"".join((head, name, push.encode()))
+        unable = {raft.node_id, *raft.older_members(RELAYED_REPLIES_SINCE)}
         return {peer for peer in sorted(raft.members.all) if peer not in unable and raft.send_app(peer, payload)}
 
     # ----------------------------------------------------------------------------------------------- peer messages
@@ -254,14 +229,13 @@ class ReplyRelay:
         elif kind == PUSH_OUTCOME:
             self._take_outcome(peer_id, request_id, bytes(payload[_HEAD.size :]))
         else:
-            self._push_for(peer_id, request_id, bytes(payload[_HEAD.size :]), has_owner=kind == PUSH_USERS_REPLY)
+            self._push_for(peer_id, request_id, bytes(payload[_HEAD.size :]))
 
-    def _push_for(self, peer_id: str, request_id: int, rest: bytes, *, has_owner: bool) -> None:
+    def _push_for(self, peer_id: str, request_id: int, rest: bytes) -> None:
         try:
             (length,) = _NAME_LENGTH.unpack_from(rest)
             name_end = _NAME_LENGTH.size + length
-            name = rest[_NAME_LENGTH.size : name_end].decode()
-            owner, client_id = name.split(" ", 1) if has_owner else ("", name)
+            client_id = rest[_NAME_LENGTH.size : name_end].decode()
             push = self._decode(rest[name_end:])
         except (struct.error, ValueError) as error:
             self._log.warning("a reply from another node cannot be read", peer=peer_id, reason=str(error))
@@ -271,9 +245,9 @@ class ReplyRelay:
             self._raft.send_app(peer_id, _HEAD.pack(PUSH_OUTCOME, _WIRE_VERSION, request_id) + outcome)
 
         async def job() -> None:
-            report(await self._push_here(client_id, push, owner))
+            report(await self._push_here(client_id, push))
 
-        if (requester := self.requesters.find(client_id, owner)) is None:
+        if (requester := self.requesters.find(client_id)) is None:
             report(ABSENT)
             return
         if (user := user_of(requester.principal)) and peer_id not in self._raft.older_members(REQUESTER_USERS_SINCE):
@@ -413,9 +387,6 @@ class ReplyService:
         if not client_id:
             await trio.lowlevel.checkpoint()
             return "reply message properties[REPLY_TO_CLIENT] is null"
-        if _request_key(request.properties) in self.relay.requesters.foreign:
-            await trio.lowlevel.checkpoint()
-            return f"push reply message fail, the client id <{client_id}> belongs to another user."
         outcome = await self.relay.push(client_id, push, user)
         if outcome is TAKEN:
             return None

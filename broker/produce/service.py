@@ -34,6 +34,7 @@ from broker.produce.request import IncomingSend, SendRequest, SendResult
 from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
+from broker.shares import user_of
 from broker.state.deletions import group_of
 from broker.state.topics import one_queue_topic
 from broker.storage.dedup import dedup_key, destination_of
@@ -113,6 +114,7 @@ class SendService:
                     return
         if self._on_send is not None:
             self._on_send(caller, request.topic, request.properties)
+        request.properties = self.completer.with_requester(request.topic, request.properties, user_of(caller.principal))
         if request.topic.startswith(_COPY_PREFIXES):
             send.done = partial(self._complete_copy, done)
         self.process(send)

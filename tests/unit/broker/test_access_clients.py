@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -20,9 +19,10 @@ from quorate.access.control import LocalUsers
 from quorate.access.model import Action, Resource, Rule
 from quorate.access.nodes import NodeProofs
 from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.remoting.command import encode_command
+from quorate.remoting.command import Command, encode_command
 from quorate.remoting.errors import ConnectionLost
 from quorate.remoting.frames import FrameReader
+from quorate.remoting.message_codec import decode_stored_many, encode_batch_item
 from quorate.remoting.pool import open_client
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.processor_rig import RigConnection
@@ -111,21 +111,48 @@ async def test_a_client_id_belongs_to_its_first_user(tmp_path: Path) -> None:
         await rig.ok("other", heartbeat("mine", {}, "PG"), via="other")
 
 
-@pytest.mark.parametrize("is_first", [False, True], ids=["requester first", "other user first"])
+async def reply_to_stored_request(rig: Secured) -> Command:
+    """Reply to the second message of T as a consumer's client does."""
+    (request,) = decode_stored_many((await rig.ok("root", pull(queueOffset=1))).body)
+    return await rig.ask("root", reply(request.properties["REPLY_TO_CLIENT"]))
+
+
+@pytest.mark.parametrize("order", ["requester first", "other user first", "new leader between"])
+@pytest.mark.parametrize("is_batch", [False, True])
 @pytest.mark.parametrize("at_leader", [False, True])
-async def test_another_user_with_the_same_client_id_gets_no_reply(tmp_path: Path, is_first, at_leader) -> None:
-    properties = "REPLY_TO_CLIENT\x01mine\x02CORRELATION_ID\x011\x02K8S_CLUSTER\x01a\x02"
+async def test_another_user_with_the_same_client_id_gets_no_reply(tmp_path: Path, order, is_batch, at_leader) -> None:
+    properties = "REPLY_TO_CLIENT\x01mine#user-1\x02CORRELATION_ID\x011\x02K8S_CLUSTER\x01a\x02"
+    batch = send(T, body=encode_batch_item(0, b"payload", properties.encode()), m="true")
     async with secured(tmp_path) as rig:
+        requesters_node = rig.follower
         (third,) = set(rig.cluster.nodes) - {rig.leader, rig.follower}
-        requests = [
-            partial(rig.ok, "producer", send(T, properties), rig.follower, via="producer"),
-            partial(rig.ask, "other", heartbeat("mine", {}, "PG"), rig.leader if at_leader else third, via="other"),
-        ]
-        for request in reversed(requests) if is_first else requests:
-            await request()
-        await rig.ask("root", send(REPLY_TOPIC, properties)._replace(code=Code.SEND_REPLY_MESSAGE_V2))
+
+        async def request() -> None:
+            await rig.ok("producer", heartbeat("mine#user-1", {}, "PG"), requesters_node, via="producer")
+            await rig.ok("producer", batch if is_batch else send(T, properties), requesters_node, via="producer")
+
+        async def claim() -> None:
+            await rig.ask("other", heartbeat("mine#user-1", {}, "PG"), rig.leader if at_leader else third, via="other")
+
+        first, second = (claim, request) if order == "other user first" else (request, claim)
+        await first()
+        if order == "new leader between":
+            rig.broker().state.raft.transfer_leadership(third)
+            await wait_until(lambda: rig.broker(third).state.is_ready_leader)
+            third, rig.leader = rig.leader, third
+        await second()
+        assert (await reply_to_stored_request(rig)).code == ResponseCode.SUCCESS
         await rig.settle()
-        assert rig.pushed_to(Code.PUSH_REPLY_MESSAGE_TO_CLIENT) == ([] if is_first and at_leader else ["producer"])
+        assert rig.pushed_to(Code.PUSH_REPLY_MESSAGE_TO_CLIENT) == ["producer"]
+
+
+async def test_a_request_that_another_user_passes_on_keeps_its_requester(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("other", send(U, "REPLY_TO_CLIENT\x01mine\x02"), via="other")
+        (request,) = decode_stored_many((await rig.ok("root", pull(U, H, queueOffset=1))).body)
+        await rig.ok("producer", send(T, f"REPLY_TO_CLIENT\x01{request.properties['REPLY_TO_CLIENT']}\x02"))
+        assert (await reply_to_stored_request(rig)).code == ResponseCode.SUCCESS
+        assert rig.pushed_to(Code.PUSH_REPLY_MESSAGE_TO_CLIENT) == ["other"]
 
 
 async def test_replies_to_other_nodes_stay_within_their_users_window(tmp_path: Path, monkeypatch) -> None:
