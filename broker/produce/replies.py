@@ -139,7 +139,7 @@ class Requesters:
         client_id, suffix = split_requester(reply_to)
         sender = self._senders.get(client_id)
         for caller, principal in chain(self._clients.producer_connections(client_id), [sender] if sender else ()):
-            is_usable = not caller.is_closed and suffix in ("", user_suffix(user_of(principal)))
+            is_usable = not caller.is_closed and (not suffix or suffix == user_suffix(user_of(principal)))
             if is_usable and self._access.may_receive_reply(principal, client_id):
                 return caller
         return None
