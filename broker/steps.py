@@ -13,6 +13,7 @@ from itertools import islice, pairwise
 from operator import length_hint
 from typing import Any, Final, TypeVar
 
+import trio
 from attrs import define
 
 from broker.service import Callback, Caller, ErrorCode, Failure, ignore_result
@@ -52,6 +53,19 @@ def by_weight(items: Iterable[T], weight: Callable[[T], int], size: int = PART_C
         is_full = total >= size
         total = weight(item) + (0 if is_full else total)
         yield item, [None] * is_full
+
+
+class Pacer:
+    """Like `by_weight`, for a coroutine: lets other tasks run whenever its work has added up to `size`."""
+
+    def __init__(self, size: int) -> None:
+        self._size, self._total = size, 0
+
+    async def add(self, weight: int = 1) -> None:
+        self._total += weight
+        if self._total >= self._size:
+            self._total = 0
+            await trio.lowlevel.checkpoint()
 
 
 @define

@@ -20,7 +20,7 @@ from broker.cluster.topics import RouteOf
 from broker.consume.clients import ConsumerGroup
 from broker.consume.groups import GroupService
 from broker.service import Caller
-from broker.steps import PART_ROWS
+from broker.steps import PART_ROWS, Pacer
 from quorate.remoting.codes import GO_LANGUAGE, RETRY_TOPIC_PREFIX
 from quorate.remoting.errors import RemotingError
 
@@ -51,7 +51,6 @@ class LostPulls:
         self._term = 0
         self._has_new_leader = trio.Event()
         self._changed_at = 0.0
-        self._rows_since_pause = 0
         self._refusals_max: dict[str, int] = {}
         """The number of requests to refuse on each new connection, by consumer group. Empty outside the window."""
         self._refusals: Counter[tuple[Caller, str]] = Counter()
@@ -96,35 +95,29 @@ class LostPulls:
         user_of = self._groups.clients.shares.user_of
         self._state.steps.for_each(list(due), lambda row: self._groups.notify(*row), lambda row: user_of(row[1]))
 
-    async def _pause_before(self, rows: int) -> None:
-        """Let other tasks run whenever enough members, subscriptions and queues have added up."""
-        self._rows_since_pause += rows
-        if self._rows_since_pause >= 4 * PART_ROWS:
-            self._rows_since_pause = 0
-            await trio.lowlevel.checkpoint()
-
     async def _select_groups(self) -> None:
         """Find the groups of Go push consumers that can safely give up their queues, and queue their notifications."""
+        pacer = Pacer(4 * PART_ROWS)
         is_local: dict[str, bool] = {}
         selected: list[tuple[ConsumerGroup, int]] = []
         for group in list(self._groups.clients.consumer_groups()):
-            await self._pause_before(len(group.members) + len(group.subscriptions))
+            await pacer.add(len(group.members) + len(group.subscriptions))
             if not _go_members(group) or group.consume_type != "CONSUME_PASSIVELY":
                 continue
             topics = [topic for topic in group.subscriptions if self._state.topics.get(topic) is not None]
             for topic in topics:
                 if topic not in is_local:
                     is_local[topic] = await self._is_only_here(topic)
-                    await self._pause_before(1)
+                    await pacer.add(1)
             for topic in topics:
                 config = self._state.topics.get(topic)
-                await self._pause_before(1 if config is None else 1 + config.read_queue_nums)
+                await pacer.add(1 if config is None else 1 + config.read_queue_nums)
                 if not (is_local[topic] and self._can_resume(group, topic)):
                     break
             else:
                 selected += [(group, len(topics))] if self._groups.may_notify(group) else []
         for group, topic_count in selected:
-            await self._pause_before(len(group.members))
+            await pacer.add(len(group.members))
             self._refusals_max[group.name] = REFUSALS_PER_TOPIC * topic_count
             self._to_notify.update(((caller, group.name), None) for caller in _go_members(group))
 

@@ -34,6 +34,7 @@ from broker.state.deletions import pop_retry_topics_of, purge_in_parts
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.topics import owner_of
+from broker.steps import Pacer
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT
 from broker.storage.store_times import search_with_pins
@@ -226,9 +227,9 @@ class TopicRetention:
         """Raise the floors of `topics` towards `wanted(topic)`, and return whether all of that was committed."""
         hider, is_whole = self._hider, True
         found: list[Operation] = []
-        for number, topic in enumerate(topics, 1):
-            if not number % STEPS_AT_ONCE:
-                await trio.lowlevel.checkpoint()
+        pacer = Pacer(STEPS_AT_ONCE)
+        for topic in topics:
+            await pacer.add()
             floors = await hider.unneeded(topic, await wanted(topic) or {})
             found += await hider.operations(topic, floors, is_finished=is_finished)
             if len(found) >= TOPICS_PER_ENTRY or sum(len(op[4]) for op in found if op[4:]) >= PINS_PER_ENTRY:
@@ -416,9 +417,9 @@ class TopicRetention:
         limits: dict[QueueState, int] = {}
         assumed: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
-        for number, topic in enumerate(sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)), 1):
-            if not number % STEPS_AT_ONCE:
-                await trio.lowlevel.checkpoint()
+        pacer = Pacer(STEPS_AT_ONCE)
+        for topic in sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)):
+            await pacer.add()
             reachable, pinned = await hider.reachable(topic, end, assumed)
             if letters_first and not pinned and topic not in state.queues.pins:  # a pinned letter keeps its retries
                 assumed |= reachable
@@ -511,9 +512,9 @@ class TopicRetention:
     async def needed_bytes(self) -> int:
         async def measure() -> int:
             nbytes = sum(await self.live_bytes([0, end]))
-            for number, topic in enumerate(queues.topics(), 1):
-                if not number % STEPS_AT_ONCE:
-                    await trio.lowlevel.checkpoint()
+            pacer = Pacer(STEPS_AT_ONCE)
+            for topic in queues.topics():
+                await pacer.add()
                 floors, pinned = await self._hider.reachable(topic, end)
                 nbytes -= await visible.bytes_within(queues, {}, floors) - sum(size for _position, size in pinned)
             return nbytes
