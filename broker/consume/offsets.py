@@ -235,9 +235,12 @@ class OffsetService:
 
     def resume_resets(self) -> None:
         """Take over the resets that no consumer has seen. Call this when the node becomes the leader."""
-        for key in reversed(self._state.tables.unseen_resets.rows):  # the newest first, in case not all fit
-            if (offset := self._state.offsets.query(*key)) is not None:
-                self.resets.put(*key, offset)
+        # The newest come first, in case not all fit.
+        for (group, topic), queue_ids in reversed([*self._state.tables.unseen_resets.rows.by_reader().items()]):
+            for queue_id in queue_ids:
+                offset = self._state.offsets.query(group, topic, queue_id)
+                if offset is not None and not self.resets.put(group, topic, queue_id, offset):
+                    return
 
     def redirect(self, key: QueueKey, peer: str, offset: int, reset_id: int | None, *, has_waited: bool) -> int | None:
         """Like `PendingResets.redirect`, but keep later leaders from repeating a reset that has been seen."""

@@ -5,6 +5,7 @@ The floors of a filtered work queue wait until its skipped tasks have been count
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,6 +17,7 @@ from broker.peer_versions import TASK_READERS_SINCE
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import has_hold, retry_topic
+from broker.steps import PART_CALLS, in_parts
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import properties_start
 from dledger.wake_up import WakeUp
@@ -78,7 +80,7 @@ class TaskAudit:
             self._moved[topic].add(queue_id)
 
     def _correct_retries(self, group: str) -> None:
-        self._rewind(group, retry_topic(group))
+        list(self._rewind(group, retry_topic(group), {}))
 
     def _topics_changed(self, names: list[str]) -> None:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
@@ -157,17 +159,21 @@ class TaskAudit:
 
         Such an offset was stored by an earlier release, or before the topic was held. It would skip later messages.
         """
-        state = self._state
+        state, ends = self._state, defaultdict[str, dict[int, int]](dict)
         for group in state.offsets.groups_of(topic):
             for name in (topic, retry_topic(group), *retry_topics_of(state.tables, group, topic)):
-                self._rewind(group, name)
+                yield from self._rewind(group, name, ends[name])
             yield
 
-    def _rewind(self, group: str, topic: str) -> None:
+    def _rewind(self, group: str, topic: str, ends: dict[int, int]) -> Steps[None]:
+        """`ends` has earlier ends of the topic's queues, so that each is looked up once for all groups."""
         state = self._state
-        for queue_id, offset in state.offsets.row_of(group, topic).items() if state.is_ready_leader else ():
-            if offset > 0:
-                self._correct(group, topic, queue_id, offset)
+        rows = list(state.offsets.row_of(group, topic).items()) if state.is_ready_leader else []
+        for part, pause in in_parts(rows, PART_CALLS):
+            yield from pause
+            for queue_id in [at for at, offset in part if offset > ends.get(at, 0)] if state.is_ready_leader else ():
+                ends[queue_id] = state.holds.pending_end(topic, queue_id)
+                self._correct(group, topic, queue_id, state.offsets.query(group, topic, queue_id) or 0)
 
     def _correct(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         state = self._state

@@ -303,7 +303,7 @@ class OwnerService:
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, SCAN_INTERVAL_S))
             self._interrupted = {}
-            for queue, (pop_ms, owner) in state.tables.interrupted_pops.rows.items():
+            for queue, (pop_ms, owner) in state.tables.interrupted_pops.rows.present():
                 self._interrupted.setdefault(owner.token, {})[BatchKey(*queue, 0, pop_ms)] = owner
             now = self._clock.monotonic()
             tokens = list(dict.fromkeys([*self._leases.owners(), *self._locks.owned, *self._interrupted]))

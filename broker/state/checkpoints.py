@@ -308,7 +308,7 @@ class Checkpoints:
         await indexes.queues.settle(run_in_thread)
         await indexes.keys.persist(run_in_thread)
         await indexes.queues.flush_in_thread(self._env.wait_in_thread, all_long=True)
-        while tables.pop.finish_removed():  # the snapshot would do this all at once
+        while tables.pop_leases.finish_removed():  # the snapshot would do this all at once
             await trio.lowlevel.checkpoint()
         if self.runs != run or self._rebuild_bounds is not None:
             return

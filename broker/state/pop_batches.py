@@ -15,12 +15,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from broker.errors import InvariantBroken
 from broker.shares import KeyedShares
 from broker.state.offsets import OffsetTable
 from broker.state.table import LazyRows, Operation, Partitions, shared
+
+if TYPE_CHECKING:
+    from broker.state.pop_leases import PopLeases
 
 K = TypeVar("K")
 
@@ -131,15 +134,8 @@ def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int])
 class PopTable:
     """Holds the batches of popped, unacknowledged messages by (group, topic), and their redelivery deadlines."""
 
-    def __init__(
-        self, offsets: OffsetTable, monotonic: Callable[[], float], on_finished: Callable[[BatchKey], None]
-    ) -> None:
-        """`on_finished` is called with the key of each batch that is removed."""
-        self._on_finished = on_finished
-        self._removed: list[Iterator[dict[BatchKey, Batch]]] = []
-        """The batches of deleted topics and groups for which `on_finished` is yet to be called."""
-        self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
-        """Makes those calls. A broker spreads them over many passes of its event loop."""
+    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: PopLeases) -> None:
+        self._leases = leases
         self._offsets = offsets
         self._monotonic = monotonic
         self._batches: Partitions[tuple[str, str], BatchKey, Batch] = Partitions()
@@ -329,7 +325,7 @@ class PopTable:
             batches[key] = Batch(batch.invisible_ms, left)
             return
         del batches[key]
-        self._on_finished(key)
+        self._leases.finish(key)
         self._count -= 1
         if not batches:
             self._batches.drop(reader)
@@ -348,32 +344,18 @@ class PopTable:
         self._remove(lambda owner: owner[0] == group and owner[1] not in kept)
 
     def _remove(self, is_removed: Callable[[tuple[str, str]], bool]) -> None:
-        removed = {reader: self._batches.drop(reader) for reader in list(filter(is_removed, self._batches))}
-        for reader, batches in removed.items():
+        for reader in list(filter(is_removed, self._batches)):
+            batches = self._batches.drop(reader)
             self._count -= len(batches)
             self._count_messages(reader, -self._messages.get(reader, 0))
-            self._removed.append(_in_parts(batches))
-        self.for_each(range(_count_parts(removed.values()) + len(removed)), self.finish_removed)
-
-    def finish_removed(self, _number: int = 0) -> bool:
-        """Report the next few batches of deleted topics and groups as finished. Return whether any may be left."""
-        if self._removed:
-            if not (part := next(self._removed[-1], {})):
-                self._removed.pop()
-            for key in part:
-                if self.get(key) is None:
-                    self._on_finished(key)
-        return bool(self._removed)
+            self._leases.finish_later((key for key in batches if self.get(key) is None), len(batches))
 
     def snapshot(self) -> LazyRows:
-        while self.finish_removed():  # the leases are saved after this table
-            pass
         partitions = self._batches.share().values()
         return LazyRows(_count_parts(partitions), chain.from_iterable(map(_in_parts, partitions)))
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches, self._messages = Partitions(), {}
-        self._removed.clear()
         self._deadlines.clear()
         self.shares = KeyedShares()
         self._next.clear()

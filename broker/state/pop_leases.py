@@ -9,14 +9,14 @@ A lease is removed with the last of its in-flight batches, so the limits on in-f
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache
-from itertools import chain, starmap
+from itertools import chain, islice, starmap
 from typing import Any, Final, NamedTuple, TypeVar
 
 from attrs import define
 
-from broker.state.pop_batches import BatchKey, stored_key
+from broker.state.pop_batches import BATCHES_PER_PART, BatchKey, stored_key
 from broker.state.table import LazyRows, Operation, Partitions, shared
 
 K = TypeVar("K")
@@ -120,6 +120,10 @@ class PopLeases:
         self._unowned: dict[Lease, None] = {}
         self._by_owner: dict[str, dict[Lease, None]] = {}
         self._unconfirmed: dict[Receiver, dict[Lease, None]] = {}
+        self._removed: list[Iterator[BatchKey]] = []
+        """The batches of deleted topics and groups that are yet to be finished."""
+        self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
+        """Makes the calls that finish them. A broker spreads those over many passes of its event loop."""
 
     def __iter__(self) -> Iterator[Lease]:
         return chain.from_iterable(self._all.values())
@@ -160,6 +164,20 @@ class PopLeases:
                 _discard(self._unconfirmed, lease.receiver, lease)
             else:
                 _discard(self._by_owner, lease.owner.token, lease)
+
+    def finish_later(self, keys: Iterator[BatchKey], count: int) -> None:
+        """Finish at most `count` batches of a deleted topic or group, in steps."""
+        self._removed.append(keys)
+        self.for_each(range(count // BATCHES_PER_PART + 1), self.finish_removed)
+
+    def finish_removed(self, _number: int = 0) -> bool:
+        """Finish the next few batches of deleted topics and groups. Return whether any may be left."""
+        if self._removed:
+            if len(part := list(islice(self._removed[-1], BATCHES_PER_PART))) < BATCHES_PER_PART:
+                self._removed.pop()
+            for key in part:
+                self.finish(key)
+        return bool(self._removed)
 
     def _changed(self, lease: Lease) -> None:
         version = lease.batches, lease.count, lease.term, lease.path, lease.attempt_id, self.is_confirmed(lease)
@@ -233,11 +251,14 @@ class PopLeases:
             self._changed(lease)
 
     def snapshot(self) -> LazyRows:
+        while self.finish_removed():
+            pass
         parts = self._all.share().values()
         return LazyRows(sum(map(len, parts)), starmap(_row_of, chain.from_iterable(part.items() for part in parts)))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._by_batch.clear()
+        self._removed.clear()
         self._all = Partitions()
         self._unowned.clear()
         self._by_owner.clear()

@@ -7,7 +7,8 @@ the first unacknowledged message. If the invisible time expires first, the next 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, ItemsView, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import Any, Final
 
 from attrs import define, evolve
@@ -17,10 +18,11 @@ from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import PopLeases
 from broker.state.resets import InterruptedPops
-from broker.state.table import LazyRows, Operation, deletions
+from broker.state.table import LazyRows, Operation, QueueRows, deletions
 
 _NEXT: Final = 3
 """In each item of a `pop` log operation (see `PopTable.operations`), the index of the group's next offset."""
+_MESSAGES: Final = attrgetter("messages")
 
 
 @define(eq=False)
@@ -48,6 +50,9 @@ class Window:
     messages: list[Delivery]
     is_expired: bool = False
     """Whether this node has ended the pop early, so that even its retry counts as an attempt. Not replicated."""
+
+    def batch_key(self, queue: QueueKey) -> BatchKey:
+        return BatchKey(*queue, self.messages[0].offset, self.pop_ms)
 
     def find(self, offset: int) -> Delivery | None:
         return next((message for message in self.messages if message.offset == offset), None)
@@ -83,7 +88,7 @@ class PopOrder:
         self.interrupted = InterruptedPops()
         self._offsets = offsets
         self._monotonic = monotonic
-        self._windows: dict[QueueKey, Window] = {}
+        self._windows: QueueRows[Window] = QueueRows()
         self.shares: KeyedShares[str] = KeyedShares()
         """The number of messages in the windows, by consumer group."""
         self.opening: deque[tuple[str, int, int]] = deque()
@@ -92,9 +97,9 @@ class PopOrder:
     def get(self, key: QueueKey) -> Window | None:
         return self._windows.get(key)
 
-    def windows(self) -> ItemsView[QueueKey, Window]:
+    def windows(self) -> Iterator[tuple[QueueKey, Window]]:
         """Return each queue's latest pop. Later log entries do not change the result."""
-        return self._windows.copy().items()
+        return self._windows.present()
 
     def expire(self, key: QueueKey) -> None:
         """End the invisible time of the queue's latest pop now, on this node only."""
@@ -205,31 +210,38 @@ class PopOrder:
         if self._windows:
             for key in filter(self._windows.__contains__, map(tuple, keys)):
                 window = self._windows[key]
-                lease = self._leases.of_batch(BatchKey._make((*key, window.messages[0].offset, window.pop_ms)))
+                lease = self._leases.of_batch(window.batch_key(key))
                 is_kept = any(each.invisible_ms > 0 and not each.is_acknowledged for each in window.messages)
                 if lease is not None and lease.owner is not None and is_kept:
                     self.interrupted.rows[key] = window.pop_ms, lease.owner
                 self._drop(key)
 
     def _remove(self, part: int, names: Collection[str]) -> None:
-        for key in [key for key in self._windows if key[part] in names]:
-            self._drop(key)
+        for (group, topic), rows in self._windows.remove(part, names).items():
+            self.shares.count(group, -sum(map(len, map(_MESSAGES, rows.values()))))
+            self._leases.finish_later(self._ended(group, topic, rows), len(rows))
+
+    def _ended(self, group: str, topic: str, rows: Mapping[int, Window]) -> Iterator[BatchKey]:
+        for queue_id, window in rows.items():
+            newer = self._windows.get(key := (group, topic, queue_id))
+            if newer is None or newer.batch_key(key) != window.batch_key(key):
+                yield window.batch_key(key)
 
     def _drop(self, key: QueueKey) -> None:
-        window = self._windows.pop(key, None)
-        if window is not None:
+        if (window := self._windows.get(key)) is not None:
+            del self._windows[key]
             self.shares.count(key[0], -len(window.messages))
-            self._leases.finish(BatchKey(*key, window.messages[0].offset, window.pop_ms))
+            self._leases.finish(window.batch_key(key))
 
     def snapshot(self) -> LazyRows:
         def row(key: QueueKey, window: Window) -> list[Any]:
             messages = [[each.offset, each.times, each.invisible_ms, each.is_acknowledged] for each in window.messages]
             return [*key, window.pop_ms, window.attempt_id, messages]
 
-        return LazyRows.of(self._windows, row)
+        return self._windows.lazy(row)
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.opening.clear()
-        self._windows, self.shares = {}, KeyedShares()
+        self._windows, self.shares = QueueRows(), KeyedShares()
         for group, topic, queue_id, pop_ms, attempt_id, rows in snapshot or ():
             self._add((group, topic, queue_id), self._window(pop_ms, attempt_id, rows))

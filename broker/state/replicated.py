@@ -110,7 +110,7 @@ class ReplicatedTables:
         self.delay = self.add("delay", DelayProgress())
         self._is_checked = True
         leases = PopLeases()
-        self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases.finish))
+        self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases))
         self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases))
         self.request_modes = self.add("request_modes", RequestModes())
         self.transactions = self.add("transactions", TransactionTable())

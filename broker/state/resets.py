@@ -9,7 +9,7 @@ from typing import Any, Final
 from broker.state.offsets import FORMER_MAX
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_leases import Owner
-from broker.state.table import LazyRows, Operation, deletions
+from broker.state.table import LazyRows, Operation, QueueRows, deletions
 
 EPOCHS_MAX: Final = 1_000
 _MARKS: Final = 2**20
@@ -25,7 +25,7 @@ class _ByQueue:
     """Rows by (group, topic, queue id), which by default end with the queue's next pop at the latest."""
 
     def __init__(self) -> None:
-        self.rows: dict[QueueKey, Any] = {}
+        self.rows: QueueRows[Any] = QueueRows()
 
     def operations(self) -> dict[str, Operation]:
         return {
@@ -36,11 +36,11 @@ class _ByQueue:
 
     def _forget(self, _term: int, rows: Iterable[Sequence[Any]]) -> None:
         for group, topic, queue_id, *_rest in rows if self.rows else ():
-            self.rows.pop((group, topic, queue_id), None)
+            if (key := (group, topic, queue_id)) in self.rows:
+                del self.rows[key]
 
     def _remove(self, part: int, names: Collection[str]) -> None:
-        for key in [key for key in self.rows if key[part] in names]:
-            del self.rows[key]
+        self.rows.remove(part, names)
 
 
 class UnseenResets(_ByQueue):
@@ -55,13 +55,13 @@ class UnseenResets(_ByQueue):
         }
 
     def _add(self, queues: list[list[Any]]) -> None:
-        self.rows |= dict.fromkeys(map(tuple, queues))
+        self.rows.update(dict.fromkeys(map(tuple, queues)))
 
     def snapshot(self) -> LazyRows:
-        return LazyRows.of(self.rows, lambda key, _none: list(key))
+        return self.rows.lazy(lambda key, _none: list(key))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self.rows = {}
+        self.rows = QueueRows()
         self._add(snapshot or [])
 
 
@@ -73,7 +73,7 @@ class ResetIds(_ByQueue):
     A lost id may be higher than its successors if a clock was wrong, so an id names its epoch by a mark.
     """
 
-    rows: dict[QueueKey, int]
+    rows: QueueRows[int]
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,18 +113,20 @@ class ResetIds(_ByQueue):
         }
 
     def _begin_epoch(self, _term: int, position: int, wall_ms: int) -> None:
-        former = max([self.epoch, *self.rows.values(), *self.deleted.values()])
+        newest = (max(rows.values()) for rows in self.rows.by_reader().values())
+        former = max([self.epoch, *newest, *self.deleted.values()])
         used = {0, *(epoch % _MARKS for epoch, _position in self.epochs)}
         mark = next(each for each in count(wall_ms) if each % _MARKS not in used)
         self.epochs = [*self.epochs, (_id_after(former, wall_ms, mark), position)][-EPOCHS_MAX:]
 
     def _advance(self, _term: int, queues: list[list[Any]], wall_ms: int) -> None:
-        self.rows |= {key: _id_after(self.latest(key), wall_ms, self.epoch) for key in map(tuple, queues)}
+        self.rows.update({key: _id_after(self.latest(key), wall_ms, self.epoch) for key in map(tuple, queues)})
 
     def _advance_topics(self, _term: int, run: list[Any]) -> None:
         newest = {topic: 0 for topic, _wall_ms in run}
-        for key in [key for key in self.rows if key[1] in newest]:
-            newest[key[1]] = max(newest[key[1]], self.rows[key])
+        for (_group, topic), rows in self.rows.by_reader().items():
+            if topic in newest:
+                newest[topic] = max(newest[topic], max(rows.values()))
         for topic, wall_ms in run:
             self.deleted[topic] = _id_after(
                 max(self.epoch, self.deleted.pop(topic, 0), newest[topic]), wall_ms, self.epoch
@@ -133,14 +135,15 @@ class ResetIds(_ByQueue):
                 del self.deleted[next(iter(self.deleted))]
 
     def snapshot(self) -> LazyRows:
-        own = LazyRows.of(self.rows, lambda key, reset_id: [*key, reset_id])
+        own = self.rows.lazy(lambda key, reset_id: [*key, reset_id])
         others = [["", topic, age, reset_id] for age, (topic, reset_id) in enumerate(self.deleted.items())]
         others += [["", "", position, epoch] for epoch, position in self.epochs]
         return LazyRows(own.length + len(others), chain(own, others))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         rows = sorted(snapshot or (), key=lambda row: 0 if row[0] else row[2])
-        self.rows = {(row[0], row[1], row[2]): row[3] for row in rows if row[0]}
+        self.rows = QueueRows()
+        self.rows.update(((row[0], row[1], row[2]), row[3]) for row in rows if row[0])
         self.deleted = {row[1]: row[3] for row in rows if not row[0] and row[1]}
         self.epochs = [(row[3], row[2]) for row in rows if not row[1]]
 
@@ -148,7 +151,7 @@ class ResetIds(_ByQueue):
 class InterruptedPops(_ByQueue):
     """The time and the owner of each ordered pop that a reset has discarded. The owner's call may still be running."""
 
-    rows: dict[QueueKey, tuple[int, Owner]]
+    rows: QueueRows[tuple[int, Owner]]
 
     def operations(self) -> dict[str, Operation]:
         """A row also ends when the invisible time of its pop is ended."""
@@ -159,7 +162,8 @@ class InterruptedPops(_ByQueue):
             del self.rows[key]
 
     def snapshot(self) -> LazyRows:
-        return LazyRows.of(self.rows, lambda key, row: [*key, row[0], *row[1]])
+        return self.rows.lazy(lambda key, row: [*key, row[0], *row[1]])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self.rows = {(row[0], row[1], row[2]): (row[3], Owner(*row[4:])) for row in snapshot or ()}
+        self.rows = QueueRows()
+        self.rows.update(((row[0], row[1], row[2]), (row[3], Owner(*row[4:]))) for row in snapshot or ())

@@ -14,8 +14,9 @@ log after a truncation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from functools import lru_cache
+from itertools import starmap
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -158,6 +159,60 @@ class Partitions(dict[P, dict[K, V]]):
         """Return the present rows for a snapshot, without copying any."""
         self._unshared = {}
         return dict(self)
+
+
+class QueueRows(MutableMapping[tuple[str, str, int], V]):
+    """Rows by (group, topic, queue id). A deletion or a snapshot does not visit each queue of a wide topic.
+
+    Values are replaced, and never modified. Iterating yields the rows that exist at its start.
+    """
+
+    __slots__ = ("_parts",)
+
+    def __init__(self) -> None:
+        self._parts: Partitions[tuple[str, str], int, V] = Partitions()
+
+    def __bool__(self) -> bool:
+        return bool(self._parts)
+
+    def __len__(self) -> int:
+        return sum(map(len, self._parts.values()))
+
+    def __contains__(self, key: Any) -> bool:
+        return key[2] in self._parts.get(key[:2], ())
+
+    def __getitem__(self, key: tuple[str, str, int]) -> V:
+        return self._parts[key[:2]][key[2]]
+
+    def get(self, key: tuple[str, str, int], default: Any = None) -> V | Any:
+        rows = self._parts.get(key[:2])
+        return default if rows is None else rows.get(key[2], default)
+
+    def __setitem__(self, key: tuple[str, str, int], value: V) -> None:
+        self._parts.writable(key[:2])[key[2]] = value
+
+    def __delitem__(self, key: tuple[str, str, int]) -> None:
+        self._parts.remove(key[:2], key[2])
+
+    def __iter__(self) -> Iterator[tuple[str, str, int]]:
+        return (key for key, _value in self.present())
+
+    def present(self) -> Iterator[tuple[tuple[str, str, int], V]]:
+        """Return the present keys and values, without copying any."""
+        parts = self._parts.share()
+        return (((*name, queue_id), value) for name, rows in parts.items() for queue_id, value in rows.items())
+
+    def by_reader(self) -> Mapping[tuple[str, str], Mapping[int, V]]:
+        """Return the rows by (group, topic) and queue id."""
+        return self._parts
+
+    def remove(self, part: int, names: Collection[str]) -> dict[tuple[str, str], Mapping[int, V]]:
+        """Remove and return the rows of the groups (`part` 0) or topics (1) with these names."""
+        return {name: self._parts.drop(name) for name in [name for name in self._parts if name[part] in names]}
+
+    def lazy(self, row: Callable[[tuple[str, str, int], V], Any]) -> LazyRows:
+        """Return `row(key, value)` for each present row."""
+        return LazyRows(len(self), starmap(row, self.present()))
 
 
 @lru_cache(maxsize=4_096)

@@ -11,7 +11,7 @@ import msgspec
 from broker.shares import KeyedShares
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
-from broker.state.table import LazyRows, Operation, deletions
+from broker.state.table import LazyRows, Operation, QueueRows, deletions
 from quorate.remoting.windows import Window
 
 
@@ -32,7 +32,7 @@ class WindowTable:
     def __init__(self, moves: QueueMoves, monotonic: Callable[[], float]) -> None:
         self._moves = moves
         self._monotonic = monotonic
-        self._rows: dict[QueueKey, Committed] = {}
+        self._rows: QueueRows[Committed] = QueueRows()
         self.shares: KeyedShares[str] = KeyedShares()
         """The sizes of the windows, by consumer group."""
 
@@ -63,16 +63,19 @@ class WindowTable:
 
     def _forget(self, rows: Iterable[Any]) -> None:
         for group, topic, queue_id, *_rest in rows if self._rows else ():
-            if (row := self._rows.pop((group, topic, queue_id), None)) is not None:
+            if (row := self._rows.get(key := (group, topic, queue_id))) is not None:
+                del self._rows[key]
                 self.shares.count(group, -row.window.size)
 
     def _remove(self, part: int, names: Collection[str]) -> None:
-        self._forget([key for key in self._rows if key[part] in names])
+        for (group, _topic), rows in self._rows.remove(part, names).items():
+            self.shares.count(group, -sum(row.window.size for row in rows.values()))
 
     def _queue_moved(self, _term: int, topic: str, queue_id: int, _first: int, _end: int, _dropped: list[int]) -> None:
         """Translate a queue's windows. Their writers have the old offsets, and must open them again."""
         translate = partial(self._moves.translate, topic, queue_id)
-        for key in [key for key in self._rows if key[1:] == (topic, queue_id)]:
+        groups = [group for (group, name), rows in self._rows.by_reader().items() if name == topic and queue_id in rows]
+        for key in ((group, topic, queue_id) for group in groups):
             window = self._rows[key].window
             end = translate(window.end)
             unfinished = sorted({offset for offset in map(translate, window.unfinished) if offset < end})
@@ -80,9 +83,9 @@ class WindowTable:
             self._put(*key, "", 0, {"end": end, "unfinished": unfinished, "retries": retries})
 
     def snapshot(self) -> LazyRows:
-        return LazyRows.of(self._rows, lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
+        return self._rows.lazy(lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._rows, self.shares = {}, KeyedShares()
+        self._rows, self.shares = QueueRows(), KeyedShares()
         for row in snapshot or ():
             self._put(*row)

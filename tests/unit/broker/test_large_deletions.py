@@ -271,3 +271,34 @@ async def test_abandoned_ordered_pops_are_examined_in_steps(tmp_path: Path) -> N
 async def test_a_sample_has_only_some_queues_of_a_wide_topic(tmp_path: Path) -> None:
     rig = with_messages(tmp_path, ["A", "B"], 6)
     assert [queue.queue_id for queue in rig.state.queues.some(2, 4)] == [0, 3, 0, 3]
+
+
+@pytest.mark.parametrize("deletion", [("topic_del", "T"), ("topic_del", "other"), ("group_del", "g", True)], ids=str)
+async def test_a_deletion_does_not_visit_each_reset_or_ordered_pop(tmp_path: Path, deletion: tuple) -> None:
+    rig, queues = with_messages(tmp_path, ["T", "other"]), range(4_000)
+    tables, keys = rig.state.tables, [["g", "T", at] for at in queues]
+    log(rig, ("resets_unseen", keys))
+    log(rig, *[("pop_ordered", *key, 0, 1, "", [[0, 0, 9_000, False]]) for key in keys])
+    log(rig, *[("pop_lease", "c", *key, True, True, "", "", [[*key, 0, 1, 1]]) for key in keys])
+    log(rig, ("resets_unseen", keys))
+    later = []
+    tables.pop_leases.for_each = lambda items, call: later.extend(call for _item in items)
+    with lines_per_pass() as lines:
+        log(rig, *[("topic_reset", deletion[1])] * (deletion[0] == "topic_del"), deletion)
+    assert max(lines) < 3 * len(queues)  # the offsets take a line or two for each queue
+    for call in later:
+        call(0)
+    left = len(queues) * (deletion[1] == "other")
+    assert len(list(tables.pop_leases)) == tables.pop_order.shares.total == left
+    assert len(tables.unseen_resets.rows) == len(tables.reset_ids.rows) == left
+
+
+async def test_the_offsets_of_a_wide_held_topic_are_audited_in_steps(tmp_path: Path) -> None:
+    rig, queues, groups = with_messages(tmp_path, ["T"], 2_000), range(2_000), range(50)
+    for group in groups:
+        log(rig, ("offsets", [[f"g{group}", "T", at, 1] for at in queues]))
+    log(rig, ("offsets", [["g49", "T", 1_999, 5]]))
+    with lines_per_pass() as lines:
+        await rig.state.holds.run_steps(rig.broker.task_audit._correct_offsets("T"))
+    assert max(lines) < len(groups) * len(queues)
+    assert rig.state.offsets.unlogged("g49", "T", 1_999) is not None
