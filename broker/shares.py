@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, ItemsView
+from collections.abc import Callable, Collection, Hashable, ItemsView
 from typing import Final, Generic, TypeVar
 
 from quorate._limits import RESERVE_PERCENT
@@ -69,12 +69,15 @@ class RecentRows(Generic[K, V]):
         """Return the rows, oldest first."""
         return self._rows.items()
 
+    def largest_share(self) -> Collection[K]:
+        """Return the keys of the user with the most rows, oldest first."""
+        return max(self._by_user.values(), key=len, default=())
+
     def put(self, user: str, key: K, value: V) -> None:
         """Add or replace a row, which becomes the newest."""
         self.pop(key)
         if len(self._rows) >= self.limit:
-            most = max(self._by_user.values(), key=len)
-            self.pop(next(iter(most)))
+            self.pop(next(iter(self.largest_share())))
         self._rows[key], self._users[key] = value, user
         self._by_user.setdefault(user, OrderedDict())[key] = None
 

@@ -65,6 +65,7 @@ RIGHTS_PER_STEP: Final = 10_000
 _RIGHT_BYTES: Final = 128
 """The memory for one of a stream's rights, apart from its name."""
 _UNSENT_POLL_S: Final = 0.05
+"""No event announces that a connection has sent its backlog, and only abandoned calls wait for that."""
 _TOO_MANY: Final = "too many calls wait for a broker: try again later"
 _SEND: Final = "SendMessage"
 _SESSION: Final = (TELEMETRY, "Heartbeat", "NotifyClientTermination")

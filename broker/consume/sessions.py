@@ -135,9 +135,8 @@ class SessionTable:
         """Record that a client has disconnected from this node or has terminated, and tell the other nodes."""
         row = self._rows.get(client_id)
         if row is not None:
-            broadcast(
-                self._state.raft, _encode(event, msgspec.structs.replace(row.report, subscriptions=(), topics=()))
-            )
+            brief = msgspec.structs.replace(row.report, subscriptions=(), topics=())
+            broadcast(self._state.raft, _encode(event, brief))
             self._leave(row, event)
 
     def evict(self) -> None:

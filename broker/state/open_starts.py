@@ -6,10 +6,10 @@ becomes held in between, that end lies behind held messages.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, Final
 
+from broker.shares import RecentRows
 from broker.state.pop_batches import QueueKey
 from broker.state.table import LazyRows, Operation, PendingTable
 
@@ -24,9 +24,8 @@ class OpenStarts:
 
     def __init__(self) -> None:
         self._rows: PendingTable[QueueKey, list[str]] = PendingTable()
-        self._users: dict[QueueKey, str] = {}
-        """The users of the rows that this node has proposed. They are not replicated."""
-        self._by_user: dict[str, OrderedDict[QueueKey, None]] = {}
+        self._claims: RecentRows[QueueKey, None] = RecentRows(2 * OPEN_STARTS_MAX)
+        """The rows that this node has proposed, pending ones too, by user. They are not replicated."""
 
     def is_open(self, key: QueueKey, address: str) -> bool:
         row = self._rows.get_pending(key)
@@ -42,21 +41,18 @@ class OpenStarts:
 
     def making_room(self, key: QueueKey) -> list[tuple[Any, ...]]:
         """Return the operations by which the user with the most rows pays for a new one, instead of the oldest row."""
-        if self._rows.size_bound < OPEN_STARTS_MAX or self._rows.get_pending(key) or not self._by_user:
+        if self._rows.size_bound < OPEN_STARTS_MAX or self._rows.get_pending(key):
             return []
-        most, unknown = max(self._by_user.values(), key=len), len(self._rows.committed) - len(self._users)
+        most, unknown = self._claims.largest_share(), max(0, len(self._rows.committed) - len(self._claims))
         return [("start_open", list(next(iter(most))), [])] if len(most) > unknown else []
 
     def claim(self, key: QueueKey, user: str) -> None:
-        if user and key not in self._users and self._rows.get_pending(key):
-            self._users[key] = user
-            self._by_user.setdefault(user, OrderedDict())[key] = None
+        if user and key not in self._claims and self._rows.get_pending(key):
+            self._claims.put(user, key, None)
 
     def _unclaim_if_gone(self, key: QueueKey) -> None:
-        if key in self._users and not self._rows.get_pending(key):
-            del self._by_user[user := self._users.pop(key)][key]
-            if not self._by_user[user]:
-                del self._by_user[user]
+        if not self._rows.get_pending(key):
+            self._claims.pop(key)
 
     def operations(self) -> dict[str, Operation]:
         """["start_open", [group, topic, queue id], client addresses] replaces a row."""
@@ -80,5 +76,6 @@ class OpenStarts:
         return LazyRows.of(self._rows.committed, lambda key, row: [*key, row])
 
     def restore(self, snapshot: Iterable[list[Any]] | None) -> None:
-        self._rows, self._users, self._by_user = PendingTable(), {}, {}
+        self._rows = PendingTable()
+        self._claims.clear()
         self._rows.committed = {tuple(key): row for *key, row in snapshot or ()}

@@ -15,15 +15,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from broker.errors import InvariantBroken
 from broker.shares import KeyedShares
 from broker.state.offsets import OffsetTable
 from broker.state.table import LazyRows, Operation, Partitions, shared
-
-if TYPE_CHECKING:
-    from broker.state.pop_leases import PopLeases
 
 K = TypeVar("K")
 
@@ -131,10 +128,18 @@ def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int])
         del staged[key]
 
 
+class Leases(Protocol):
+    """Learns of each batch that is removed. See `PopLeases`."""
+
+    def finish(self, key: BatchKey) -> None: ...
+
+    def finish_later(self, keys: Iterator[BatchKey], count: int) -> None: ...
+
+
 class PopTable:
     """Holds the batches of popped, unacknowledged messages by (group, topic), and their redelivery deadlines."""
 
-    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: PopLeases) -> None:
+    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: Leases) -> None:
         self._leases = leases
         self._offsets = offsets
         self._monotonic = monotonic
