@@ -358,7 +358,9 @@ class Client(ClientMethods, Async):
     @_like(_Client.send)
     async def send(self, *args: Any, **kwargs: Any) -> SendReceipt:
         if not keeps_order(*map(kwargs.get, ("order_key", "message_id", "selector", "queue"))):
-            return await self._portal.call(self._inner.send, *args, **kwargs)
+            # A cancelled send must be known to be in doubt before the next one to its queue begins.
+            call = self._portal.call if kwargs.get("queue") is None else self._portal.call_to_end
+            return await call(self._inner.send, *args, **kwargs)
         self._portal.check_loop()
         return await self._intake.send(*args, **kwargs)
 

@@ -460,7 +460,7 @@ class Client(ClientMethods, Blocking):
         message = producer.message(topic, body, **content)
         if queue is None and selector is None:
             return portal.send(message, timeout)
-        return portal.call(producer.send, message, queue=queue, selector=selector, timeout=timeout)
+        return portal.call_to_end(producer.send, message, queue=queue, selector=selector, timeout=timeout)
 
     @like(_Client.send_soon)
     def send_soon(self, *args: Any, **kwargs: Any) -> PendingReceipt:

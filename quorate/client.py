@@ -217,7 +217,8 @@ class Client:
         wait does not count toward `timeout`.
 
         Raises SendRefused if the broker rejects the message permanently, InvalidArgument if no broker would accept it,
-        and SendFailed on timeout; check its `maybe_stored`. A cancelled send may or may not be stored.
+        and SendFailed on timeout; check its `maybe_stored`. A cancelled send may or may not be stored. If such a send
+        has a fixed queue, as with an `order_key`, it goes on in the background, and later sends to that queue wait.
         """
         if keeps_order(order_key, message_id, selector, queue):
             content = (topic, body, tag, key, keys, properties, delay_level, flag, queue, selector, order_key)

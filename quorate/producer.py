@@ -4,26 +4,30 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 import trio
 from attrs import frozen
 
 from quorate._produce import window as in_flight
+from quorate._produce.doubts import IN_DOUBT, Doubts
 from quorate._produce.receipt import Choice
 from quorate._produce.receipt import SendReceipt as SendReceipt
 from quorate._session.arguments import Body, Text, body_of, due_of, encoded, keys_of, message_of, messages_of, text_of
 from quorate._session.compression import DEFLATE_FROM_BYTES, DEFLATE_UP_TO_BYTES, deflate
 from quorate._session.group_health import UNAVAILABLE, GroupHealth
 from quorate._session.hedging import NEXT_AFTER_S, LeaderChanged, Pending, Tries
+from quorate._session.instance import ClientInstance, is_outcome_unknown
 from quorate._session.routes import TEMPLATE_QUEUES, TopicRoute
 from quorate.errors import (
     AccessDenied,
     CertificateError,
     InvalidArgument,
     NoRoute,
+    QuorateError,
     RequestRefused,
     SendFailed,
     SendRefused,
@@ -70,7 +74,6 @@ from quorate.remoting.message_types import PRIORITY_MAX
 from quorate.remoting.names import validate_topic
 
 if TYPE_CHECKING:
-    from quorate._session.instance import ClientInstance
     from quorate._session.interceptors import Interceptor
     from quorate.hooks import Sending
 
@@ -88,6 +91,11 @@ HELD_S = 2.25
 A broker waits up to 2 s for a leader before it rejects a send. With less time, the client would give up first and would
 not know whether the message was stored.
 """
+
+RESOLVE_S = 3.0
+"""The timeout of each round of retries for a send that goes on in the background."""
+UNANSWERED_S = 60.0
+"""If a broker responds to other requests this long after such a send, it has dropped the send, and gets it again."""
 
 SLOW_S = 0.02
 SLOW_POLL_S = 3.0
@@ -185,6 +193,7 @@ class Producer:
         self._round = client.rng.randrange(1 << 16)
         self._in_flight = in_flight.InFlight(in_flight.MESSAGES, in_flight.BYTES)
         self.health = GroupHealth(client)
+        self.doubts = Doubts(client)
         self.create_topic: Callable[[str], Awaitable[None]] | None = None
         """If set, this creates a topic that a send finds missing, and brokers do not create it with their defaults."""
         self.wait_for_buffered: Callable[[str, MessageQueue, float], Awaitable[float]] | None = None
@@ -460,8 +469,11 @@ class Producer:
         self.check_topic(message.topic)
         client = self._client
         problems: list[str] = []
-        route = await self.find_route(message.topic, self._clock.monotonic() + 3.0, problems)
-        if route is not None:
+        deadline = self._clock.monotonic() + 3.0
+        route = await self.find_route(message.topic, deadline, problems)
+        if not await self.doubts.wait(queue, deadline):
+            problems.append(IN_DOUBT)
+        elif route is not None:
             _prepare(self._client, message)
             properties = properties_to_string(message.properties)
             if not self.has_sent:
@@ -500,6 +512,7 @@ class _Send:
         "clock",
         "deadline",
         "failed_groups",
+        "is_rejected",
         "maybe_stored",
         "message",
         "preferred",
@@ -549,6 +562,8 @@ class _Send:
         self.failed_groups: list[str] = []
         self.problems: list[str] = []
         self.maybe_stored = False
+        self.is_rejected = False
+        """Whether the latest attempt was rejected for a reason that applies to the earlier ones too."""
         self._choose(queue)
         self.queue = self.chosen
 
@@ -560,58 +575,90 @@ class _Send:
 
     async def run(self, first: FirstAttempt | None) -> SendReceipt:
         """Send until the message is stored. Raises the errors that `Client.send` describes."""
-        message, producer, clock = self.message, self.producer, self.clock
-        with self.client.attempts.begin(message.topic) as tries:
+        with self.client.attempts.begin(self.message.topic) as tries:
             if first is not None:
                 self._adopt(tries, first)
-            deadline = self.deadline
-            while clock.monotonic() < deadline or tries.has_response:
-                route = self.client.routes.at_hand(message.topic)
-                if route is None or not route.writable:
-                    route = await self._find_route(tries)
-                if route is None:
-                    break
-                if self.properties is None:
-                    self._complete(route)
-                target = self.chosen or producer._pick(route, self.failed_groups, self.preferred)
-                leader = route.leader(target.broker_name)
-                remaining = max(0.001, deadline - clock.monotonic())
-                # Try the leader first. Any other member forwards the request, holding it until there is a leader.
-                address = tries.next_of(self.client.attempts.reachable_first(route.addresses(target.broker_name)))
-                if leader is None and self.attempts and remaining < HELD_S:
-                    address = None  # the node would hold it past the deadline, leaving the outcome unknown
-                if first is not None:
-                    target, address = first.queue, first.address
-                result = await self._ask(tries, target, address, remaining, is_sent=first is not None)
-                first = None
-                if result is not None:
-                    responder, response = result
-                    if response.code in STORED:
-                        return self._stored(responder, response, leader)
-                    self.problems.append(f"{responder}: {response.remark or response.code}")
-                    if self.queue is None and is_without_queue(response):
-                        await self._choose_again(tries)
-                        continue
-                    is_denied = is_access_denied(response.code, response.remark)
-                    if is_denied or response.code not in RETRY_ON_ANOTHER_BROKER:
-                        if self._may_be_stored(tries):
-                            break  # this attempt is not stored, but an earlier one may be
-                        raise (AccessDenied if is_denied else SendRefused)(
-                            response.code, response.remark or "", responder
-                        )
-                    if response.code == ResponseCode.TOPIC_NOT_EXIST and producer.create_topic is not None:
-                        await producer.create_topic(message.topic)
-                    if response.code in UNAVAILABLE:
-                        producer.health.avoid(message.topic, self.targets[responder].broker_name)
-                    # A broker also responds with SYSTEM_ERROR if it lost leadership before the outcome was known.
-                    self.maybe_stored = self.maybe_stored or response.code == ResponseCode.SYSTEM_ERROR
-                elif not self._may_be_stored(tries):
-                    usable = route.all_addresses() if self.chosen is None else route.addresses(target.broker_name)
-                    self.client.routes.check_certificates(usable)
-                await self._prepare_retry(tries, route, target, is_exhausted=address is None)
-            maybe_stored = self._may_be_stored(tries)
+            try:
+                return await self._retry(tries, first)
+            except BaseException:  # also a cancellation
+                # A half message takes its place in the queue only at its commit.
+                if self.chosen is not None and not self.sys_flag & SYSFLAG_PREPARED and self._is_in_doubt(tries):
+                    self.producer.doubts.add(self.chosen, partial(self._resolve, tries.hand_over()))
+                raise
+
+    async def _resolve(self, tries: Tries) -> None:
+        """Continue a send that has failed for its caller, until the message is stored or rejected.
+
+        Its open attempts are kept. A broker may take a second request on the same connection for a new message.
+        """
+        self.queue, self.timeout = self.chosen, RESOLVE_S
+        with tries:
+            while self._is_in_doubt(tries):
+                connections = filter(None, map(self.client.remoting.connection, self.targets))
+                if any(each.heard_at >= tries.since + UNANSWERED_S for each in connections):
+                    tries.abandon()
+                self.problems.clear()
+                self.deadline = self.clock.monotonic() + RESOLVE_S
+                with suppress(QuorateError):
+                    await self._retry(tries, None)
+                    return
+
+    async def _retry(self, tries: Tries, first: FirstAttempt | None) -> SendReceipt:
+        message, producer, clock = self.message, self.producer, self.clock
+        deadline = self.deadline
+        while clock.monotonic() < deadline or tries.has_response:
+            route = self.client.routes.at_hand(message.topic)
+            if route is None or not route.writable:
+                route = await self._find_route(tries)
+            if route is None:
+                break
+            if self.properties is None:
+                self._complete(route)
+                if self.chosen in producer.doubts:
+                    if not await producer.doubts.wait(self.chosen, deadline):
+                        self.problems.append(IN_DOUBT)
+                        break
+                    continue  # the route may have changed meanwhile
+            target = self.chosen or producer._pick(route, self.failed_groups, self.preferred)
+            leader = route.leader(target.broker_name)
+            remaining = max(0.001, deadline - clock.monotonic())
+            # Try the leader first. Any other member forwards the request, holding it until there is a leader.
+            address = tries.next_of(self.client.attempts.reachable_first(route.addresses(target.broker_name)))
+            if leader is None and self.attempts and remaining < HELD_S:
+                address = None  # the node would hold it past the deadline, leaving the outcome unknown
+            if first is not None:
+                target, address = first.queue, first.address
+            result = await self._ask(tries, target, address, remaining, is_sent=first is not None)
+            first = None
+            if result is not None:
+                responder, response = result
+                if response.code in STORED:
+                    return self._stored(responder, response, leader)
+                self.problems.append(f"{responder}: {response.remark or response.code}")
+                is_denied = is_access_denied(response.code, response.remark)
+                is_final = is_denied or response.code not in RETRY_ON_ANOTHER_BROKER
+                # Brokers also use SYSTEM_ERROR for messages that they never accept, which must not block a queue.
+                is_error = response.code == ResponseCode.SYSTEM_ERROR
+                self.is_rejected = is_final or (is_error and not is_outcome_unknown(response))
+                if self.queue is None and is_without_queue(response):
+                    await self._choose_again(tries)
+                    continue
+                if is_final:
+                    if self._may_be_stored(tries):
+                        break  # this attempt is not stored, but an earlier one may be
+                    raise (AccessDenied if is_denied else SendRefused)(response.code, response.remark or "", responder)
+                if response.code == ResponseCode.TOPIC_NOT_EXIST and producer.create_topic is not None:
+                    await producer.create_topic(message.topic)
+                if response.code in UNAVAILABLE:
+                    producer.health.avoid(message.topic, self.targets[responder].broker_name)
+                # A broker also responds with SYSTEM_ERROR if it lost leadership before the outcome was known.
+                self.maybe_stored = self.maybe_stored or is_error
+            elif not self._may_be_stored(tries):
+                usable = route.all_addresses() if self.chosen is None else route.addresses(target.broker_name)
+                self.client.routes.check_certificates(usable)
+            await self._prepare_retry(tries, route, target, is_exhausted=address is None)
         unique_key = message.properties.get(PROPERTY_UNIQ_KEY, "")
-        raise SendFailed(message.topic, self.problems, maybe_stored=maybe_stored, unique_key=unique_key)
+        raise SendFailed(message.topic, self.problems, maybe_stored=self._may_be_stored(tries), unique_key=unique_key)
 
     def _adopt(self, tries: Tries, first: FirstAttempt) -> None:
         self.started -= first.age_s
@@ -622,6 +669,10 @@ class _Send:
 
     def _may_be_stored(self, tries: Tries) -> bool:
         return self.maybe_stored or tries.maybe_done or tries.is_open
+
+    def _is_in_doubt(self, tries: Tries) -> bool:
+        """Return whether an attempt may yet be stored."""
+        return self._may_be_stored(tries) and not self.is_rejected
 
     async def _find_route(self, tries: Tries) -> TopicRoute | None:
         """Look up the topic's route. Return None if there is none by the deadline.
@@ -635,6 +686,7 @@ class _Send:
             if not self._may_be_stored(tries):
                 raise
             self.problems.append(str(error))
+            self.is_rejected = True
             return None
 
     def _complete(self, route: TopicRoute) -> None:
@@ -670,6 +722,7 @@ class _Send:
                 result = await tries.wait(address, limit, min(self.deadline, self.started + limit))
             elif result is None and address is not None:
                 self.attempts += 1
+                self.is_rejected = False
                 self.targets[address] = target
                 code = RequestCode.SEND_MESSAGE_V2 if self.batch is None else RequestCode.SEND_BATCH_MESSAGE
                 request = self.producer._request(

@@ -76,13 +76,18 @@ def _implement(cls: type, make: Callable[[Callable[..., Any]], Callable[..., Any
             setattr(cls, name, wraps(declared.method)(make(declared.method)))
 
 
+def _caller(portal: Any, method: Callable[..., Any]) -> Any:
+    """A cancelled batch must be known to be in doubt before the next send to its queue begins."""
+    return portal.call_to_end if method is Client.send_batch else portal.call
+
+
 class Async:
     """Mixin that implements a proxy's forwarded methods as asyncio coroutine functions."""
 
     def __init_subclass__(cls) -> None:
         def make(method: Callable[..., Any]) -> Callable[..., Any]:
             async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-                return await self._portal.call(method, self._inner, *args, **kwargs)
+                return await _caller(self._portal, method)(method, self._inner, *args, **kwargs)
 
             return call
 
@@ -97,7 +102,7 @@ class Blocking:
         def make(method: Callable[..., Any]) -> Callable[..., Any]:
             def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
                 expect_loop(None)
-                return self._portal.call(method, self._inner, *args, **kwargs)
+                return _caller(self._portal, method)(method, self._inner, *args, **kwargs)
 
             return call
 

@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from quorate._consume.handlers import awaitable, check_has_run
+from quorate._produce.doubts import IN_DOUBT
 from quorate._produce.receipt import SendReceipt
 from quorate._session.arguments import Body, Text, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable
 from quorate.producer import by_key, by_message_id
 from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.remoting.message import PROPERTY_PGROUP, PROPERTY_TRAN_MSG, MessageExt, parse_offset_msg_id
+from quorate.remoting.message import PROPERTY_PGROUP, PROPERTY_TRAN_MSG, MessageExt, MessageQueue, parse_offset_msg_id
 from quorate.remoting.message_codec import decode_stored
 from quorate.remoting.names import validate_group
 
@@ -150,7 +151,8 @@ class Transactions:
             "bname": broker_name,
         }
         accept = (ResponseCode.SUCCESS, ResponseCode.SYSTEM_ERROR)
-        while True:
+        queue, problem = MessageQueue(message.topic, broker_name, message.queue_id), IN_DOUBT
+        while not is_committed or await self.producer.doubts.wait(queue, deadline):
             limit = max(0.001, deadline - client.clock.monotonic())
             try:
                 response = await client.call_group(

@@ -10,6 +10,7 @@ outcome is unknown only if no member ever responds.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from copy import copy
 from types import TracebackType
 from typing import Protocol
 
@@ -103,8 +104,19 @@ class Tries:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._attempts.leave(self)
-        for each in self._open:
-            each.asked.drop()
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Stop waiting for the open attempts, which may still take effect."""
+        while self._open:
+            self._open.pop().asked.drop()
+            self.maybe_done = True
+
+    def hand_over(self) -> Tries:
+        """Return a successor that takes over the open attempts, so that they outlive this context."""
+        successor = copy(self)
+        self._open = []
+        return successor
 
     @property
     def is_open(self) -> bool:

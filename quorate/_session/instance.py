@@ -41,6 +41,10 @@ WARN_AFTER_S = 5.0
 CHECK_EVERY_S = 1.0
 
 
+def is_outcome_unknown(response: Command) -> bool:
+    return response.code == ResponseCode.SYSTEM_ERROR and OUTCOME_UNKNOWN in (response.remark or "")
+
+
 def _open_pool(env: Env, credentials: Credentials, **options: Any) -> RemotingClient:
     """Create a connection pool that uses the keys and TLS settings in `credentials`. Raises InvalidArgument."""
     if credentials.access_key is not None and credentials.secret_key is not None:
@@ -211,7 +215,7 @@ class ClientInstance:
                     problems.append(str(error))
                     maybe_done = True
                 else:
-                    is_open = response.code == ResponseCode.SYSTEM_ERROR and OUTCOME_UNKNOWN in (response.remark or "")
+                    is_open = is_outcome_unknown(response)
                     if response.code in accept and not is_open and not is_access_denied(response.code, response.remark):
                         return response
                     if response.code not in TRY_ANOTHER_MEMBER and not is_open:

@@ -257,6 +257,26 @@ async def test_a_cancelled_send_leaves_the_client_in_order() -> None:
         assert cluster.groups["broker-a"].stored("t") == [b"first", b"last"]
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_a_cancelled_send_to_a_queue_is_not_overtaken(is_batch: bool) -> None:
+    async with fake_cluster(make_env(), nodes=1) as cluster:
+        group = cluster.groups["broker-a"]
+        group.swallow = lambda request: b"swallowed" in request.body
+
+        async def program() -> None:
+            async with aio.connect(cluster.namesrv) as mq:
+                queue = (await mq.send("t", b"first")).queue
+                send, body = (mq.send_batch, [b"swallowed"]) if is_batch else (mq.send, b"swallowed")
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.1):
+                        await send("t", body, queue=queue, timeout=2 * HANG_S)
+                with pytest.raises(quorate.SendFailed, match="an earlier message"):
+                    await mq.send("t", b"last", queue=queue, timeout=0.1)
+
+        await run_in_asyncio(program)
+        assert group.stored("t") == [b"first"]
+
+
 async def test_errors_come_as_they_are_with_the_place_where_they_arose() -> None:
     async with fake_cluster(make_env()) as cluster:
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager
+from copy import copy
 
 import trio
 
@@ -65,6 +66,19 @@ async def worker(namesrv: str, handler, options=BY_KEY, **how):
         nursery.start_soon(lambda: run(handler, **how))
         yield client, inbox
         inbox.stop()
+
+
+def stall(client, address):
+    """Hold back what a client sends on one connection, as TCP's backoff does. Return a function that delivers it."""
+    pipe = client.remoting.connection(address)._stream._out
+    link, pipe.link = pipe.link, copy(pipe.link)
+    pipe.link.is_cut = True
+
+    def deliver():
+        pipe.link = link
+        pipe.release()
+
+    return deliver
 
 
 class Link:

@@ -1,6 +1,5 @@
 """A request that a stalled connection delivers late undoes nothing that has happened since."""
 
-from copy import copy
 from functools import partial
 
 import pytest
@@ -14,25 +13,12 @@ from quorate.errors import Unavailable, refusal
 from quorate.pull import pull_from, update_offset
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import RequestTimeout
-from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
+from tests.support.client.events import BY_KEY, Link, Seen, send_events, stall, worker
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
 ORDERLY = {"group": "g", "start": "first", "orderly": True}
 PLAIN = ORDERLY | {"orderly": False}
-
-
-def stall(client, address):
-    """Hold back what a client sends on one connection, as TCP's backoff does. Return a function that delivers it."""
-    pipe = client.remoting.connection(address)._stream._out
-    link, pipe.link = pipe.link, copy(pipe.link)
-    pipe.link.is_cut = True
-
-    def deliver():
-        pipe.link = link
-        pipe.release()
-
-    return deliver
 
 
 def stall_at_first_call(function, client, address):
