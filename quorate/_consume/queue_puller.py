@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable
-from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import trio
 
 from quorate._consume.assigned_queue import AssignedQueue
 from quorate._consume.process_queue import CACHE_BYTES, CACHE_MESSAGES
+from quorate._session.compression import inflate_if_whole
 from quorate._session.hedging import LeaderChanged
 from quorate.errors import AccessDenied, NoRoute, NoTopic, PullFailed, RequestRefused
 from quorate.pull import pull_from
 from quorate.remoting.bodies import SubscriptionData
 from quorate.remoting.codes import MASTER_ID, ResponseCode
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
+from quorate.remoting.message import SYSFLAG_COMPRESSED
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
@@ -174,6 +174,7 @@ class QueuePuller:
                 suspend_s=0.0 if is_probe else SUSPEND_S,
                 commit_offset=self._commit(state),
                 reset_id=state.reset_id,
+                inflates=False,
             )
         except LeaderChanged as error:
             client.log.debug("pull abandoned after a leader change", queue=str(queue), reason=str(error))
@@ -231,9 +232,15 @@ class QueuePuller:
             state.jump(offset, is_reset=True)
 
     def _add(self, messages: list[MessageExt], next_offset: int) -> None:
-        """Cache the messages that fit, and at least one. A small response can be large once it is decompressed."""
-        sizes = list(accumulate([len(message.body) for message in messages]))
-        count = max(1, bisect_right(sizes, self._free_bytes(self.state)))
+        """Cache the messages that fit, and at least one. Decompress them in turn, as a small response can be large."""
+        free, count = self._free_bytes(self.state), 0
+        for message in messages:
+            if message.sys_flag & SYSFLAG_COMPRESSED:
+                inflate_if_whole(message, self._client.log)
+            free -= len(message.body)
+            if free < 0 and count:
+                break
+            count += 1
         if count < len(messages):
             self._wanted, next_offset = count, messages[count].queue_offset
         self.state.fetched(messages[:count], next_offset)

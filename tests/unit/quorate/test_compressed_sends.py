@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -54,3 +55,22 @@ async def test_an_incompressible_body_is_sent_unchanged(tmp_path: Path) -> None:
         for body in (NOISE, TEXT[:512] + NOISE):
             receipt = await mq.send("orders", body)
             assert await stored_size(mq, receipt) == len(body)
+
+
+async def test_a_consumer_decompresses_no_more_than_it_may_buffer(tmp_path: Path) -> None:
+    size, limit = 250_000, 600_000
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await mq.admin.create_topic("t", queues=1)
+        for _ in range(100):
+            await mq.send("t", bytes(size))
+        tracemalloc.start()
+        try:
+            async with mq.subscribe("t", group="g", start="first", max_buffered_bytes=limit) as inbox:
+                for _ in range(100):
+                    message = await inbox.receive()
+                    assert len(message.body) == size
+                    message.ack()
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+    assert peak < 16 * size, "one pull has 32 messages"
