@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 from heapq import heappush
@@ -78,8 +78,11 @@ class Broadcasts:
                 self._client.log.warning("event dropped", reason=str(error))
         self._reports = None
 
-    async def listen(self, topic: str, tag: str, found: list[Broadcast]) -> trio.CancelScope:
-        """Push each message with `tag` that is stored from now on to the heap `found`. The result stops that."""
+    async def listen(self, topic: str, tag: str, skipped: Collection[str], found: list[Broadcast]) -> trio.CancelScope:
+        """Push each message with `tag` that is stored from now on to the heap `found`. The result stops that.
+
+        `skipped` are the tags that other readers already push there.
+        """
         client = self._client
         await self._topics.prepare(topic, is_queue=False)
         consumer, since_ms = client.pull_consumer(topic), client.clock.wall_ms()
@@ -94,7 +97,7 @@ class Broadcasts:
         reached = await ask_reachable(client, sorted({queue.broker_name for queue in queues}), ends_in)
         starts = {queue: offset for ends in reached.values() for queue, offset in ends.items()}
         scope = trio.CancelScope()
-        self._portal.start_soon(self._listen, topic, starts, partial(self._read, since_ms, tag, found), scope)
+        self._portal.start_soon(self._listen, topic, starts, partial(self._read, since_ms, tag, skipped, found), scope)
         return scope
 
     async def _listen(
@@ -118,7 +121,13 @@ class Broadcasts:
                         await self._client.routes.refresh(topic)
 
     async def _read(
-        self, since_ms: int, tag: str, found: list[Broadcast], queue: MessageQueue, offset: int | None
+        self,
+        since_ms: int,
+        tag: str,
+        skipped: Collection[str],
+        found: list[Broadcast],
+        queue: MessageQueue,
+        offset: int | None,
     ) -> None:
         """Without an `offset`, start at the time `since_ms`: a returning Raft group may have old commands."""
         client, consumer = self._client, self._client.pull_consumer(queue.topic)
@@ -138,7 +147,8 @@ class Broadcasts:
                 continue
             offset, is_failing = result.next_offset, False
             for message in result.messages:
-                priority = parse_priority(message.properties.get(PROPERTY_PRIORITY)) or 0
-                heappush(found, (-priority, next(self._arrival_numbers), message.body))
+                if message.tags not in skipped:
+                    priority = parse_priority(message.properties.get(PROPERTY_PRIORITY)) or 0
+                    heappush(found, (-priority, next(self._arrival_numbers), message.body))
             if result.messages:
                 self._notify()

@@ -68,7 +68,8 @@ class Listener:
     """A queue that exists only in this connection."""
 
     waiting: list[Broadcast] = Factory(list)
-    readers: list[trio.CancelScope] = Factory(list)
+    readers: dict[tuple[str, str], trio.CancelScope] = Factory(dict)
+    """By topic and tag. No two of them push the same message."""
 
 
 class Connection(Protocol):
@@ -180,8 +181,13 @@ class Channel(virtual.Channel):
             is_any = kind == "fanout" or (kind == "topic" and re.match(r"[^.]*[*#]", routing_key or ""))
             session, listener = transport.session, transport.listeners.setdefault(queue, Listener())
             topic, tag = transport.topic("exchange", exchange), "*" if is_any else _tag_of(routing_key)
+            read = {each for name, each in listener.readers if name == topic}
+            if tag in read or "*" in read:
+                return
             try:
-                listener.readers.append(transport.call(session.broadcasts.listen, topic, tag, listener.waiting))
+                listener.readers[topic, tag] = transport.call(
+                    session.broadcasts.listen, topic, tag, read, listener.waiting
+                )
             except BaseException:
                 self.queue_unbind(queue, exchange, routing_key)  # otherwise kombu would skip the next attempt
                 raise
@@ -212,7 +218,7 @@ class Channel(virtual.Channel):
             self.queue_unbind(queue, exchange, routing_key)
         self.state.queue_bindings_delete(queue)
         transport.declared.pop(queue, None)
-        for reader in transport.listeners.pop(queue, Listener()).readers:
+        for reader in transport.listeners.pop(queue, Listener()).readers.values():
             transport.session.post(reader.cancel)
 
     after_reply_message_received = _forget

@@ -277,6 +277,17 @@ def test_temporary_queues_of_other_connections_get_what_their_patterns_match(con
     assert attributes["reserve.time"] == "1" and "hold.unread" not in attributes
 
 
+@pytest.mark.parametrize("keys", [("task.done", "task.*"), ("#", "task.done"), ("task.done", "#"), ("#", "*.done")])
+def test_a_temporary_queue_with_overlapping_bindings_gets_a_message_once(connection, keys):
+    events = Exchange("events", "topic")
+    own = Queue("own", bindings=[binding(events, routing_key=keys[0])], durable=False, auto_delete=True)
+    receive = consume(connection, own, no_ack=True)
+    own(connection).bind_to(events, keys[1])
+    for number in range(5):
+        Producer(connection, events).publish(number, routing_key="task.done")
+        assert receive().payload == number
+
+
 def test_a_temporary_queue_delivers_by_priority(connection):
     own = Queue("own", Exchange("replies"), "own", durable=False, auto_delete=True)
     for body, priority in (("a", 0), ("urgent", 9), ("b", 0)):
