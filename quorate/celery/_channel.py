@@ -556,8 +556,12 @@ def _decoded(body: bytes) -> Any:
 
 def _count_originals(queue: str, heard: list[Broadcast]) -> int:
     """Count the broadcasts that are not in the queue's topic too."""
-    marked = (_decoded(body) for *_order, body in heard if _STORED_IN.encode() in body)
-    return len(heard) - sum(queue in each["properties"].get(_STORED_IN, ()) for each in marked)
+    count = len(heard)
+    for *_order, body in heard:
+        if _STORED_IN.encode() in body:
+            with suppress(Exception):  # a malformed message is reported when it is delivered
+                count -= queue in _decoded(body)["properties"][_STORED_IN]
+    return count
 
 
 def _is_lasting(queue: str, durable: bool | None, auto_delete: bool | None) -> bool:

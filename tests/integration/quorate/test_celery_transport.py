@@ -288,6 +288,15 @@ def test_a_temporary_queue_with_overlapping_bindings_gets_a_message_once(connect
         assert receive().payload == number
 
 
+@pytest.mark.parametrize("body", ["%s", '["%s"]', '{"%s": 1}', '{"properties": "%s"}', '{"properties": {"%s": 1}}'])
+def test_a_malformed_broadcast_is_counted_and_purged(connection, mq, body):
+    own = Queue("own", Exchange("news", "fanout"), durable=False, auto_delete=True)(connection)
+    own.declare()
+    mq.send(connection.transport.topic("exchange", "news"), body % "quorate_stored_in")
+    wait_for(lambda: size(connection, own) == 1, HANG_S, "the message")
+    assert own.purge() == 1
+
+
 def test_a_temporary_queue_delivers_by_priority(connection):
     own = Queue("own", Exchange("replies"), "own", durable=False, auto_delete=True)
     for body, priority in (("a", 0), ("urgent", 9), ("b", 0)):
