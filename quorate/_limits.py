@@ -109,6 +109,8 @@ GRPC_SESSIONS_BYTES: Final = 64 * 1024 * 1024
 
 # Topics, groups and messages
 
+TOPIC_OFFSETS: Final = 65_536
+"""A topic's queues times its consumer groups, as far as users other than administrators add to either."""
 TOPIC_QUEUES: Final = 65_535
 """The queues of a topic in one Raft group, and the retry queues of a consumer group."""
 TOPIC_CONFIG_BYTES: Final = 8 * 1024

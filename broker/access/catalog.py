@@ -6,16 +6,18 @@ Many kinds of request add them as a side effect, but each needs rights on the na
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker.shares import Reserve
-from quorate._limits import CATALOG_BYTES
+from broker.shares import Reserve, Shares
+from quorate._limits import CATALOG_BYTES, TOPIC_OFFSETS
 from quorate.access.model import Action, Kind
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
+    from quorate.remoting.bodies import TopicConfig
 
 Right = tuple[Action, Kind, str]
 """A right that a request needs: any one of the actions, on the resource with this type and name."""
@@ -24,7 +26,18 @@ NAME_BYTES, QUEUE_BYTES, LOCK_BYTES, OFFSET_BYTES = 1_000, 2_000, 600, 100
 MEASURE_S: Final = 2.0
 CREATION_S: Final = 60.0
 """An admitted name counts for this long even if it does not exist, because its creation may be on its way."""
+ADMITTED_MAX: Final = 65_536
 _ADDING: Final = (Action.PUB, Action.SUB, Action.CREATE, Action.UPDATE)
+
+
+def _subscriptions(state: BrokerState, rights: Iterable[Right]) -> Iterator[tuple[str, TopicConfig]]:
+    """Yield each consumer group that a request with these rights may give offsets, with each topic concerned."""
+    group = ""
+    for action, kind, name in rights:
+        if kind is Kind.GROUP:
+            group = name if action in _ADDING else group
+        elif group and kind is Kind.TOPIC and (topic := state.topics.get_pending(name)) is not None:
+            yield group, topic
 
 
 class Catalog:
@@ -48,7 +61,7 @@ class Catalog:
             )
         return self._nbytes >= CATALOG_BYTES
 
-    def denial(self, user: str, rights: Iterable[Right]) -> str | None:
+    def denial(self, user: str, rights: Sequence[Right]) -> str | None:
         """Charge the user for what a request with these rights may add. Return an error message if it has no room."""
         until = self._monotonic() + CREATION_S
         for key, nbytes, exists in self._additions(rights):
@@ -62,16 +75,83 @@ class Catalog:
     def _counts(self, exists: Callable[[], object], until: float) -> bool:
         return self._monotonic() < until or bool(exists())
 
-    def _additions(self, rights: Iterable[Right]) -> Iterator[tuple[Hashable, int, Callable[[], object]]]:
+    def _additions(self, rights: Sequence[Right]) -> Iterator[tuple[Hashable, int, Callable[[], object]]]:
         """Yield a key, a size and a test of existence for each new name, and for each new topic of a group."""
-        state, group = self._state, ""
+        state = self._state
         for action, kind, name in rights:
             table = state.groups if kind is Kind.GROUP else state.topics
             if kind is not Kind.CLUSTER and action in _ADDING and table.get(name) is None:
                 queues = 1 if kind is Kind.GROUP else state.config.default_topic_queues
                 yield (kind, name), NAME_BYTES + QUEUE_BYTES * queues, partial(table.get, name)
-            if kind is Kind.GROUP and action in _ADDING:
-                group = name
-            topic = state.topics.get(name) if group and kind is Kind.TOPIC else None
-            if topic is not None and not state.offsets.has_offsets(group, name):
-                yield (group, name), (LOCK_BYTES + OFFSET_BYTES) * topic.read_queue_nums, partial(table.get, name)
+        for group, topic in _subscriptions(state, rights):
+            if not state.offsets.has_offsets(group, name := topic.topic_name):
+                nbytes = (LOCK_BYTES + OFFSET_BYTES) * topic.read_queue_nums
+                yield (group, name), nbytes, partial(state.topics.get, name)
+
+
+class TopicSizes:
+    """Bounds each topic's queues times its groups, with which the cost of a purge, a reset or a conversion grows."""
+
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self._monotonic = state.env.clock.monotonic
+        self._reserve = Reserve()
+        self._admitted: OrderedDict[tuple[str, str], float] = OrderedDict()
+        """Each (group, topic) that may be about to get its first offset, and until when it counts. Oldest first."""
+        self._by_topic = Shares()
+        self._swept_at = -math.inf
+
+    def denial(self, user: str, rights: Iterable[Right]) -> str | None:
+        """Admit the groups that are new to a topic. Return an error message if one does not fit."""
+        offsets = self._state.offsets
+        for group, topic in _subscriptions(self._state, rights):
+            if offsets.row_of(group, name := topic.topic_name):
+                continue
+            if (key := (group, name)) not in self._admitted:
+                queues = self._width(topic)
+                total, exists = queues * self._groups(name), partial(self._counts, key)
+                if total + queues > TOPIC_OFFSETS and not self._reserve.take(
+                    user, TOPIC_OFFSETS, key, exists, queues, total
+                ):
+                    return _too_large(user, name, "another group", "delete unused groups")
+                self._by_topic.add(name, 1)
+            self._admitted[key] = self._monotonic() + CREATION_S
+            self._admitted.move_to_end(key)
+            if len(self._admitted) > ADMITTED_MAX:
+                self._forget(next(iter(self._admitted)))
+        return None
+
+    def widening_denial(self, user: str, name: str, queues: int) -> str | None:
+        """Return an error message if a topic has too many groups to grow to this number of queues."""
+        topic = self._state.topics.get_pending(name)
+        is_wider = topic is not None and queues > self._width(topic)
+        if is_wider and queues * self._groups(name) > TOPIC_OFFSETS:
+            return _too_large(user, name, f"{queues} queues", "choose fewer")
+        return None
+
+    def _width(self, topic: TopicConfig) -> int:
+        """Return the number of a topic's queues, closed ones too."""
+        used = self._state.queues.pending.get(topic.topic_name.encode(), ())
+        return max(topic.read_queue_nums, topic.write_queue_nums, len(used), 1)
+
+    def _groups(self, topic: str) -> int:
+        now, offsets = self._monotonic(), self._state.offsets
+        if now >= self._swept_at + MEASURE_S:
+            self._swept_at = now
+            for key in [key for key, until in self._admitted.items() if until <= now or offsets.row_of(*key)]:
+                self._forget(key)
+        return len(offsets.readers_of(topic)) + self._by_topic.by_user.get(topic, 0)
+
+    def _counts(self, key: tuple[str, str]) -> bool:
+        return key in self._admitted or bool(self._state.offsets.row_of(*key))
+
+    def _forget(self, key: tuple[str, str]) -> None:
+        del self._admitted[key]
+        self._by_topic.add(key[1], -1)
+
+
+def _too_large(user: str, topic: str, addition: str, step: str) -> str:
+    return (
+        f"User:{user} cannot give the topic {topic} {addition}, because its queues times its consumer groups would "
+        f"exceed {TOPIC_OFFSETS} (TOPIC_OFFSETS): {step}, or ask an administrator."
+    )

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.access.catalog import Catalog
+from broker.access.catalog import Catalog, TopicSizes
 from broker.access.catalog import Right as Right
 from broker.service import ErrorCode, Failure
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
@@ -76,6 +76,7 @@ class AccessService:
         self.is_enforcing = control.mode is AccessMode.ENFORCE
         self._state = state
         self._catalog = Catalog(state)
+        self._sizes = TopicSizes(state)
         self._owners: dict[str, tuple[str, float]] = {}
         """Maps a client id to its user and the monotonic time at which that claim expires. The oldest comes first."""
         self._owned: Counter[str] = Counter()
@@ -109,11 +110,22 @@ class AccessService:
         if not self.is_on:
             return None
         principal = principal or _NOBODY
-        if is_limited := self._catalog.is_full() and not self.control.is_super(principal):
-            rights = list(islice(rights, REQUEST_RIGHTS + 1))
+        rights = list(islice(rights, REQUEST_RIGHTS + 1))
         if (denial := self._denial(principal, rights)) is not None:
             return self._reject(principal, *denial)
-        excess = self._catalog.denial(principal.user, rights) if is_limited else None
+        is_full = self._catalog.is_full()
+        if not (is_full or len(rights) > 1) or self.control.is_super(principal):
+            return None
+        excess = self._catalog.denial(principal.user, rights) if is_full else None
+        excess = excess or self._sizes.denial(principal.user, rights)
+        return None if excess is None else self._reject(principal, excess)
+
+    def check_width(self, principal: Principal | None, topic: str, queues: int) -> Failure | None:
+        """Check that the principal may give a topic this many queues, in view of its consumer groups."""
+        principal = principal or _NOBODY
+        if not self.is_on or self.control.is_super(principal):
+            return None
+        excess = self._sizes.widening_denial(principal.user, topic, queues)
         return None if excess is None else self._reject(principal, excess)
 
     def check_unnamed(self, principal: Principal | None, rights: Iterable[Right], what: str) -> Failure | None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.peer_versions import REQUESTER_USERS_SINCE
 from broker.storage.records import Facts, find_property
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import UniqKeyGenerator
 
 if TYPE_CHECKING:
@@ -30,10 +30,9 @@ def split_requester(reply_to: str) -> tuple[str, str]:
 
 
 def requester_of(topic: str, properties: bytes) -> bytes | None:
-    """Return the id of the client that awaits a reply. None also if a consumer resends or retries the message."""
-    if _REPLY_TO not in properties or topic.startswith(RETRY_TOPIC_PREFIX) or find_property(properties, b"CLUSTER\x01"):
-        return None
-    return find_property(properties, _REPLY_TO)
+    """Return the REPLY_TO_CLIENT of a request, or None for any other message and for a consumer's retry."""
+    is_request = _REPLY_TO in properties and not topic.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
+    return find_property(properties, _REPLY_TO) if is_request else None
 
 
 class PropertyCompleter:

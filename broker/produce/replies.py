@@ -127,9 +127,12 @@ class Requesters:
         """Maps a client id to the connection and user with which it last sent a message that expects a reply."""
 
     def note(self, caller: Caller, topic: str, properties: bytes) -> None:
-        """If this message expects a reply, remember `caller` as the connection to which the reply must go."""
+        """If this message expects a reply, remember `caller` as the connection to which the reply must go.
+
+        A message with CLUSTER has been delivered before, so it may not come from the requester.
+        """
         client_id = requester_of(topic, properties)
-        if client_id is None or len(client_id) > CLIENT_ID_CHARS:
+        if client_id is None or len(client_id) > CLIENT_ID_CHARS or find_property(properties, b"CLUSTER\x01"):
             return
         if self._access.claim_client_id(caller.principal, client_id.decode()) is None and not caller.is_forwarded:
             self._senders.put(user_of(caller.principal), client_id.decode(), (caller, caller.principal))

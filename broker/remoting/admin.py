@@ -32,10 +32,11 @@ from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
-from broker.state.topics import FirstSendConfig, is_system_topic
+from broker.state.topics import FirstSendConfig, is_system_topic, retry_topic
 from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
+from quorate.access.control import Principal
 from quorate.access.describe import describe_access
 from quorate.access.model import Action, Kind
 from quorate.remoting.attributes import (
@@ -95,6 +96,7 @@ if TYPE_CHECKING:
 
 _Config = TopicConfig | SubscriptionGroupConfig
 _C = TypeVar("_C", TopicConfig, SubscriptionGroupConfig)
+_TopicChanges = list[tuple[TopicConfig | None, TopicConfig]]
 _Update = Callable[[_C, _C | None], _C | None]
 """Turns a requested configuration and the stored one into the one to store, or into None to skip it."""
 
@@ -264,7 +266,7 @@ class AdminProcessor:
                 return _invalid("The topic list is empty.")
             rights = partial(self._broker.access.topic_rights, Action.CREATE)
             failure = yield from self._admit_list(conn, "topics", names, rights)
-            return failure or (yield from self._store_topics(body.topic_config_list, _patched))
+            return failure or (yield from self._store_topics(conn.principal, body.topic_config_list, _patched))
 
         self._respond_after(request, conn, steps())
 
@@ -304,10 +306,12 @@ class AdminProcessor:
     def _put_topics(
         self, request: Command, conn: Client, configs: list[TopicConfig], update: _Update[TopicConfig]
     ) -> bytes | None:
-        self._respond_after(request, conn, self._store_topics(configs, update))
+        self._respond_after(request, conn, self._store_topics(conn.principal, configs, update))
         return None
 
-    def _store_topics(self, configs: list[TopicConfig], update: _Update[TopicConfig]) -> Steps[Failure | None]:
+    def _store_topics(
+        self, principal: Principal | None, configs: list[TopicConfig], update: _Update[TopicConfig]
+    ) -> Steps[Failure | None]:
         widths: dict[str, int] = {}
 
         def weight(config: TopicConfig) -> int:
@@ -317,12 +321,12 @@ class AdminProcessor:
             widths[name] = max(widths.get(name, 0), *counts)
             return widths[name] * len(self._state.offsets.readers_of(name)) // PART_CALLS
 
-        validate, put = partial(self._topic_changes, update), partial(self._log_topics, update)
-        return self._put_in_parts(configs, validate, put, weight)
+        validate = partial(self._topic_changes, principal, update)
+        return self._put_in_parts(configs, validate, partial(self._log_topics, validate), weight)
 
     def _topic_changes(
-        self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]
-    ) -> list[tuple[TopicConfig | None, TopicConfig]] | Failure:
+        self, principal: Principal | None, update: _Update[TopicConfig], configs: Sequence[TopicConfig]
+    ) -> _TopicChanges | Failure:
         """Return the old and new configuration of each topic, or why one is invalid."""
         changes = []
         for wanted in configs:
@@ -333,6 +337,8 @@ class AdminProcessor:
             for queues in (config.read_queue_nums, config.write_queue_nums):
                 if not 0 <= queues <= TOPIC_QUEUES:
                     return _invalid(f"a topic has 0 to {TOPIC_QUEUES} queues, not {queues}")
+                if (denied := self._broker.access.check_width(principal, config.topic_name, queues)) is not None:
+                    return denied
             if not 0 <= config.perm <= 15:
                 return _invalid(f"perm is a sum of 4 (read), 2 (write), 1 (inherit), not {config.perm}")
             if old is None and self._state.topics.is_draining:
@@ -347,11 +353,13 @@ class AdminProcessor:
             changes.append((old, config))
         return changes
 
-    def _log_topics(self, update: _Update[TopicConfig], configs: Sequence[TopicConfig]) -> Steps[bool | Failure]:
+    def _log_topics(
+        self, validate: Callable[[Sequence[TopicConfig]], _TopicChanges | Failure], configs: Sequence[TopicConfig]
+    ) -> Steps[bool | Failure]:
         """Log the subscribers' offsets in parts, and then the topics, in the step that finds no offset missing."""
         state = self._state
         while True:
-            if isinstance(changes := self._topic_changes(update, configs), Failure):
+            if isinstance(changes := validate(configs), Failure):
                 return changes
             is_ready = self._broker.subscribers.resize((old, new) for old, new in changes if old is not None)
             if isinstance(is_ready, Failure):
@@ -500,7 +508,7 @@ class AdminProcessor:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, which creates or updates one consumer group."""
         config = decode_request(request.body, SubscriptionGroupConfig)
         is_kept = optional(request.ext, IF_ABSENT, bool, False) and self._state.groups.get_pending(config.group_name)
-        self._respond_after(request, conn, self._store_groups([] if is_kept else [config]))
+        self._respond_after(request, conn, self._store_groups(conn.principal, [] if is_kept else [config]))
 
     def create_groups(self, request: Command, conn: Client) -> None:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, which creates or updates several groups."""
@@ -512,18 +520,22 @@ class AdminProcessor:
             failure = yield from self._admit_list(
                 conn, "groups", names, lambda name: [(Action.CREATE, Kind.GROUP, name)]
             )
-            return failure or (yield from self._store_groups(body.group_config_list))
+            return failure or (yield from self._store_groups(conn.principal, body.group_config_list))
 
         self._respond_after(request, conn, steps())
 
-    def _store_groups(self, configs: list[SubscriptionGroupConfig]) -> Steps[Failure | None]:
+    def _store_groups(
+        self, principal: Principal | None, configs: list[SubscriptionGroupConfig]
+    ) -> Steps[Failure | None]:
         def put(part: Sequence[SubscriptionGroupConfig]) -> Steps[bool | Failure]:
-            ops = self._group_changes(part)
+            ops = self._group_changes(principal, part)
             return ops if isinstance(ops, Failure) else (yield from self._log(ops)) or False
 
-        return self._put_in_parts(configs, self._group_changes, put)
+        return self._put_in_parts(configs, partial(self._group_changes, principal), put)
 
-    def _group_changes(self, configs: Sequence[SubscriptionGroupConfig]) -> list[tuple[Any, ...]] | Failure:
+    def _group_changes(
+        self, principal: Principal | None, configs: Sequence[SubscriptionGroupConfig]
+    ) -> list[tuple[Any, ...]] | Failure:
         """Return the operations that store the groups, or why one is invalid."""
         ops: list[tuple[Any, ...]] = []
         for wanted in configs:
@@ -535,6 +547,9 @@ class AdminProcessor:
             if (problem := problem or self._attribute_problem(GROUP_ATTRIBUTES, config, old)) is not None:
                 return _invalid(problem)
             if config != old:
+                retries = retry_topic(config.group_name)
+                if (denied := self._broker.access.check_width(principal, retries, config.retry_queue_nums)) is not None:
+                    return denied
                 if (problem := check_upgraded(config, self._broker.raft)) is not None:
                     return Failure(ErrorCode.FAILED, problem)
                 ops.append(("group_put", config))

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, FLOORS_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
 from broker.service import Done, Failure, failure_of, ignore_result
 from broker.state.floors import floor_operation
+from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import holds_pull_retries, is_shared, pop_readers_of
 from broker.state.topics import dlq_topic, has_hold, owner_of, retry_topic
@@ -106,17 +108,18 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     unfinished messages of a work queue (`broker.state.departures`) or that it claims (`broker.state.claims`). Its
     dead-letter topic is always kept.
     """
-    work_queues = _work_queues_left(state, name)
+    work_queues, again = _work_queues_left(state, name), partial(delete_group, state, name, done, clean=clean)
+    held = list(filter(state.holds.keeps_finished, work_queues)) if clean else []
+    if len(rewinds := list(islice(_rewinds(state, name, held), ROWS_PER_ENTRY + 1))) > ROWS_PER_ENTRY:
+        due = (row for row in _rewinds(state, name, held) if (state.offsets.query(*row[:3]) or 0) > row[3])
+        if len(rewinds := list(islice(due, ROWS_PER_ENTRY))) == ROWS_PER_ENTRY:
+            _log_and_repeat(state, [("offsets", rewinds)], done, again)
+            return
     kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
-    rewinds: list[tuple[Any, ...]] = []
-    for topic in filter(state.holds.keeps_finished, reversed(work_queues)) if clean else ():
-        # A group of the same name starts at the first message, as if the offsets were gone.
-        lows = [[name, topic, at, state.queues.min_offset(topic, at)] for at in state.offsets.of_topic(name, topic)]
-        rewinds.append(("offsets", lows))
-    ops[:0] = rewinds
+    ops[:0] = [("offsets", rewinds)] if rewinds else []
     if not state.raft.older_members(TASK_READERS_SINCE):
         upgraded = filter(state.holds.is_work_queue, work_queues)
         ops[:0] = [("tasks_begin", each) for each in upgraded if not state.tables.task_readers.has_begun(each)]
@@ -133,7 +136,15 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     topics = [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
-    _delete(state, ops.copy, topics, done, partial(delete_group, state, name, done, clean=clean))
+    _delete(state, ops.copy, topics, done, again)
+
+
+def _rewinds(state: BrokerState, group: str, topics: list[str]) -> Iterator[OffsetRow]:
+    """Yield the offsets with which a group of the same name starts at the first message, as if it had none."""
+    for topic in topics:
+        row, used = state.offsets.row_of(group, topic), state.queues.pending.get(topic.encode(), {})
+        for at in [at for at, offset in row.items() if offset > 0 or (not offset and at in used)]:
+            yield [group, topic, at, state.queues.min_offset(topic, at)]
 
 
 def _work_queues_left(state: BrokerState, group: str) -> list[str]:
@@ -240,8 +251,7 @@ def purge_in_parts(
     rows = 0
     for topic in filter(partial(_has_messages, state), topics):
         if rows >= PURGED_ROWS_PER_ENTRY:
-            steps = _log_and_pause(state, purges)
-            state.steps.start(None, steps, lambda failure: again() if failure is None else failed(failure), 0)
+            _log_and_repeat(state, purges, failed, again)
             return None
         for operation in purging(topic):
             purges.append(operation)
@@ -249,10 +259,15 @@ def purge_in_parts(
     return purges
 
 
-def _log_and_pause(state: BrokerState, ops: list[tuple[Any, ...]]) -> Steps[Failure | None]:
-    failure: Failure | None = yield partial(state.proposer.propose_ops, ops)
-    yield None
-    return failure
+def _log_and_repeat(
+    state: BrokerState, ops: list[tuple[Any, ...]], failed: Callable[[Failure], None], again: Callable[[], None]
+) -> None:
+    def steps() -> Steps[Failure | None]:
+        failure: Failure | None = yield partial(state.proposer.propose_ops, ops)
+        yield None
+        return failure
+
+    state.steps.start(None, steps(), lambda failure: again() if failure is None else failed(failure), 0)
 
 
 def _delete_if_empty(state: BrokerState, topics: list[str]) -> Steps[None]:

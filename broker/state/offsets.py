@@ -40,10 +40,7 @@ FORMER_MAX: Final = 10_000
 If a deletion exceeds this limit, the pairs of all earlier deletions are forgotten.
 """
 _NO_TOPICS: Final[Mapping[str, dict[int, int]]] = {}
-
-
-def _has_any(queues: dict[int, int]) -> bool:
-    return any(offset >= 0 for offset in queues.values())
+_NO_GROUPS: Final[Mapping[str, bool]] = {}
 
 
 def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
@@ -122,8 +119,8 @@ class OffsetTable:
         """The offsets by group, topic and queue id. No dict in it is empty."""
         self._writable: dict[str, dict[str, dict[int, int]]] = {}
         """The part of `_committed` that no snapshot shares. Any other group is copied before it is changed."""
-        self._readers: dict[str, list[str]] = {}
-        """The groups that have a row for each topic."""
+        self._readers: dict[str, dict[str, bool]] = {}
+        """By topic, the groups that have a row for it, and whether that has an offset or only markers."""
         self.groups = SortedNames()
         """The groups that have a row."""
         self.former = FormerOffsets()
@@ -223,16 +220,16 @@ class OffsetTable:
 
     def has_offsets(self, group: str, topic: str) -> bool:
         """Return whether the group has a committed offset in any queue of the topic."""
-        return _has_any(self._committed.get(group, _NO_TOPICS).get(topic, {}))
+        return self._readers.get(topic, _NO_GROUPS).get(group, False)
 
     def topics_of(self, group: str) -> list[str]:
         """Return the topics in which a consumer group has offsets, sorted."""
-        return sorted(topic for topic, queues in self._committed.get(group, _NO_TOPICS).items() if _has_any(queues))
+        return sorted(topic for topic in self._committed.get(group, _NO_TOPICS) if self._readers[topic][group])
 
     def has_any_of(self, group: str, is_wanted: Callable[[str], bool]) -> bool:
         """Return whether a consumer group has offsets in a topic that `is_wanted`."""
         topics = self._committed.get(group, _NO_TOPICS)
-        return any(_has_any(topics[topic]) for topic in filter(is_wanted, topics))
+        return any(self._readers[topic][group] for topic in filter(is_wanted, topics))
 
     def subscriptions_of(self, group: str) -> list[str]:
         """Like `topics_of`, with the topics in which the group has begun only in other Raft groups."""
@@ -249,10 +246,10 @@ class OffsetTable:
     def groups_of(self, topic: str) -> Iterator[str]:
         """Yield the consumer groups that have offsets in a topic, in no order. The table may change meanwhile."""
         for group in list(self._readers.get(topic, ())):
-            if _has_any(self._committed.get(group, _NO_TOPICS).get(topic, {})):
+            if self.has_offsets(group, topic):
                 yield group
 
-    def readers_of(self, topic: str) -> Sequence[str]:
+    def readers_of(self, topic: str) -> Collection[str]:
         """Return the groups that have a row for a topic. The result changes with the table."""
         return self._readers.get(topic, ())
 
@@ -369,6 +366,7 @@ class OffsetTable:
             queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
             if offset >= 0 and offset != (before := queues.get(queue_id, BEGUN)):
                 self._moving(group, topic, queue_id, offset - before if before >= 0 else 0, by_pop=False)
+                self._readers[topic][group] = True
             for listener in self.on_begun_elsewhere if queue_id == LATEST_START else ():
                 listener(group)
             if offset >= 0 or queue_id not in queues or (queue_id == LATEST_START and offset > queues[queue_id]):
@@ -386,8 +384,12 @@ class OffsetTable:
             self._committed[group] = self._writable[group] = topics
         if topic not in topics:
             topics[topic] = {}
-            self._readers.setdefault(topic, []).append(group)
+            self._readers.setdefault(topic, {})[group] = False
         return topics[topic]
+
+    def _put_row(self, group: str, topic: str, queues: Mapping[int, int]) -> None:
+        self._writable_row(group, topic).update(queues)
+        self._readers[topic][group] = max(queues.values(), default=BEGUN) >= 0
 
     def _untrack(self, key: tuple[str, str, int], index: int) -> None:
         count = len(self._in_flight.get(key, ()))
@@ -405,6 +407,7 @@ class OffsetTable:
         queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
         if offset != (before := queues.get(queue_id, BEGUN)):
             self._moving(group, topic, queue_id, offset - before if before >= 0 else 0, by_pop=True)
+            self._readers[topic][group] |= offset >= 0
         queues[queue_id] = offset
         if self.former.queues:
             self.former.settle(group, topic, queue_id)
@@ -433,13 +436,13 @@ class OffsetTable:
         """Remove the offsets of a deleted consumer group, including buffered updates, except in the `kept` topics."""
         topics = self._committed.pop(group, _NO_TOPICS)
         for topic in topics:
-            self._readers[topic].remove(group)
+            del self._readers[topic][group]
             if not self._readers[topic]:
                 del self._readers[topic]
         self._writable.pop(group, None)
         self.groups.discard(group)
         for topic in (topic for topic in topics if topic in kept):
-            self._writable_row(group, topic).update(topics[topic])
+            self._put_row(group, topic, topics[topic])
         for key in [key for key in self.former.queues if key[0] == group]:
             del self.former.queues[key]
         for unlogged in [key for key in self._delta if key[0] == group and key[1] not in kept]:
@@ -464,4 +467,4 @@ class OffsetTable:
         self._delta.clear()
         self._in_flight.clear()
         for group, topic, queues in snapshot or ():
-            self._writable_row(group, topic).update(queues)
+            self._put_row(group, topic, dict(queues))

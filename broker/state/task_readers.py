@@ -151,20 +151,17 @@ class TaskReaders:
         subscribed = [row for group, row in rows.items() if self._groups.get(group)]
         if not subscribed and backlog is None:  # an earlier release has recorded the finished tasks in these offsets
             return
-        for queue_id in sorted(set().union(*rows.values())):
-            slowest = 0 if was_filtered else min((row.get(queue_id, 0) for row in subscribed), default=0)
-            for group in sorted(each for each, row in rows.items() if row.get(queue_id, 0) > slowest):
-                self._credit((group, topic, queue_id), Credit(slowest, rows[group][queue_id], None, []))
-        for group in sorted(rows):
+        slowest = {} if was_filtered else _slowest(subscribed)
+        for group, row in sorted(rows.items()):
+            for queue_id, offset in row.items():
+                if offset > (start := slowest.get(queue_id, 0)):
+                    self._credit((group, topic, queue_id), Credit(start, offset, None, []))
             self._credit_windows(group, topic, None)
 
     def _end(self, _term: int, topic: str) -> None:
-        rows = [
-            self._offsets.of_topic(each, topic) for each in filter(self._groups.get, self._offsets.groups_of(topic))
-        ]
         if self.is_filtered(topic):
-            queue_ids = sorted(set().union(*rows))
-            self._keep_unchecked(topic, {at: min(row.get(at, 0) for row in rows) for at in queue_ids})
+            groups = filter(self._groups.get, self._offsets.groups_of(topic))
+            self._keep_unchecked(topic, _slowest([self._offsets.of_topic(each, topic) for each in groups]))
 
     def _drop_unused(self, _term: int, topics: list[str]) -> None:
         for topic in filterfalse(self.has_begun, topics):
@@ -244,3 +241,9 @@ class TaskReaders:
     def restore(self, snapshot: list[Any] | None) -> None:
         tables = deepcopy(snapshot or [{}, {}, {}, {}, {}, {}])
         self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked = tables
+
+
+def _slowest(rows: list[dict[int, int]]) -> dict[int, int]:
+    """Return the lowest offset of each queue in which every group has one."""
+    shared = [at for at in min(rows, key=len, default={}) if all(at in row for row in rows)]
+    return {at: min(row[at] for row in rows) for at in shared}

@@ -121,7 +121,7 @@ async def reply_to_stored_request(rig: Secured) -> Command:
 @pytest.mark.parametrize("is_batch", [False, True])
 @pytest.mark.parametrize("at_leader", [False, True])
 async def test_another_user_with_the_same_client_id_gets_no_reply(tmp_path: Path, order, is_batch, at_leader) -> None:
-    properties = "REPLY_TO_CLIENT\x01mine#user-1\x02CORRELATION_ID\x011\x02K8S_CLUSTER\x01a\x02"
+    properties = "REPLY_TO_CLIENT\x01mine#user-1\x02CORRELATION_ID\x011\x02CLUSTER\x01a\x02"
     batch = send(T, body=encode_batch_item(0, b"payload", properties.encode()), m="true")
     async with secured(tmp_path) as rig:
         requesters_node = rig.follower

@@ -7,13 +7,18 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
+import trio
+from msgspec.structs import replace
 
+from broker.access.catalog import CREATION_S
 from broker.service import ignore_result
-from broker.state.deletions import delete_topic
+from broker.state.deletions import delete_group, delete_topic
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
+from broker.state.offsets import BEGUN
 from broker.state.pop_order import Window
+from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageQueue
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass
@@ -25,6 +30,8 @@ from tests.support.broker.secured import (
     Secured,
     T,
     U,
+    commit,
+    create_group,
     create_topic,
     heartbeat,
     pop,
@@ -33,6 +40,7 @@ from tests.support.broker.secured import (
     send,
     user,
 )
+from tests.support.env import wait_until
 
 LIMIT = 8
 TENANT = user("tenant", f"All Topic:{T}*", f"All Group:{G}*")
@@ -302,3 +310,83 @@ async def test_the_offsets_of_a_wide_held_topic_are_audited_in_steps(tmp_path: P
         await rig.state.holds.run_steps(rig.broker.task_audit._correct_offsets("T"))
     assert max(lines) < len(groups) * len(queues)
     assert rig.state.offsets.unlogged("g49", "T", 1_999) is not None
+
+
+async def test_a_topics_queues_times_its_groups_are_limited_with_shares(tmp_path: Path, monkeypatch) -> None:
+    def resized(queues: int) -> Request:
+        return Request(RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "readQueueNums": queues})
+
+    async with secured(tmp_path) as rig:
+        queues = rig.broker().state.topics.get(T).read_queue_nums
+        monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 40 * queues)
+        rig.set_users(TENANT)
+        burst = [rig.in_background("tenant", pop(group=f"{G}{number}")) for number in range(60)]
+        await wait_until(lambda: all(burst))
+        assert 40 <= len(rig.broker().state.offsets.readers_of(T)) <= 45
+        await trio.sleep(2 * CREATION_S)
+        assert "TOPIC_OFFSETS" in await rig.rejected("tenant", pop(group=f"{G}new"))
+        assert "TOPIC_OFFSETS" in await rig.rejected("tenant", resized(queues + 1))
+        await rig.ok("tenant", commit(T, next(iter(rig.broker().state.offsets.readers_of(T)))))
+        await rig.ok("consumer", pop())
+        await rig.ok("root", pop(group=f"{G}new"))
+        await rig.ok("root", resized(queues + 1))
+
+
+async def test_a_retry_topic_with_many_readers_cannot_be_widened(tmp_path: Path, monkeypatch) -> None:
+    def group(queues: int) -> Request:
+        return Request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body={"groupName": G, "retryQueueNums": queues})
+
+    monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 4 * LIMIT)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        await rig.ok("tenant", heartbeat("c", {G: [T]}))
+        await wait_until(lambda: rig.broker().state.topics.get(f"%RETRY%{G}"))
+        for number in range(LIMIT):
+            await rig.ok("tenant", create_group(f"{G}{number}"))
+            await rig.ok("tenant", commit(f"%RETRY%{G}", f"{G}{number}"))
+        await trio.sleep(CREATION_S)
+        await rig.ok("tenant", group(2))
+        assert "TOPIC_OFFSETS" in await rig.rejected("tenant", group(5))
+
+
+async def test_a_row_of_markers_is_not_scanned_for_offsets(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["T"])
+    offsets = rig.state.offsets
+    log(rig, ("offsets", [["g", "T", at, BEGUN] for at in range(2_000)]))
+    with lines_per_pass() as lines:
+        assert not offsets.has_offsets("g", "T") and not offsets.topics_of("g") and not list(offsets.groups_of("T"))
+    assert max(lines) < 100
+    offsets.restore(list(offsets.snapshot()))
+    assert not offsets.has_offsets("g", "T")
+    log(rig, ("offsets", [["g", "T", 1_999, 0]]))
+    assert offsets.topics_of("g") == ["T"]
+    offsets.restore(list(offsets.snapshot()))
+    assert offsets.topics_of("g") == ["T"]
+
+
+async def test_a_work_queue_begins_and_ends_in_one_pass_over_its_offsets(tmp_path: Path) -> None:
+    rig, many = with_messages(tmp_path, ["T"]), range(300)
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=f"g{each}")) for each in many])
+    log(rig, ("offsets", [[f"g{each}", "T", 0, 1] for each in many] + [["g0", "T", at, 1] for at in many[1:]]))
+    with lines_per_pass() as lines:
+        log(rig, ("tasks_begin", "T", []), ("task_filter", "g0", "T", ["a"], False), ("tasks_end", "T"))
+    assert max(lines) < len(many) ** 2 // 2
+    assert rig.state.tables.task_readers.unchecked == {"T": {0: 1}}
+
+
+async def test_a_group_with_many_offsets_in_held_topics_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", LIMIT)
+    rig, results = with_messages(tmp_path, ["T"], queues := 3 * LIMIT + 1), []
+    log(rig, ("topic_put", replace(rig.state.topics.get("T"), attributes={"hold.unread": "true"})))
+    log(
+        rig,
+        ("group_put", SubscriptionGroupConfig(group_name="g")),
+        ("offsets", [["g", "T", at, 1] for at in range(queues)]),
+    )
+    monkeypatch.setattr("broker.state.deletions._work_queues_left", lambda *_arguments: ["T"])
+    entries = len(rig.group.entries)
+    delete_group(rig.state, "g", results.append, clean=True)
+    for _ in range(4):
+        rig.group.commit()
+    assert results == [None] and len(rig.group.entries) >= entries + 4
+    assert rig.state.groups.get("g") is None and set(rig.state.offsets.of_topic("g", "T").values()) == {0}
