@@ -324,7 +324,7 @@ class SubscriptionExchange:
         state, claims = self._state, self._state.tables.claims
         for group, row in list(claims.committed.items()):
             await trio.lowlevel.checkpoint()
-            ended = self.unheld(filter(unheld.__contains__, row)) if state.holds.may_claim(group) else row
+            ended = self.unheld(filter(unheld.__contains__, row)) if state.holds.may_claim(group) else list(row)
             if ended and group not in claims.renewed and state.term == term:
                 await is_committed(partial(state.proposer.propose_op, ("claims_end", group, ended)))
 

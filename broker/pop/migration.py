@@ -23,6 +23,7 @@ from broker.produce.policy import has_priorities, priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.service import ignore_result
 from broker.state.groups import STORED_TOPIC_LIMIT
+from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
@@ -196,7 +197,7 @@ class RetryMigration:
             needed[retry_topic(group)] = one_queue_topic(retry_topic(group))
         copy_of = self._for_pops if topic == retry_topic(group) else self._for_pull_consumers
         copy_of = self._for_next_group if settings is None else copy_of
-        records = [data for data in records if not state.tables.is_purged_retry(group, decode_record(data))]
+        records = [data for data in records if not state.tables.is_purged(topic.encode(), decode_record(data))]
         messages = [message for data in records if (message := copy_of(group, topic, data, needed)) is not None]
         # A pop without messages only advances the offset, and later pops see it before it is committed.
         advance = ("pop", [[*queue, offset, start, 0, 0, 0]])
@@ -257,7 +258,7 @@ class RetryMigration:
         # A consumer can name any topic in a retry that it sends, even one on which it has no rights.
         is_trusted = state.config.access.mode is not AccessMode.ENFORCE or state.offsets.is_subscribed(group, origin)
         # A topic that was deleted only in this Raft group may still need its retry, but a recreated one starts empty.
-        if config is not None and state.tables.fences.is_origin_fenced(group, origin, record.physical_offset):
+        if config is not None and state.tables.is_origin_deleted(group, origin, first_position(record)):
             return self._dead_letter(group, record, needed)
         if config is None or not ((is_task and is_trusted) or group in state.holds.departed(origin)):
             if is_task or state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group

@@ -161,13 +161,11 @@ class PopReviver:
             self._batcher.log((), gone, ignore_result)
 
     def _redelivery_of(self, key: BatchKey, bit: int, data: bytes) -> _Redelivery | None:
-        """Build the retry or dead-letter copy of a message. Return None if its topic is deleted or purged."""
+        """Build the retry or dead-letter copy of a message. Return None if its topic is deleted."""
         state = self._state
         if state.topics.get_pending(key.topic) is None or state.topics.is_being_deleted(key.topic):
             return None
         record = decode_record(data)
-        if state.tables.is_purged_retry(key.group, record):
-            return None
         pairs = pairs_of_retry(record)
         pairs.setdefault(b"1ST_POP_TIME", b"%d" % key.pop_ms)
         batch = self._table.get(key)
@@ -205,12 +203,15 @@ class PopReviver:
             if self._batcher.in_flight(redelivery.key) & redelivery.bit
             and not state.topics.is_being_deleted(redelivery.key.topic)
             and not state.groups.is_being_deleted(redelivery.key.group)
-            and not self._is_purged(redelivery)
+            and not state.topics.is_being_deleted(normal_topic(redelivery.key.group, redelivery.key.topic))
+            and not state.is_hidden(redelivery.message.record)
         ]
         if not redeliveries:
             return
         needed: dict[str, TopicConfig] = {}
-        messages = [self._addressed(redelivery, needed) for redelivery in redeliveries]
+        # A purged message only ends. If the purge is never committed, then neither is this entry.
+        kept = (each for each in redeliveries if not state.tables.is_purged(each.message.topic, each.message.record))
+        messages = [self._addressed(redelivery, needed) for redelivery in kept]
         ops: list[tuple[Any, ...]] = [("topic_put", config) for config in needed.values()]
         ops.append(("pop_done", [[*redelivery.key, redelivery.bit] for redelivery in redeliveries]))
 
@@ -227,16 +228,6 @@ class PopReviver:
         else:
             for redelivery in redeliveries:
                 self._batcher.supersede(redelivery.key, redelivery.bit)
-
-    def _is_purged(self, redelivery: _Redelivery) -> bool:
-        origin = normal_topic(redelivery.key.group, redelivery.key.topic)
-        is_purging = self._state.tables.purges.is_pending  # once the purge is committed, the message is unreadable
-        return (
-            is_purging(origin)
-            or self._state.topics.is_being_deleted(origin)
-            or self._state.is_hidden(redelivery.message.record)
-            or self._state.tables.is_purged_retry(redelivery.key.group, redelivery.message.record)
-        )
 
     def _addressed(self, redelivery: _Redelivery, needed: dict[str, TopicConfig]) -> Reappend:
         """Choose the queue of a copy. Topics that must be created or enlarged for it are put into `needed`."""

@@ -55,7 +55,7 @@ def committed(state: BrokerState, due_times: DueTimes, half: Record) -> Target |
     topic = pairs[b"REAL_TOPIC"]
     queue_id = state.topics.queue_to_write(topic.decode(), int(pairs[b"REAL_QID"]))
     position = half.prepared_offset or half.physical_offset
-    if queue_id is None or state.tables.fences.is_fenced(topic, half.properties, position):
+    if queue_id is None or state.tables.is_deleted(topic, half.properties, position):
         return None
     unique = pairs[b"UNIQ_KEY"]
     spend_transaction(pairs)

@@ -175,7 +175,7 @@ class Duplicates:
             return None
         if not self._dedup.is_young(position, state.staging.next_store_ms() - first.store_timestamp):
             return None
-        if state.is_hidden(first) and not state.tables.fences.is_fenced(first.topic, b"", position):
+        if state.is_hidden(first) and not state.tables.fences.is_fenced(first.topic, position):
             return first  # a late retry must not bring back a purged message
         if not state.queues.points_to(first.topic.decode(), first.queue_id, first.queue_offset, position):
             return None  # the topic was deleted and created again since
@@ -209,19 +209,19 @@ class Duplicates:
         """Return whether a rollback, recall, purge, limit or deletion may have kept `original` from consumers."""
         state, position = self._state, original.physical_offset
         topic = destination_of(original.topic, original.properties) or original.topic
-        if state.tables.fences.is_fenced(topic, b"", position) or self._may_be_rolled_back(original):
+        if state.tables.fences.is_fenced(topic, position) or self._may_be_rolled_back(original):
             return True
         if original.topic == _TIMER and state.timers.is_recalled(topic, original.properties):
             return True
         if original.topic == _HALF and state.transactions.is_open(original.queue_offset):
             return False  # a purge spares it
-        is_purged = state.tables.purged_before.is_fenced(topic, b"", original.store_timestamp)
+        is_purged = state.tables.purged_before.is_fenced(topic, original.store_timestamp)
         if original.topic == _HALF and is_purged:
             return True  # the time of its commit is unknown
         # A work queue also hides the tasks that are finished, and a system topic the messages that are delivered.
         may_be_finished = topic != original.topic or (state.holds.is_work_queue(topic.decode()) and not is_purged)
         is_removed = state.is_hidden(original) and not may_be_finished
-        return is_removed or state.tables.purges.is_fenced(topic, b"", position)
+        return is_removed or state.tables.purges.is_fenced(topic, position)
 
     def _may_be_rolled_back(self, original: Record) -> bool:
         """Return whether `original` began a transaction that has ended without a commit that is still remembered."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from broker.delay_levels import MAX_LEVEL
 from broker.produce.spent_properties import with_spent_delay
 from broker.service import Done
+from broker.state.origins import carried_position
 from broker.storage.records import (
     SYS_TRANSACTION_MASK,
     Record,
@@ -76,7 +77,7 @@ class Reappend(NamedTuple):
             store_ms,
             store_host,
             min(record.reconsume_times + self.extra_reconsumes, RECONSUME_TIMES_MAX),
-            self.prepared_offset,
+            self.prepared_offset or carried_position(record, self.topic),
             record.body,
             self.topic,
             self.properties,
@@ -114,7 +115,7 @@ def as_sent(record: Record, topic: bytes, queue_id: int) -> Reappend:
 def is_fenced(state: BrokerState, waiting: Record) -> bool:
     """Return whether the destination of the delayed message `waiting` was deleted or purged after it was sent."""
     topic = find_property(waiting.properties, b"REAL_TOPIC\x01") or b""
-    return state.tables.is_dropped(topic, waiting.properties, waiting.physical_offset)
+    return state.tables.is_dropped(topic, waiting)
 
 
 def is_cancelled(state: BrokerState, waiting: Record) -> bool:
@@ -133,10 +134,10 @@ def is_findable(state: BrokerState, data: bytes | memoryview) -> bool:
     elif name in (HALF_TOPIC, CHECK_MAX_TIME_TOPIC):
         topic = find_property(record.properties, b"REAL_TOPIC\x01") or b""
         is_open = name != HALF_TOPIC or transactions.is_open(transactions.transaction_of(record.queue_offset))
-        is_purged = is_fenced(state, record) or tables.purged_before.is_fenced(topic, b"", record.store_timestamp)
-        is_removed = tables.fences.is_fenced(topic, b"", position) if is_open else is_purged
+        is_purged = is_fenced(state, record) or tables.purged_before.is_fenced(topic, record.store_timestamp)
+        is_removed = tables.fences.is_fenced(topic, position) if is_open else is_purged
     else:
-        is_removed = tables.fences.is_fenced(record.topic, b"", position)
+        is_removed = tables.fences.is_fenced(record.topic, position)
     return not is_removed and not state.is_hidden(record)
 
 
@@ -170,20 +171,24 @@ def release(
     drafts: list[Draft | None] = [None] * len(records)
     if hot is not None:
         drafts = hot.release_deferred(records, is_commit, store_ms, store_host)
-    is_dropped = state.tables.fences.is_fenced if is_commit else state.tables.is_dropped
+    fences = [state.tables.fences] if is_commit else [state.tables.fences, state.tables.purges]
+
+    def is_dropped(topic: bytes, position: int) -> bool:  # the C extension copies no retry
+        return any(each.is_fenced(topic, position) for each in fences)
+
     queue_to_write = state.topics.queue_to_write
     unchanged: set[tuple[bytes, int]] = set()
     fenced: set[tuple[bytes, int]] = set()
     queues = dict(filter(None, drafts))
     for topic, queue_id in queues:
         if queue_to_write(topic.decode(), queue_id) == queue_id:
-            (fenced if is_dropped(topic, b"", 0) else unchanged).add((topic, queue_id))
+            (fenced if is_dropped(topic, 0) else unchanged).add((topic, queue_id))
     if len(unchanged) == len(queues) and all(drafts):
         return drafts
     for number, draft in enumerate(drafts):
         if draft is not None and (
             draft[0] in unchanged
-            or (draft[0] in fenced and not is_dropped(draft[0][0], b"", _origin(records[number], is_commit)))
+            or (draft[0] in fenced and not is_dropped(draft[0][0], _origin(records[number], is_commit)))
         ):
             continue
         copy = copy_of(number)

@@ -18,6 +18,7 @@ from broker.produce.target import Target, delayed
 from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
 from broker.shares import RecentRows, user_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
+from broker.state.origins import carried_position
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.storage.records import (
     MAX_V1_TOPIC_BYTES,
@@ -274,8 +275,7 @@ class SendBackService:
         The group's retry or dead-letter topic is created if needed.
         """
         state, name = self._state, request.group
-        is_dropped = state.tables.is_dropped(record.topic, record.properties, request.position)
-        if is_dropped or state.tables.is_purged_retry(name, record):
+        if state.tables.is_dropped(record.topic, record):
             state.proposer.after_in_flight(done)  # the deletion or purge of its topic may never be committed
             return
         denied = self._access.check_stored(principal, Action.SUB, record, name)
@@ -286,6 +286,7 @@ class SendBackService:
             self._subscribers.subscribe(name, origin)  # only a subscriber's copies are held
             state.proposer.log_offsets()
         self._stats.count_send_back(request.origin_topic, name)
+        stored = record
         record = record._replace(reconsume_times=max(0, record.reconsume_times, request.local_retries))
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times
         dead = record.reconsume_times >= limit or request.delay_level < 0 or group.retry_queue_nums <= 0
@@ -313,8 +314,9 @@ class SendBackService:
             if isinstance(target, Failure):
                 finish(target)
             else:
+                first = carried_position(stored, target.topic)
                 with state.log_reserve.share(principal, record.size):
-                    self._store(partial(count, target) if dead else finish, record, target)
+                    self._store(partial(count, target) if dead else finish, record, target, first)
 
         def count(target: Target, failure: Failure | None) -> None:
             if failure is None:
@@ -384,8 +386,8 @@ class SendBackService:
         )
         return delayed(topic, queue_id, level, pairs)
 
-    def _store(self, done: Done, record: Record, target: Target) -> None:
-        """Append a copy of `record` to `target`, whose topic must exist."""
+    def _store(self, done: Done, record: Record, target: Target, first: int) -> None:
+        """Append a copy of `record` to `target`, whose topic must exist. It carries the position `first`."""
         if len(target.properties) > self._config.max_properties_bytes:
             done(invalid_size(self._config))
             return
@@ -401,6 +403,7 @@ class SendBackService:
                 record.body,
                 target.properties,
                 is_copy=True,
+                prepared_offset=first,
             )
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))

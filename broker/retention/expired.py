@@ -263,7 +263,7 @@ class ExpiredMessages:
                         if position is not None and (data := await state.reader.read_anywhere(position)) is not None:
                             record = decode_record(data)
                             name, properties = real_topic(record).encode(), record.properties
-                            is_dropped = state.tables.is_dropped(name, properties, position)
+                            is_dropped = state.tables.is_dropped(name, record)
                             origin = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode(errors="replace")
                             topic = origin if owner_of(name.decode()) in state.holds.departed(origin) else name.decode()
                             lost[topic] += not is_dropped and not state.timers.is_recalled(name, properties)

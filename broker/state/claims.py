@@ -7,7 +7,7 @@ by showing that no Raft group holds the topic (`broker.cluster.subscriptions`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from broker.state.table import Operation, PendingTable
@@ -17,8 +17,11 @@ ANY_TOPIC: Final = "*"
 """Stands for the claims beyond that number. It lasts while any topic is held."""
 
 
-class Claims(PendingTable[str, list[str]]):
-    """Maps each consumer group to the topics that it claims. A row needs the group, or one of the group's topics."""
+class Claims(PendingTable[str, dict[str, int]]):
+    """Maps each consumer group to the topics that it claims. A row needs the group, or one of the group's topics.
+
+    With each topic comes its fence at the start of the claim. The retries before that were cancelled, and stay so.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,34 +33,39 @@ class Claims(PendingTable[str, list[str]]):
         topics = self.get_pending(group) or ()
         return topic in topics or ANY_TOPIC in topics
 
-    def claim(self, group: str, topics: Collection[str]) -> list[tuple[Any, ...]]:
-        """Renew a group's claims, and return the operations that add `topics` to them."""
+    def spares(self, group: str, topic: str, position: int) -> bool:
+        """Return whether a claim keeps the group's retry at a log position from a deletion of its topic."""
+        return self.covers(group, topic) and position >= (self.get_pending(group) or {}).get(topic, 0)
+
+    def claim(self, group: str, topics: Mapping[str, int]) -> list[tuple[Any, ...]]:
+        """Renew a group's claims, and return the operations that add `topics`, each given with its fence."""
         if topics:
             self.renewed.add(group)
-        new = [topic for topic in topics if not self.covers(group, topic)]
-        return [("claims_add", group, new[: CLAIMS_PER_GROUP + 1])] if new else []
+        new = [(topic, fence) for topic, fence in topics.items() if not self.covers(group, topic)]
+        return [("claims_add", group, dict(new[: CLAIMS_PER_GROUP + 1]))] if new else []
 
     def operations(self) -> dict[str, Operation]:
-        """["claims_add", group, topics] adds claims, and ["claims_end", group, topics] removes them."""
+        """["claims_add", group, {topic: fence}] adds claims, and ["claims_end", group, topics] removes them."""
         return {
             name: Operation(stage=stage, apply=self._apply, discard=lambda group, _topics: self.discard(group))
             for name, stage in (("claims_add", self._add), ("claims_end", self._end))
         }
 
-    def _add(self, group: str, topics: list[str]) -> None:
-        row = sorted({*(self.get_pending(group) or ()), *topics})
-        self.stage(group, row if len(row) <= CLAIMS_PER_GROUP else [ANY_TOPIC])
+    def _add(self, group: str, topics: dict[str, int]) -> None:
+        row = topics | (self.get_pending(group) or {})
+        self.stage(group, row if len(row) <= CLAIMS_PER_GROUP else {ANY_TOPIC: 0})
 
     def _end(self, group: str, topics: list[str]) -> None:
-        self.stage(group, [each for each in self.get_pending(group) or () if each not in topics] or None)
+        row = self.get_pending(group) or {}
+        self.stage(group, {topic: fence for topic, fence in row.items() if topic not in topics} or None)
 
-    def _apply(self, _term: int, group: str, _topics: list[str]) -> None:
+    def _apply(self, _term: int, group: str, _topics: object) -> None:
         for listener in self.on_changed if self.apply(group) else ():
             listener(group)
 
-    def snapshot(self) -> dict[str, list[str]]:
+    def snapshot(self) -> dict[str, dict[str, int]]:
         return dict(self.committed)
 
-    def restore(self, snapshot: dict[str, list[str]] | None) -> None:
+    def restore(self, snapshot: dict[str, dict[str, int]] | None) -> None:
         self.committed = dict(snapshot or {})
         self._pending.clear()

@@ -12,57 +12,29 @@ A third has store times instead of positions: those before which topics were pur
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Final
 
 from broker.state.table import Operation, PendingTable
-from broker.state.topics import owner_of
-from broker.storage.records import find_property
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 FENCES_MAX: Final = 10_000
 """How many deleted topics are remembered at least. The fence of an existing topic is never forgotten."""
-_RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 
 
 class TopicFences(PendingTable[str, int]):
     """Maps each deleted topic's name to the log position of its latest deletion. The oldest deletion comes first."""
 
-    __slots__ = ("_is_exempt", "_operation", "_origin_of", "_topics")
+    __slots__ = ("_operation", "_topics")
 
-    def __init__(
-        self,
-        operation: str,
-        topics: Collection[str],
-        origin_of: Callable[[str, str], str],
-        is_exempt: Callable[[str, str], bool] = lambda *_: False,
-    ) -> None:
-        """`topics` are those that exist. `origin_of(group, name)` returns the original topic of a retry's RETRY_TOPIC.
-
-        `is_exempt(group, topic)` returns whether a group's retries outlast the fence of that topic.
-        """
+    def __init__(self, operation: str, topics: Collection[str]) -> None:
+        """`topics` are those that exist."""
         super().__init__()
         self._operation = operation
         self._topics = topics
-        self._origin_of = origin_of
-        self._is_exempt = is_exempt
 
-    def is_fenced(self, topic: bytes, properties: bytes, position: int) -> bool:
-        """Return whether `topic` was deleted after the message at log `position` was stored.
-
-        If `topic` is a retry topic, also return True if the message's original topic was deleted since then.
-        """
-        if not self.committed and not self._pending:
-            return False
-        origin = find_property(properties, b"RETRY_TOPIC\x01") if topic.startswith(_RETRY_PREFIX) else None
-        name = topic.decode(errors="replace")
-        source = self._origin_of(owner_of(name) or "", origin.decode(errors="replace")) if origin else ""
-        is_own = position < abs(self.get_pending(name) or 0)
-        return is_own or self.is_origin_fenced(owner_of(name) or "", source, position)
-
-    def is_origin_fenced(self, group: str, origin: str, position: int) -> bool:
-        """Return whether the original topic of a group's retry was deleted after the retry was stored."""
-        return position < abs(self.get_pending(origin) or 0) and not self._is_exempt(group, origin)
+    def is_fenced(self, topic: bytes, position: int) -> bool:
+        """Return whether `topic` was deleted after the message at log `position` was stored."""
+        return position < abs(self.get_pending(topic.decode(errors="replace")) or 0)
 
     def operations(self) -> dict[str, Operation]:
         """Return the handler of the operation that records a topic and a log position."""

@@ -345,7 +345,8 @@ class Holds:
         if not tables.raft_groups.names and self.are_others_listed is False:
             # A copy that the group cannot have read here shows that there is another Raft group.
             topics = (each for each in topics if not tables.offsets.has_offsets(group, each))
-        return tables.claims.claim(group, [each for each in topics if validate_topic(each) is None])
+        valid = (each for each in topics if validate_topic(each) is None)
+        return tables.claims.claim(group, {each: tables.fences.get_pending(each) or 0 for each in valid})
 
     def may_claim(self, group: str) -> bool:
         names = (retry_topic(group), dlq_topic(group), *self.claimed(group))

@@ -93,6 +93,7 @@ class Proposer:
         properties: bytes,
         *,
         is_copy: bool = False,
+        prepared_offset: int = 0,
     ) -> tuple[Staged, int, int]:
         """Append one message to the log entry that the leader is filling.
 
@@ -123,6 +124,7 @@ class Proposer:
             reconsume_times,
             body,
             properties,
+            prepared_offset,
         )
         with PENDING_CHANGE:
             self._raft.add_record(record)

@@ -29,7 +29,7 @@ from broker.state.known_subscribers import KnownRaftGroups, KnownSubscribers, Un
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.open_starts import OpenStarts
-from broker.state.origins import origin_of
+from broker.state.origins import first_position, is_resent, origin_of
 from broker.state.pop_batches import PopTable
 from broker.state.pop_leases import PopLeases
 from broker.state.pop_order import PopOrder
@@ -39,11 +39,10 @@ from broker.state.retry_limits import PopRetryLimits, PopUsers
 from broker.state.table import Operation, ReplicatedTable, materialized, nothing
 from broker.state.task_readers import TaskReaders
 from broker.state.timers import DelayProgress, TimerTable
-from broker.state.topics import TopicTable, retry_topic
+from broker.state.topics import TopicTable, owner_of, retry_topic
 from broker.state.transactions import TransactionTable
 from broker.state.windows import WindowTable
 from broker.storage.records import Record, find_property
-from quorate.remoting.message import PROPERTY_RESENT
 from quorate.remoting.pop_info import normal_topic
 from quorate.runtime.env import Files
 
@@ -117,15 +116,13 @@ class ReplicatedTables:
         self.timers = self.add("timers", TimerTable())
         self.pop_retry_limits = self.add("pop_retry_limits", PopRetryLimits())
         self.claims = self.add("claims", Claims())
-        self.origin_of = origin = partial(origin_of, self.offsets, self.claims)
-        self.fences = self.add(
-            "fences", TopicFences("topic_fence", self.topics.committed, origin, is_exempt=self.claims.covers)
-        )
+        self.origin_of = partial(origin_of, self.offsets, self.claims)
+        self.fences = self.add("fences", TopicFences("topic_fence", self.topics.committed))
         self.pop_leases = self.add("pop_leases", leases)
         self.pins = self.add("pins", Pins(queues))
         self.keep_needed = self.add("keep_needed", KeepNeeded())
         self.floors = self.add("floors", TopicFloors(queues))
-        self.purges = self.add("purges", TopicFences("topic_purge", self.topics.committed, origin))
+        self.purges = self.add("purges", TopicFences("topic_purge", self.topics.committed))
         self.known = self.add("known_subscribers", KnownSubscribers(self.topics))
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
@@ -139,7 +136,7 @@ class ReplicatedTables:
         """The topics that were created without a hold, and take the one that they have in another Raft group."""
         self.unconfirmed = self.add("unconfirmed", UnpolledTopics("retention_unconfirmed", "retention_confirmed"))
         """The topics whose hold or limits may be different in another Raft group."""
-        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", self.topics.committed, origin))
+        self.purged_before = self.add("purged_before", TopicFences("topic_purge_before", self.topics.committed))
         self.unseen_resets = self.add("unseen_resets", UnseenResets())
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
         self.reset_ids = self.add("reset_ids", ResetIds())
@@ -172,21 +169,37 @@ class ReplicatedTables:
                 self._timestamped.add(kind)
         return table
 
-    def is_dropped(self, topic: bytes, properties: bytes, position: int) -> bool:
-        """Return whether `topic` was deleted or purged after the message at a log position was stored."""
-        fenced = self.fences.is_fenced(topic, properties, position)
-        return fenced or self.purges.is_fenced(topic, properties, position)
+    def is_dropped(self, topic: bytes, record: Record) -> bool:
+        """Return whether a message in `topic`, or on its way there, precedes a deletion or a purge."""
+        return self.is_deleted(topic, record.properties, record.physical_offset) or self.is_purged(topic, record)
 
-    def is_purged_retry(self, group: str, record: Record) -> bool:
-        """Return whether a record is a retry from before a purge of its topic. A copy would lie behind that fence.
+    def is_purged(self, topic: bytes, record: Record) -> bool:
+        """Return whether a message precedes a purge of `topic`, or is a retry of one from before its origin's purge."""
+        _group, origin = self._retry_of(topic, record.properties)
+        is_purged_retry = self.purges.is_fenced(origin.encode(), first_position(record)) and not is_resent(record)
+        return is_purged_retry or self.purges.is_fenced(topic, record.physical_offset)
 
-        A resent dead letter is kept, because a purge does not affect dead letters.
+    def is_deleted(self, topic: bytes, properties: bytes, position: int) -> bool:
+        """Return whether the message at a log position precedes a deletion of `topic`, or as a retry of its origin.
+
+        This takes the copy's own position. A retry that has outlasted a deletion may belong to another Raft group.
         """
-        topic = record.topic.decode()
-        named = find_property(record.properties, b"RETRY_TOPIC\x01") if topic == retry_topic(group) else None
-        origin = self.origin_of(group, named.decode(errors="replace")) if named else normal_topic(group, topic)
-        is_purged = origin != topic and self.purges.is_origin_fenced(group, origin, record.physical_offset)
-        return is_purged and find_property(record.properties, PROPERTY_RESENT.encode() + b"\x01") is None
+        is_own = self.fences.is_fenced(topic, position)
+        return is_own or self.is_origin_deleted(*self._retry_of(topic, properties), position)
+
+    def is_origin_deleted(self, group: str, origin: str, position: int) -> bool:
+        """Return whether the origin of a group's retry was deleted after a position, and no claim spares the retry."""
+        return self.fences.is_fenced(origin.encode(), position) and not self.claims.spares(group, origin, position)
+
+    def _retry_of(self, topic: bytes, properties: bytes) -> tuple[str, str]:
+        """Return the group and the original topic of a retry. Each is "" if the message has none."""
+        name = topic.decode(errors="replace")
+        if (group := owner_of(name)) is None:
+            return "", ""
+        if name != retry_topic(group):
+            return group, normal_topic(group, name)
+        named = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode(errors="replace")
+        return group, self.origin_of(group, named)
 
     # ------------------------------------------------------------------------------------------------------ operations
 

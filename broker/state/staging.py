@@ -245,6 +245,7 @@ class Staging:
         reconsume_times: int,
         body: bytes,
         properties: bytes,
+        prepared_offset: int,
     ) -> tuple[bytes, int]:
         """Encode one message as a log record on the leader, and add its index entries to `staged`.
 
@@ -264,7 +265,7 @@ class Staging:
             store_ms,
             self.store_host,
             reconsume_times,
-            0,
+            prepared_offset,
             body,
             topic,
             properties,

@@ -222,7 +222,7 @@ async def test_too_many_claims_become_one_that_lasts_while_any_topic_is_held(tmp
             for number in range(CLAIMS_PER_GROUP + 2):
                 await send_retry(mq, second, origin=f"topic{number}")
         await trio.sleep(3 * POLL_S)
-        assert claims.committed == {"g": [ANY_TOPIC]}
+        assert claims.committed == {"g": {ANY_TOPIC: 0}}
         await mq.admin.delete_topic("jobs")
         await after_scans(lambda: not claims.committed)
 

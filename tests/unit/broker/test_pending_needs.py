@@ -49,7 +49,7 @@ async def hide_behind(node, monkeypatch, topic, change, **options):
 
 HOLDERS = {
     "hold": lambda state: stage_attribute(state, "jobs", "hold.unread"),
-    "claim": lambda state: stage(state, "claims_add", "g", ["elsewhere"]),
+    "claim": lambda state: stage(state, "claims_add", "g", {"elsewhere": 0}),
     "subscription": lambda state: stage(state, "offsets", [["g", "held", 0, 0]]),
     "first pop": lambda state: stage(state, "pop", [["g", "held", 0, 1, 0, 1, 5_000, 0b1]]),
 }

@@ -93,7 +93,7 @@ async def play(folder: Path) -> Node:
     log("topic_floor", "Kept", [[1, 2]], True)
     log("compaction")
     log("keep_needed")
-    log("claims_add", "G1", ["Elsewhere", "Gone"])
+    log("claims_add", "G1", {"Elsewhere": 0, "Gone": 512})
     log("claims_end", "G1", ["Gone"])
     log("topic_floor", "Kept", [[3, 1]], True, [[3, 0, state.queues.units("Kept", 3, 0, 1)]])
     log("queue_moved", "Kept", 0, 2, 4, [3])
