@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from broker.consume.pop_waits import PopWaits
 from broker.peer_versions import WITHHELD_SINCE
 from broker.pop.batcher import Closed, PopBatcher
 from broker.service import Callback, Caller, Done, ErrorCode, Failure, failure_in, ignore_result
+from broker.state.deletions import pop_retry_topics_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import NO_OFFSET, RELEASED_MS, Batch, BatchKey, QueueKey, bit_of, bits_of, offsets_of
 from broker.state.pop_leases import Lease
-from broker.steps import PART_ROWS, Steps, in_parts
+from broker.steps import PART_ROWS, Steps, by_weight, in_parts
 
 ORDERED_MAX: Final = 256
 """No client has more messages of one queue from an ordered pop."""
@@ -146,6 +148,43 @@ class AckService:
             if failure is not None:
                 return failure
         return EXPIRED if is_void else None
+
+    def finish_purged(self, caller: Caller, topic: str, done: Done) -> None:
+        """Acknowledge the pops that a purge has hidden, so that they block no queue and count towards no limit."""
+        self._state.steps.start(caller, self._finish_purged(topic), done, PART_ROWS)
+
+    def _finish_purged(self, topic: str) -> Steps[Failure | None]:
+        yield self._state.proposer.after_in_flight  # a pop may follow the purge in the log
+        receipts: list[BatchReceipt] = []
+        for hidden, pause in by_weight(self._hidden_pops(topic), lambda each: len(each) or 1):
+            if pause and receipts:
+                yield from self._ack_in_parts(receipts)
+                receipts = []
+            yield from pause
+            receipts += hidden
+        return (yield from self._ack_in_parts(receipts)) if receipts else None
+
+    def _hidden_pops(self, topic: str) -> Iterator[list[BatchReceipt]]:
+        """Yield the hidden messages in flight of a topic and its POP retry topics, for one pop at a time."""
+        state, tables = self._state, self._state.tables
+        for name in (topic, *pop_retry_topics_of(state, topic)):
+            is_hidden = partial(state.queues.is_hidden, name)
+            for group in list(state.offsets.readers_of(name)):  # each pop sets an offset
+                for key, batch in chain.from_iterable(map(dict.items, tables.pop.parts_of(group, name))):
+                    offsets = [at for at in offsets_of(key.start, batch.bits) if is_hidden(key.queue_id, at)]
+                    yield [BatchReceipt(key, bits_of(key.start, offsets))] if offsets else []
+                yield from (self._hidden_ordered((group, name, at)) for at in state.offsets.of_topic(group, name))
+
+    def _hidden_ordered(self, queue: QueueKey) -> list[BatchReceipt]:
+        """Return the hidden messages of an ordered pop. An owner gives up its own, once no handler has any of them."""
+        tables, is_hidden = self._state.tables, partial(self._state.queues.is_hidden, *queue[1:])
+        if (window := tables.pop_order.get(queue)) is None:
+            return []
+        key = BatchKey(*queue, window.messages[0].offset, window.pop_ms)
+        if (lease := tables.pop_leases.of_batch(key)) is not None and lease.owner is not None:
+            return []
+        offsets = (each.offset for each in window.messages if not each.is_acknowledged)
+        return [BatchReceipt(key._replace(start=at), 1, True) for at in offsets if is_hidden(at)]
 
     def _validate_ack(self, caller: Caller, key: BatchKey, offset: int) -> Failure | None:
         """Like `_validate`, but accept a message that is gone. The first acknowledgement may have removed it."""

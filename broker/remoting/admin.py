@@ -404,7 +404,14 @@ class AdminProcessor:
                 request, ResponseCode.SUCCESS, {"messages": messages, "position": self._state.committed_position}
             )
 
-        done = respond_with(self._broker.loop, request, conn, response)
+        respond = respond_with(self._broker.loop, request, conn, response)
+
+        def done(result: int | Failure) -> None:
+            if isinstance(result, Failure):
+                respond(result)
+            else:  # the purge has taken effect, even if its pops are left to their invisible time
+                self._broker.acks.finish_purged(conn, name, lambda _failure: respond(result))
+
         purged_at = self._state.tables.purges.get_pending(name)
         if position is not None and purged_at is not None and purged_at >= position:
             self._state.proposer.after_in_flight(lambda failure: done(failure or 0))

@@ -10,6 +10,7 @@ from tests.support.client.jobs import (
     declare,
     expire,
     finish_all,
+    out,
     receive,
     reject,
     send_retry,
@@ -102,3 +103,39 @@ async def test_a_resent_dead_letter_that_has_outlasted_a_purge_keeps_its_retries
         await fail_once(mq, 5, pop=pop)
         await trio.sleep(10)
         assert await finish_all(mq, "g", pop=pop) == [b"0"]
+
+
+@pytest.mark.parametrize("attributes", [{}, WORK], ids=["ordinary", "work queue"])
+async def test_a_purge_opens_an_ordered_queue(tmp_path, attributes):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 0, attributes, "g")
+        await mq.send("jobs", b"old")
+        assert await abandon(mq, "g", 1, HOUR_MS, attempt_id="first") == 1
+        await mq.admin.purge_topic("jobs")
+        assert not cluster.nodes["n0"].state.tables.pop_order.shares.total
+        await mq.send("jobs", b"new")
+        assert await finish_all(mq, "g", pop=True, orderly=True) == [b"new"]
+
+
+async def test_purged_pops_and_their_retries_are_no_longer_in_flight(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 3, WORK, "g")
+        await expire(mq, cluster, "g", 1)
+        assert await abandon(mq, "g", 3, HOUR_MS) == 3
+        await mq.admin.purge_topic("jobs")
+        assert out(cluster) == 0
+
+
+@pytest.mark.parametrize("attempt_id", [None, "first"], ids=["unordered", "ordered"])
+async def test_a_purge_before_a_time_finishes_no_later_pop(tmp_path, attempt_id):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK, "g")
+        before = mq.clock.wall_ms()
+        await mq.send("jobs", b"new")
+        assert await abandon(mq, "g", 2, 60_000, attempt_id) == 2
+        await trio.sleep(30)  # the floor passes unordered pops, and pins them
+        await mq.admin.purge_topic("jobs", before=before)
+        assert out(cluster) == (attempt_id is None)
+        assert await finish_all(mq, "g", pop=True, orderly=bool(attempt_id)) == []
+        await trio.sleep(30)
+        assert await finish_all(mq, "g", pop=True, orderly=bool(attempt_id)) == [b"new"]
