@@ -213,7 +213,8 @@ class BrokerContext:
         due_times = self.due_times
         self.requesters = Requesters(clients, access)
         count_dead = partial(count_dead_letter, state, self.stats)
-        self.sends = SendService(state, loop, due_times, self.send_counters, self.requesters.note, count_dead)
+        may_send = access.may_send if access.is_enforcing else None
+        self.sends = SendService(state, loop, due_times, self.send_counters, self.requesters.note, count_dead, may_send)
         self.quotas = self.sends.quotas
         self.send_backs = SendBackService(state, due_times, clients, self.subscribers, self.stats, self.jobs, access)
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)

@@ -252,6 +252,10 @@ class AccessService:
             return None
         return self._reject(principal, f"User:{principal.user} has no permission to consume in any group.")
 
+    def may_send(self, principal: Principal | None, topic: str) -> bool:
+        """Return whether the principal may send to an existing topic. This logs nothing."""
+        return self.allows(principal, self.topic_rights(Action.PUB, topic))
+
     def can_cache_send(self, principal: Principal, topic: str) -> bool:
         """Return whether the principal may send to an existing topic, and that permission may be cached.
 
@@ -313,7 +317,7 @@ class AccessService:
 
     def may_receive_check_back(self, principal: Principal | None, half: Record) -> bool:
         """Return whether the principal may receive a transaction check-back, which reveals the half message `half`."""
-        return self.allows(principal, self.topic_rights(Action.PUB, real_topic(half)))
+        return self.may_send(principal, real_topic(half))
 
     # --------------------------------------------------------------------------------------------------- client ids
 

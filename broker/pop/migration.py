@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from broker.pop.service import POPPING_S, PopService
 from broker.produce.policy import has_priorities, priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
+from broker.produce.spent_properties import NOWHERE, RETURNS_TO
 from broker.service import ignore_result
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.origins import first_position
@@ -33,6 +34,7 @@ from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.config import AccessMode
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.names import possible_origins
 from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY_V2, normal_topic, pop_retry_topic
 from quorate.runtime.clock import next_tick
 
@@ -220,7 +222,9 @@ class RetryMigration:
         pairs = properties_dict(record.properties)
         if b"RETRY_TOPIC" in pairs and holds_pull_retries(self._state.tables, topic):
             return None
-        pairs[b"RETRY_TOPIC"] = normal_topic(group, topic).encode()
+        if not self._may_enter(group, origin := normal_topic(group, topic), pairs):
+            pairs[RETURNS_TO] = NOWHERE
+        pairs[b"RETRY_TOPIC"] = origin.encode()
         properties = join_properties(pairs)
         message = as_sent(record, retry_topic(group).encode(), 0)
         return message._replace(properties=properties) if len(properties) <= PROPERTIES_MAX else message
@@ -246,20 +250,32 @@ class RetryMigration:
             needed[name] = one_queue_topic(name)
         return as_sent(record, name.encode(), 0)
 
+    def _may_enter(self, group: str, topic: str, pairs: dict[bytes, bytes]) -> bool:
+        """Return whether access control lets a retry with these properties into `topic`.
+
+        A consumer can name any topic in a retry that it sends, and a V1 retry topic may have another group's retries.
+        """
+        if self._state.config.access.mode is not AccessMode.ENFORCE:
+            return True
+        named, allowed = (pairs.get(name, topic.encode()) for name in (b"RETRY_TOPIC", RETURNS_TO))
+        return topic in possible_origins(group, named.decode(errors="replace")) and topic.encode() in allowed.split()
+
     def _for_next_group(self, group: str, topic: str, data: bytes, needed: dict[str, TopicConfig]) -> Reappend | None:
         """Return a copy of a deleted group's retry, addressed to its held topic, or None if the retry is dropped."""
         state, record, origin = self._state, decode_record(data), normal_topic(group, topic)
+        pairs = properties_dict(record.properties)
         if topic == retry_topic(group):
-            named = properties_dict(record.properties).get(b"RETRY_TOPIC")
+            named = pairs.get(b"RETRY_TOPIC")
             if named is None:  # it may not have fitted, so this may be a task
                 return self._for_pops(group, topic, data, needed)
             origin = state.tables.origin_of(group, named.decode(errors="replace"))
         config, is_task = state.topics.get_pending(origin), state.holds.is_work_queue(origin)
-        # A consumer can name any topic in a retry that it sends, even one on which it has no rights.
-        is_trusted = state.config.access.mode is not AccessMode.ENFORCE or state.offsets.is_subscribed(group, origin)
         # A topic that was deleted only in this Raft group may still need its retry, but a recreated one starts empty.
-        if config is not None and state.tables.is_origin_deleted(group, origin, first_position(record)):
+        is_outdated = state.tables.is_origin_deleted(group, origin, first_position(record))
+        if config is not None and (is_outdated or not self._may_enter(group, origin, pairs)):
             return self._dead_letter(group, record, needed)
+        # Earlier releases have not recorded the rights of a consumer that has sent a retry.
+        is_trusted = state.config.access.mode is not AccessMode.ENFORCE or state.offsets.is_subscribed(group, origin)
         if config is None or not ((is_task and is_trusted) or group in state.holds.departed(origin)):
             if is_task or state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group
                 return self._dead_letter(group, record, needed)

@@ -179,7 +179,7 @@ class PopReviver:
             pairs.setdefault(b"ORIGIN_MESSAGE_ID", offset_msg_id(record.store_host, record.physical_offset).encode())
         properties = join_properties(pairs)
         if len(properties) > PROPERTIES_MAX:
-            properties = record.properties
+            properties = join_properties(pairs_of_retry(record))  # a producer may have set RETRY_TOPIC
         message = as_sent(record, record.topic, 0)._replace(properties=properties, extra_reconsumes=int(is_attempt))
         return _Redelivery(key, bit, message, is_dead)
 

@@ -31,6 +31,7 @@ from broker.produce.policy import SendPolicy, invalid_size
 from broker.produce.properties import PropertyCompleter
 from broker.produce.quotas import Quotas, count_messages
 from broker.produce.request import IncomingSend, SendRequest, SendResult
+from broker.produce.spent_properties import NOWHERE, RETURNS_TO
 from broker.produce.target import Target
 from broker.produce.validation import SendValidator
 from broker.service import Callback, Caller, Failure, failure_before_logging, failure_of
@@ -39,18 +40,19 @@ from broker.state.deletions import group_of
 from broker.state.topics import one_queue_topic
 from broker.storage.dedup import dedup_key, destination_of
 from broker.storage.key_index import topic_seed
-from broker.storage.records import SYS_TRANSACTION_MASK
+from broker.storage.records import SYS_TRANSACTION_MASK, find_property
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._native import hot
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes
-from quorate.remoting.names import possible_origins
+from quorate.remoting.names import possible_origins, validate_topic
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
     from broker.produce.due_times import DueTimes
     from broker.state.machine import BrokerState
+    from quorate.access.control import Principal
 
 KEY_RESERVE_BYTES: Final = 64
 """Property bytes that are reserved for a UNIQ_KEY that the broker generates."""
@@ -58,11 +60,21 @@ _COPY_PREFIXES: Final = (RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX)
 """The topics to which consumers and tools send copies of stored messages."""
 
 
+def _with_returns_to(request: SendRequest, may_send: Callable[[str], bool]) -> bytes:
+    """Return a retry's properties with RETURNS_TO. It comes last, so it replaces any value of the client's."""
+    named = (find_property(request.properties, b"RETRY_TOPIC\x01") or b"").decode(errors="replace")
+    origins = possible_origins(group_of(request.topic), named)
+    allowed = " ".join(each for each in origins if validate_topic(each) is None and may_send(each))
+    mark = RETURNS_TO + b"\x01" + (allowed.encode() or NOWHERE) + b"\x02"
+    return request.properties.removesuffix(b"\x02") + b"\x02" + mark if request.properties else mark
+
+
 class SendService:
     """Stores producers' messages.
 
     Calls `on_send(caller, topic, properties)` for each send that it receives, and `on_dead_letter(topic, properties)`
     for each message that it has stored in a dead-letter topic because its retries are exhausted.
+    `may_send(principal, topic)` is given if access control is enforced.
     """
 
     def __init__(
@@ -73,12 +85,14 @@ class SendService:
         counters: SendCounters,
         on_send: Callable[[Caller, str, bytes], None] | None = None,
         on_dead_letter: Callable[[bytes, bytes], None] | None = None,
+        may_send: Callable[[Principal | None, str], bool] | None = None,
     ) -> None:
         self._state = state
         self._config = state.config
         self._dedup = state.dedup
         self._on_send = on_send
         self._on_dead_letter = on_dead_letter
+        self._may_send = may_send
         self.counters = counters
         self.acknowledged_copies = 0
         """The number of successful sends of retries and dead letters, with which a backup validates its cut."""
@@ -117,6 +131,8 @@ class SendService:
         request.properties = self.completer.with_requester(request.topic, request.properties, user_of(caller.principal))
         if request.topic.startswith(_COPY_PREFIXES):
             send.done = partial(self._complete_copy, done)
+        if self._may_send is not None and request.topic.startswith(RETRY_TOPIC_PREFIX):
+            request.properties = _with_returns_to(request, partial(self._may_send, caller.principal))
         self.process(send)
 
     def _share_of(self, send: IncomingSend) -> AbstractContextManager[None]:

@@ -18,6 +18,9 @@ from quorate.remoting.message import PROPERTIES_LIMIT_BYTES, PROPERTY_ERROR_TEXT
 
 ERROR_TYPE: Final = PROPERTY_ERROR_TYPE.encode()
 ERROR_TEXT: Final = PROPERTY_ERROR_TEXT.encode()
+RETURNS_TO: Final = b"RETURNS_TO"
+"""On a retry that a client has sent under access control: the topics that it may enter when its group is deleted."""
+NOWHERE: Final = b"(none)"
 _LEVEL: Final = b"DELAY"
 _TIMERS: Final = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
 _DUE: Final = b"TIMER_OUT_MS"
@@ -82,11 +85,12 @@ def without_error(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
 def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
     """Return the properties for redelivering the message `record`, which a consumer failed to process.
 
-    RETRY_TOPIC, the property that names a retried message's original topic, is kept only if `record` is in a retry
-    topic. Elsewhere, the property is left over from an earlier delivery. The retry of a dead letter thus belongs to the
-    dead-letter topic, and does not depend on what happens to the original one.
+    RETRY_TOPIC, the property that names a retried message's original topic, and RETURNS_TO are kept only if `record`
+    is in a retry topic. Elsewhere, they are left over from an earlier delivery. The retry of a dead letter thus belongs
+    to the dead-letter topic, and does not depend on what happens to the original one.
     """
     pairs = without_error(properties_dict(record.properties))
     if not record.topic.startswith(RETRY_TOPIC_PREFIX.encode()):
         pairs.pop(b"RETRY_TOPIC", None)
+        pairs.pop(RETURNS_TO, None)
     return pairs

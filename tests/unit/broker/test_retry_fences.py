@@ -3,8 +3,13 @@
 import pytest
 import trio
 
-from quorate.remoting.codes import RequestCode
+import quorate
+from broker.storage.records import decode_record
+from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.pop_info import PROPERTIES_MAX
+from tests.support.broker.node_rig import send_ext
 from tests.support.client.jobs import (
+    HELD,
     WORK,
     abandon,
     declare,
@@ -15,7 +20,7 @@ from tests.support.client.jobs import (
     reject,
     send_retry,
 )
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 from tests.support.env import wait_until
 
 HOUR_MS = 3_600_000
@@ -139,3 +144,82 @@ async def test_a_purge_before_a_time_finishes_no_later_pop(tmp_path, attempt_id)
         assert await finish_all(mq, "g", pop=True, orderly=bool(attempt_id)) == []
         await trio.sleep(30)
         assert await finish_all(mq, "g", pop=True, orderly=bool(attempt_id)) == [b"new"]
+
+
+@pytest.mark.parametrize("attributes", [WORK, HELD], ids=["work queue", "held"])
+@pytest.mark.parametrize("path", ["due", "delayed", "sent back", "moved"])
+@pytest.mark.parametrize("may_send", [False, True])
+async def test_a_retry_that_a_user_sends_enters_the_queue_only_with_pub(tmp_path, attributes, path, may_send):
+    async with secured_cluster(tmp_path) as (mq, namesrv, cluster):
+        queues = cluster.nodes["n0"].state.queues
+        await declare(mq, 0, attributes, "g")
+        secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"], produce=["jobs"] * may_send)
+        async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
+            origin = "jobs\x02RETURNS_TO\x01jobs"
+            await send_retry(worker, cluster, level=2 * (path == "delayed"), origin=origin)
+            if path in ("sent back", "moved"):
+                await fail_once(worker, 5, pop=path == "moved")
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert (queues.max_offset("jobs", 0), queues.max_offset("%DLQ%g", 0)) == (may_send, not may_send)
+
+
+async def test_a_task_that_a_user_without_pub_sends_back_returns_to_its_queue(tmp_path):
+    async with secured_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 0, WORK, "g")
+        await mq.send("jobs", b"0", properties={"RETURNS_TO": "mails"})
+        secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"])
+        async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
+            await fail_once(worker, 5)
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+async def test_a_retry_that_a_user_without_pub_sends_reaches_its_group_and_can_be_resent(tmp_path):
+    async with secured_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 0, WORK, "g")
+        secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"])
+        async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
+            await send_retry(worker, cluster)
+            await reject(worker, "g")
+        assert await mq.admin.resend_dead_letters("g") == 1
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert await finish_all(mq, "new") == [b"0"]
+
+
+async def test_a_message_whose_properties_are_full_names_no_other_queue_in_its_retry(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        state = cluster.nodes["n0"].state
+        await declare(mq, 0, WORK, "g")
+        accept = (ResponseCode.SUCCESS, ResponseCode.MESSAGE_ILLEGAL)
+        for size in range(PROPERTIES_MAX, 0, -1):  # a delay adds the properties that use up the reserve
+            fields = send_ext(topic="jobs") | {"i": "RETRY_TOPIC\x01m\x02DELAY\x011\x02p\x01".ljust(size, "x")}
+            sent = await mq.admin.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, fields, b"0", accept=accept)
+            if sent.code == ResponseCode.SUCCESS:
+                break
+        await wait_until(lambda: state.queues.max_offset("jobs", 0))
+        await expire(mq, cluster, "g", 1)
+        retry = decode_record(await state.reader.read_queued(state.queues, "%RETRY%g+jobs", 0, 0))
+        assert b"RETRY_TOPIC" not in retry.properties
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_a_retry_of_another_topic_enters_no_queue_through_an_ambiguous_retry_topic(tmp_path, is_moved):
+    async with secured_cluster(tmp_path) as (mq, _, cluster):
+        queues = cluster.nodes["n0"].state.queues
+        await declare(mq, 0, WORK, "g")
+        await mq.admin.create_topic("mails", queues=1)
+        await mq.admin.create_group("g_jobs")
+        await mq.send("mails", b"0")
+        fields = {"group": "g_jobs", "offset": queues.first_position("mails", 0, 0), "delayLevel": 1}
+        await mq.admin.call(cluster.address("n0"), RequestCode.CONSUMER_SEND_MSG_BACK, fields)
+        await trio.sleep(30)
+        await mq.admin.delete_group("g_jobs", clean_offsets=False)
+        if is_moved:
+            async with mq.subscribe("jobs", group="g") as inbox:
+                await (await receive(inbox, within_s=30)).nak(5)
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert (queues.max_offset("jobs", 0), queues.max_offset("%DLQ%g", 0)) == (0, 1)
