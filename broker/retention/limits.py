@@ -41,6 +41,7 @@ from broker.storage.store_times import search_with_pins
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.attributes import RESERVE_BYTES, RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, TIMER_TOPIC
+from quorate.remoting.names import validate_topic
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -535,11 +536,13 @@ class TopicRetention:
         """Hide a topic's messages, or only those stored before `before_ms`. `done` gets their number.
 
         A whole purge also drops the topic's POP retries, and its delayed messages and retries that are not due yet.
+        A missing topic can be purged while a group claims it, because its retries may be here.
         """
-        state = self._state
+        state, claims = self._state, self._state.tables.claims
+        is_claimed = validate_topic(topic) is None and any(claims.covers(group, topic) for group in claims.committed)
         if (problem := upgrade_problem(state.raft, FLOORS_SINCE, "purge topics")) is not None:
             done(Failure(ErrorCode.UNAVAILABLE, problem))
-        elif state.topics.get_pending(topic) is None:
+        elif state.topics.get_pending(topic) is None and not is_claimed:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
             self._purge_all(topic, done, partial(self.purge, caller, topic, None, done))

@@ -110,6 +110,26 @@ async def test_a_resent_dead_letter_that_has_outlasted_a_purge_keeps_its_retries
         assert await finish_all(mq, "g", pop=pop) == [b"0"]
 
 
+async def purge_in(mq, cluster):
+    accept = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
+    response = await mq.admin.call(cluster.address("n0"), RequestCode.PURGE_TOPIC, {"topic": "jobs"}, accept=accept)
+    return response.code == ResponseCode.SUCCESS
+
+
+async def test_a_raft_group_without_the_work_queue_purges_its_retries(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await declare(mq, 0, WORK, "g")
+        async with second_raft_group(tmp_path, namesrv) as second:
+            assert not await purge_in(mq, second)
+            await wait_until(lambda: second.nodes["n0"].state.tables.raft_groups.names, limit=30, every=1)
+            await mq.admin.create_group("g")
+            await send_retry(mq, second, body=b"old", level=3)
+            assert await purge_in(mq, second)
+            await send_retry(mq, second, body=b"new", level=3)
+            await trio.sleep(15)
+            assert await finish_all(mq, "g") == [b"new"]
+
+
 @pytest.mark.parametrize("attributes", [{}, WORK], ids=["ordinary", "work queue"])
 async def test_a_purge_opens_an_ordered_queue(tmp_path, attributes):
     async with whole_cluster(tmp_path) as (mq, _, cluster):
