@@ -1,5 +1,7 @@
 """No copy brings a purged or deleted task back to its queue, and no fence drops another one."""
 
+import random
+
 import pytest
 import trio
 
@@ -8,6 +10,7 @@ from broker.storage.records import decode_record
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.pop_info import PROPERTIES_MAX
 from tests.support.broker.node_rig import send_ext
+from tests.support.broker.task_model import seeds
 from tests.support.client.jobs import (
     HELD,
     WORK,
@@ -243,3 +246,26 @@ async def test_a_retry_of_another_topic_enters_no_queue_through_an_ambiguous_ret
         await mq.admin.delete_group("g")
         await trio.sleep(30)
         assert (queues.max_offset("jobs", 0), queues.max_offset("%DLQ%g", 0)) == (0, 1)
+
+
+@pytest.mark.parametrize("seed", seeds(40, 0))
+async def test_only_tasks_of_a_user_with_pub_are_in_the_queue_after_random_copies(tmp_path, seed):
+    rng = random.Random(seed)
+    async with secured_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 1, WORK, "g")
+        await send_retry(mq, cluster, level=rng.choice([0, 1]), body=b"1")
+        secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"])
+        async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
+            await send_retry(worker, cluster, level=rng.choice([0, 1]), body=b"foreign")
+            for step in rng.choices(["pull", "pop", "abandon"], k=rng.randint(1, 6)):
+                await trio.sleep(rng.choice([1, 6]))
+                if step == "abandon":
+                    await abandon(worker, "g", rng.randint(1, 3))
+                    continue
+                async with worker.subscribe("jobs", group="g", pop=step == "pop") as inbox:
+                    if (message := await inbox.receive(timeout=5)) is not None:
+                        await message.nak(rng.choice([1, 2.5]))
+        await mq.admin.delete_group("g")
+        await trio.sleep(30)
+        assert {*await finish_all(mq, "new")} == {b"0", b"1"}
+        assert {each.body for each in await mq.admin.dead_letters("g")} == {b"foreign"}

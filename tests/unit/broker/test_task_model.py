@@ -25,6 +25,7 @@ from tests.support.client.jobs import (
     finish_all,
     send_retry,
 )
+from tests.support.env import wait_until
 
 LAYOUTS = [(1, False), (1, False), (1, True), (3, False)]
 """The number of nodes, and whether a second Raft group shares the queue."""
@@ -341,6 +342,87 @@ def draw_late(seed):
     steps += [("declare", "h"), ("drop", "h"), ("wait", 2 * JUST_DELETED_S)] * pick([0, 0, 1])
     steps += [("partition", "ab")] * pick([0, 1, 1])
     return [*steps, *((name, *arguments[name]()) for name in names), ("drain",)]
+
+
+class PurgeModel(Model):
+    """Purges the queue, or deletes and recreates it. No earlier task may return, and no later one may be lost."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.removed, self.cancelled, self.resent, self.problems = set(), set(), set(), []
+        self.due_at = {}
+
+    def _note_delivery(self, group, task, outcome):
+        super()._note_delivery(group, task, outcome)
+        if task in self.cancelled or (group == "new" and task in self.removed - self.resent):
+            self.problems.append(f"{task} has reached {group}")
+
+    async def fail(self, group, where, delay_s):
+        """Send a new task as a stock client sends a retry, which also claims the queue."""
+        await self.create(group, True, 1)
+        task, cluster = f"a{len(self.sent)}", self.clusters.get(f"broker-{where}", self.clusters["broker-a"])
+        await send_retry(self.mq, cluster, level={0: 0, 10: 3, 60: 5}[delay_s], group=group, body=task.encode())
+        self.sent.add(task)
+        self.due_at[task] = trio.current_time() + delay_s
+
+    async def resend(self, group):
+        self.resent |= await self._dead_letters()
+        await super().resend(group)
+
+    async def _note_removal(self):
+        self.cancelled |= {task for task, due_at in self.due_at.items() if due_at > trio.current_time() + 1}
+        self.removed |= self.sent
+        self.given_up |= self.sent - await self._dead_letters()
+
+    async def purge(self):
+        await self.admin.purge_topic("jobs")
+        await self._note_removal()
+        for state in (await self._states()).values():
+            if any(topic.endswith("jobs") for _group, topic in state.tables.pop.readers()):
+                self.problems.append("a purged task is in flight")
+
+    async def recreate(self):
+        await self.admin.delete_topic("jobs")
+        states = (await self._states()).values()
+        await wait_until(lambda: not any(each.tables.claims.committed for each in states), limit=60, every=1)
+        await self._note_removal()
+        await self.begin()
+
+    async def drain(self, kind, who):
+        await trio.sleep(60)  # every retry is due
+        missing = await super().drain(kind, who)
+        await trio.sleep(15)
+        return missing or ", ".join(self.problems)
+
+
+def draw_purges(seed):
+    rng = random.Random(seed)
+    pick, groups = rng.choice, rng.choice(["g", "g", "gh"])
+    outcomes = ["ack", "nak", "reject", "keep"]
+    arguments = {
+        "send": lambda: ["a" * rng.randint(1, 3)],
+        "fail": lambda: [pick(groups), pick("ab"), pick([0, 10, 60])],
+        "consume": lambda: [pick(groups), pick(["pull", "pop"]), "abc", rng.choices(outcomes, [1, 5, 2, 1], k=3)],
+        "abandon": lambda: [pick(groups), rng.randint(1, 3), pick([100, 30_000])],
+        "purge": list,
+        "recreate": list,
+        "delete": lambda: [pick(groups), pick(["clean", "keep"])],
+        "resend": lambda: [pick(groups)],
+        "restart": list,
+        "wait": lambda: [pick([3, 11])],
+    }
+    removal = pick(["purge", "recreate"])
+    names = ["send", "fail", "fail", "consume", "consume", "abandon", "wait", *rng.choices([*arguments], k=4)]
+    before, after = ["send", *rng.choices(names, k=rng.randint(2, 6))], rng.choices(names, k=rng.randint(3, 9))
+    steps = [(name, *arguments[name]()) for name in (*before, removal, *after)]
+    if seed % 5 == 0:  # a retry is not due at the removal, and the next one claims its queue
+        steps[len(before) : len(before) + 1] = [("fail", "g", "a", 60), (removal,), ("fail", "g", "a", 0)]
+    return [*steps, ("drain", pick(["pull", "pop"]), pick(["all", "new"]))]
+
+
+@pytest.mark.parametrize("seed", seeds(200, 3, 30, 50))
+async def test_no_purged_or_deleted_task_returns_and_no_other_is_lost(tmp_path, seed):
+    await check(tmp_path, draw_purges(seed), *LAYOUTS[seed % len(LAYOUTS)], PurgeModel)
 
 
 @pytest.mark.parametrize("seed", seeds(400, 2, 3, 45, 225))
