@@ -113,6 +113,9 @@ class Subscribers:
         """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
         self._rollbacks: RecentRows[tuple[str, str], tuple[int, float]] = RecentRows(HEARTBEAT_SUBSCRIPTIONS)
         """By (group, topic), the term and time from which only the former filters have been in use."""
+        self._finished_at = -1
+        self._finished_in: dict[str, dict[int, bool]] = {}
+        """By topic, what `_finished` has found at that commit position. One entry may add thousands of subscribers."""
         state.offsets.on_moving.append(self._offset_moving)
 
     def _offset_moving(self, group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
@@ -132,7 +135,11 @@ class Subscribers:
         spans = ((at, *state.queues.offsets_of(topic, at)) for at in closed if offsets.is_unset(group, topic, at))
         filled = [(at, low, high, holds.polled_to(topic, at)) for at, low, high in spans if low < high]
         if filled and not holds.is_work_queue(topic):
-            finished = self._finished(topic, {at: high for at, _low, high, _polled in filled})
+            if self._finished_at != state.raft.committed_position:
+                self._finished_at, self._finished_in = state.raft.committed_position, {}
+            if (finished := self._finished_in.get(topic)) is None:
+                ends = {at: high for at, _low, high, _polled in filled}
+                finished = self._finished_in[topic] = self._finished(topic, ends)
             for at, low, high, polled in filled:
                 offsets.update(group, topic, at, max(low, min(high, polled)) if finished.get(at) else low)
         elif wanted := {at: 0 for at, _low, high, polled in filled if polled < high}:

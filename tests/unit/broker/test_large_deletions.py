@@ -390,3 +390,14 @@ async def test_a_group_with_many_offsets_in_held_topics_is_deleted_in_parts(tmp_
         rig.group.commit()
     assert results == [None] and len(rig.group.entries) >= entries + 4
     assert rig.state.groups.get("g") is None and set(rig.state.offsets.of_topic("g", "T").values()) == {0}
+
+
+async def test_closed_queues_are_examined_once_for_many_new_subscribers(tmp_path: Path) -> None:
+    rig, many = with_messages(tmp_path, ["T"], 2), range(200)
+    held = replace(rig.state.topics.get("T"), attributes={"hold.unread": "true"})
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=f"g{each}")) for each in many], ("topic_put", held))
+    log(rig, ("offsets", [["g0", "T", 0, 1], ["g0", "T", 1, 1]]))
+    log(rig, ("topic_put", replace(held, read_queue_nums=1, write_queue_nums=1)))
+    with at_most_per_pass(1, rig.broker.subscribers, "_finished"):
+        log(rig, ("offsets", [[f"g{each}", "T", 0, 0] for each in many[1:]]))
+    assert {rig.state.offsets.uncommitted(f"g{each}", "T", 1) for each in many[1:]} == {1}
