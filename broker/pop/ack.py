@@ -180,7 +180,7 @@ class AckService:
         tables, is_hidden = self._state.tables, partial(self._state.queues.is_hidden, *queue[1:])
         if (window := tables.pop_order.get(queue)) is None:
             return []
-        key = BatchKey(*queue, window.messages[0].offset, window.pop_ms)
+        key = window.batch_key(queue)
         if (lease := tables.pop_leases.of_batch(key)) is not None and lease.owner is not None:
             return []
         offsets = (each.offset for each in window.messages if not each.is_acknowledged)

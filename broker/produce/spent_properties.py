@@ -14,11 +14,16 @@ from typing import Final
 
 from broker.storage.records import Record, int_or_zero, join_properties, properties_dict
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
-from quorate.remoting.message import PROPERTIES_LIMIT_BYTES, PROPERTY_ERROR_TEXT, PROPERTY_ERROR_TYPE
+from quorate.remoting.message import (
+    PROPERTIES_LIMIT_BYTES,
+    PROPERTY_ERROR_TEXT,
+    PROPERTY_ERROR_TYPE,
+    PROPERTY_RETURNS_TO,
+)
 
 ERROR_TYPE: Final = PROPERTY_ERROR_TYPE.encode()
 ERROR_TEXT: Final = PROPERTY_ERROR_TEXT.encode()
-RETURNS_TO: Final = b"RETURNS_TO"
+RETURNS_TO: Final = PROPERTY_RETURNS_TO.encode()
 """On a retry that a client has sent under access control: the topics that it may enter when its group is deleted."""
 NOWHERE: Final = b"(none)"
 _LEVEL: Final = b"DELAY"

@@ -278,21 +278,24 @@ class TopicAdmin(AdminRequests):
         topic = text_of("a topic", topic)
         # Without `before`, a first request hides nothing. It fetches the position that makes the second idempotent.
         fields = {"topic": topic, "beforeMs": 0 if before is None else ms_of("before", before)}
-        accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, ResponseCode.TOPIC_NOT_EXIST)
         counts: list[int] = []
 
         async def purge(name: str) -> None:
             response = await self._call_group(name, RequestCode.PURGE_TOPIC, fields, accept=accept)
+            if response.code == ResponseCode.TOPIC_NOT_EXIST or (response.code and name not in names):
+                return  # it has no held retry of the topic either
             if response.code != ResponseCode.SUCCESS:
                 raise QuorateError(f"Raft group {name} cannot purge {topic}: upgrade it to Quorate 0.4.0 or later")
             if before is None:
                 whole = {"topic": topic, "position": response.ext.get("position")}
-                response = await self._call_group(name, RequestCode.PURGE_TOPIC, whole)
-            counts.append(int(response.ext["messages"]))
+                response = await self._call_group(name, RequestCode.PURGE_TOPIC, whole, accept=accept)
+            counts.append(int(response.ext.get("messages", 0)))
 
         if not (names := await self._routed_queues(topic)):
             raise NoTopic(f"no name server knows topic {topic}")
-        await self._change_each_group(names, purge)
+        # Any Raft group may have retries of the topic.
+        await self._change_each_group({*names, *(await self._leaders() if before is None else ())}, purge)
         return sum(counts)
 
     async def delete_topic(self, topic: str) -> None:

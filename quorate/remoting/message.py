@@ -55,6 +55,7 @@ PROPERTY_PRIORITY: Final = "_SYS_MSG_PRIORITY_"
 PROPERTY_MSG_TYPE: Final = "MSG_TYPE"
 PROPERTY_CORRELATION_ID: Final = "CORRELATION_ID"
 PROPERTY_REPLY_TO_CLIENT: Final = "REPLY_TO_CLIENT"
+PROPERTY_RETURNS_TO: Final = "RETRY_RETURNS_TO"
 PROPERTY_TTL: Final = "TTL"
 PROPERTY_POP_CK: Final = "POP_CK"
 
@@ -113,7 +114,14 @@ SYSTEM_PROPERTIES: Final = (
     | {"TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "CHECK_IMMUNITY_TIME_IN_SECONDS", "TRANSACTION_CHECK_TIMES"}
 )
 """The stored properties that gRPC clients do not see among a message's user properties, and that are not forwarded."""
-ADDED_PREFIXES: Final = ("TIMER_", "DLQ_ORIGIN_", PROPERTY_RESENT, "ORIGIN_BORN_TIMESTAMP", "__transactionId")
+ADDED_PREFIXES: Final = (
+    "TIMER_",
+    "DLQ_ORIGIN_",
+    PROPERTY_RESENT,
+    PROPERTY_RETURNS_TO,
+    "ORIGIN_BORN_TIMESTAMP",
+    "__transactionId",
+)
 
 NAME_VALUE_SEPARATOR: Final = "\x01"
 PROPERTY_SEPARATOR: Final = "\x02"

@@ -127,7 +127,7 @@ async def test_a_raft_group_without_the_work_queue_purges_its_retries(tmp_path):
             await wait_until(lambda: second.nodes["n0"].state.tables.raft_groups.names, limit=30, every=1)
             await mq.admin.create_group("g")
             await send_retry(mq, second, body=b"old", level=3)
-            assert await purge_in(mq, second)
+            await mq.admin.purge_topic("jobs")
             await send_retry(mq, second, body=b"new", level=3)
             await trio.sleep(15)
             assert await finish_all(mq, "g") == [b"new"]
@@ -178,7 +178,7 @@ async def test_a_retry_that_a_user_sends_enters_the_queue_only_with_pub(tmp_path
         await declare(mq, 0, attributes, "g")
         secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"], produce=["jobs"] * may_send)
         async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
-            origin = "jobs\x02RETURNS_TO\x01jobs"
+            origin = "jobs\x02RETRY_RETURNS_TO\x01jobs"
             await send_retry(worker, cluster, level=2 * (path == "delayed"), origin=origin)
             if path in ("sent back", "moved"):
                 await fail_once(worker, 5, pop=path == "moved")
@@ -190,7 +190,7 @@ async def test_a_retry_that_a_user_sends_enters_the_queue_only_with_pub(tmp_path
 async def test_a_task_that_a_user_without_pub_sends_back_returns_to_its_queue(tmp_path):
     async with secured_cluster(tmp_path) as (mq, namesrv, cluster):
         await declare(mq, 0, WORK, "g")
-        await mq.send("jobs", b"0", properties={"RETURNS_TO": "mails"})
+        await mq.send("jobs", b"0", properties={"RETRY_RETURNS_TO": "mails"})
         secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"])
         async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
             await fail_once(worker, 5)
