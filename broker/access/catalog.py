@@ -6,12 +6,13 @@ Many kinds of request add them as a side effect, but each needs rights on the na
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker.shares import Reserve, Shares
+from broker.shares import Reserve
 from quorate._limits import CATALOG_BYTES, TOPIC_OFFSETS
 from quorate.access.model import Action, Kind
 
@@ -27,6 +28,10 @@ MEASURE_S: Final = 2.0
 CREATION_S: Final = 60.0
 """An admitted name counts for this long even if it does not exist, because its creation may be on its way."""
 ADMITTED_MAX: Final = 65_536
+QUEUES_MIN: Final = 16
+"""A narrower topic counts as this wide, because a group costs as much as several of its offsets."""
+CLOSED_AT_ONCE: Final = 8_192
+"""A new subscriber gets offsets in all closed queues in one step, so a user may be about to add only so many."""
 _ADDING: Final = (Action.PUB, Action.SUB, Action.CREATE, Action.UPDATE)
 
 
@@ -36,7 +41,12 @@ def _subscriptions(state: BrokerState, rights: Iterable[Right]) -> Iterator[tupl
     for action, kind, name in rights:
         if kind is Kind.GROUP:
             group = name if action in _ADDING else group
-        elif group and kind is Kind.TOPIC and (topic := state.topics.get_pending(name)) is not None:
+        elif (
+            group
+            and kind is Kind.TOPIC
+            and action != Action.PUB
+            and (topic := state.topics.get_pending(name)) is not None
+        ):
             yield group, topic
 
 
@@ -98,56 +108,72 @@ class TopicSizes:
         self._reserve = Reserve()
         self._admitted: OrderedDict[tuple[str, str], float] = OrderedDict()
         """Each (group, topic) that may be about to get its first offset, and until when it counts. Oldest first."""
-        self._by_topic = Shares()
-        self._swept_at = -math.inf
+        self._by_topic: dict[str, set[str]] = {}
+        self._with_closed: dict[str, dict[tuple[str, str], int]] = {}
+        """By user, those of them whose topic is held and has closed queues, with the number of these."""
 
     def denial(self, user: str, rights: Iterable[Right]) -> str | None:
         """Admit the groups that are new to a topic. Return an error message if one does not fit."""
-        offsets = self._state.offsets
         for group, topic in _subscriptions(self._state, rights):
-            if offsets.row_of(group, name := topic.topic_name):
+            if self._state.offsets.row_of(*(key := (group, topic.topic_name))):
                 continue
-            if (key := (group, name)) not in self._admitted:
-                queues = self._width(topic)
-                total, exists = queues * self._groups(name), partial(self._counts, key)
-                if total + queues > TOPIC_OFFSETS and not self._reserve.take(
-                    user, TOPIC_OFFSETS, key, exists, queues, total
-                ):
-                    return _too_large(user, name, "another group", "delete unused groups")
-                self._by_topic.add(name, 1)
+            if not self._is_starting(key) and (excess := self._excess(user, key, topic)) is not None:
+                return excess
+            self._by_topic.setdefault(key[1], set()).add(group)
             self._admitted[key] = self._monotonic() + CREATION_S
             self._admitted.move_to_end(key)
             if len(self._admitted) > ADMITTED_MAX:
                 self._forget(next(iter(self._admitted)))
         return None
 
+    def _excess(self, user: str, key: tuple[str, str], topic: TopicConfig) -> str | None:
+        name, queues = key[1], self._width(topic)
+        total, exists = queues * self._groups(name, TOPIC_OFFSETS // queues - 1), partial(self._counts, key)
+        if total + queues > TOPIC_OFFSETS and not self._reserve.take(user, TOPIC_OFFSETS, key, exists, queues, total):
+            return _too_large(user, name, "another group", "delete unused groups")
+        used = self._state.queues.queues_of(name) if name in self._state.holds else ()
+        if closed := len(used) - bisect_left(used, max(topic.read_queue_nums, topic.write_queue_nums)):
+            own = {each: count for each, count in self._with_closed.get(user, {}).items() if self._is_starting(each)}
+            self._with_closed[user] = own
+            if own and sum(own.values()) + closed > CLOSED_AT_ONCE:
+                return f"User:{user} is adding too many groups to closed queues, such as those of {name}: try again."
+            own[key] = max(closed, QUEUES_MIN)
+        return None
+
     def widening_denial(self, user: str, name: str, queues: int) -> str | None:
         """Return an error message if a topic has too many groups to grow to this number of queues."""
         topic = self._state.topics.get_pending(name)
         is_wider = topic is not None and queues > self._width(topic)
-        if is_wider and queues * self._groups(name) > TOPIC_OFFSETS:
+        if is_wider and queues * self._groups(name, 0) > TOPIC_OFFSETS:
             return _too_large(user, name, f"{queues} queues", "choose fewer")
         return None
 
     def _width(self, topic: TopicConfig) -> int:
         """Return the number of a topic's queues, closed ones too."""
         used = self._state.queues.pending.get(topic.topic_name.encode(), ())
-        return max(topic.read_queue_nums, topic.write_queue_nums, len(used), 1)
+        return max(topic.read_queue_nums, topic.write_queue_nums, len(used), QUEUES_MIN)
 
-    def _groups(self, topic: str) -> int:
-        now, offsets = self._monotonic(), self._state.offsets
-        if now >= self._swept_at + MEASURE_S:
-            self._swept_at = now
-            for key in [key for key, until in self._admitted.items() if until <= now or offsets.row_of(*key)]:
-                self._forget(key)
-        return len(offsets.readers_of(topic)) + self._by_topic.by_user.get(topic, 0)
+    def _groups(self, topic: str, exact_above: int) -> int:
+        """Count a topic's groups. A result of at most `exact_above` may be too high."""
+        offsets, admitted = self._state.offsets, self._by_topic.get(topic, set())
+        if len(offsets.readers_of(topic)) + len(admitted) > exact_above:
+            now = self._monotonic()
+            for key in [(group, topic) for group in admitted]:
+                if self._admitted[key] <= now or offsets.row_of(*key):
+                    self._forget(key)
+        return len(offsets.readers_of(topic)) + len(admitted)
+
+    def _is_starting(self, key: tuple[str, str]) -> bool:
+        return self._monotonic() < self._admitted.get(key, -math.inf) and not self._state.offsets.row_of(*key)
 
     def _counts(self, key: tuple[str, str]) -> bool:
-        return key in self._admitted or bool(self._state.offsets.row_of(*key))
+        return self._is_starting(key) or bool(self._state.offsets.row_of(*key))
 
     def _forget(self, key: tuple[str, str]) -> None:
         del self._admitted[key]
-        self._by_topic.add(key[1], -1)
+        self._by_topic[key[1]].remove(key[0])
+        if not self._by_topic[key[1]]:
+            del self._by_topic[key[1]]
 
 
 def _too_large(user: str, topic: str, addition: str, step: str) -> str:

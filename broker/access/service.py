@@ -8,13 +8,13 @@ is checked.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.access.catalog import Catalog, TopicSizes
 from broker.access.catalog import Right as Right
-from broker.service import ErrorCode, Failure
+from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import UNIT_RANGE, Record, find_property
@@ -110,14 +110,14 @@ class AccessService:
         if not self.is_on:
             return None
         principal = principal or _NOBODY
-        rights = list(islice(rights, REQUEST_RIGHTS + 1))
-        if (denial := self._denial(principal, rights)) is not None:
+        granted: list[Right] = []
+        if (denial := self._denial(principal, rights, granted.append)) is not None:
             return self._reject(principal, *denial)
         is_full = self._catalog.is_full()
-        if not (is_full or len(rights) > 1) or self.control.is_super(principal):
+        if not (is_full or len(granted) > 1) or self.control.is_super(principal):
             return None
-        excess = self._catalog.denial(principal.user, rights) if is_full else None
-        excess = excess or self._sizes.denial(principal.user, rights)
+        excess = self._catalog.denial(principal.user, granted) if is_full else None
+        excess = excess or self._sizes.denial(principal.user, granted)
         return None if excess is None else self._reject(principal, excess)
 
     def check_width(self, principal: Principal | None, topic: str, queues: int) -> Failure | None:
@@ -139,7 +139,9 @@ class AccessService:
         """Return whether the principal has all of the rights. This logs nothing, and works the same in audit mode."""
         return self._denial(principal or _NOBODY, rights) is None
 
-    def _denial(self, principal: Principal, rights: Iterable[Right]) -> tuple[str, Action] | None:
+    def _denial(
+        self, principal: Principal, rights: Iterable[Right], on_granted: Callable[[Right], None] = ignore_result
+    ) -> tuple[str, Action] | None:
         """Return an error message and the actions for the first of the rights that the principal lacks."""
         weight = 0
         for right in rights:
@@ -157,6 +159,7 @@ class AccessService:
                 reason = self._prefix_denial(principal, right)
             if reason is not None:
                 return reason, right[0]
+            on_granted(right)
         return None
 
     def _prefix_denial(self, principal: Principal, right: Right) -> str | None:

@@ -137,7 +137,7 @@ class GroupDrain:
         readers = []
         for group in sorted(possible_owners(name)):
             topics: set[str] = set()
-            if self._state.offsets.topics_of(group) or self._clients.consumer_group(group) is not None:
+            if self._state.offsets.has_any_of(group) or self._clients.consumer_group(group) is not None:
                 yield from add_consumed_topics(self._state, self._clients, group, topics)
             if name in topics:
                 readers.append(group)

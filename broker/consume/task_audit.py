@@ -17,7 +17,7 @@ from broker.peer_versions import TASK_READERS_SINCE
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import has_hold, retry_topic
-from broker.steps import PART_CALLS, in_parts
+from broker.steps import PART_CALLS, Pacer, in_parts
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import properties_start
 from dledger.wake_up import WakeUp
@@ -26,7 +26,7 @@ from quorate.runtime.clock import next_tick
 if TYPE_CHECKING:
     from broker.state.holds import Steps
     from broker.state.machine import BrokerState
-    from broker.state.task_readers import Credit
+    from broker.state.task_readers import Credit, Filters
     from quorate.remoting.bodies import TopicConfig
 
 INTERVAL_S: Final = 10.0
@@ -36,16 +36,35 @@ COMPARISONS_AT_ONCE: Final = 1_024
 _EVERYTHING: Final = AnyFilter([])
 
 
-class _Reader:
-    """The filters with which one group has read a queue from `first` on."""
+async def _compile(filters: Filters, pacer: Pacer) -> AnyFilter:
+    await pacer.add(sum(len(text) for _kind, text in filters))
+    return AnyFilter(filters) if filters else _EVERYTHING
 
-    def __init__(self, passed: Iterable[Credit], first: int) -> None:
+
+async def _any_matches(filters: list[AnyFilter], properties: tuple[bytes, int, int], pacer: Pacer) -> bool:
+    for each in filters:
+        await pacer.add(each.size)
+        if each.matches(*properties):
+            return True
+    return False
+
+
+class _Reader:
+    """The filters with which one group has read a queue."""
+
+    def __init__(self) -> None:
         self._spans: list[tuple[range, set[int], AnyFilter | None]] = []
+
+    @classmethod
+    async def of(cls, passed: Iterable[Credit], first: int, pacer: Pacer) -> _Reader:
+        """Compile the filters that apply from the offset `first` on."""
+        reader = cls()
         for start, end, filters, excluded in passed:
+            await pacer.add()
             if end > first:
-                used = None if filters is None else AnyFilter(filters) if filters else _EVERYTHING
-                self._spans.append((range(start, end), set(excluded), used))
-        self.size = sum(used.size if used else 1 for _span, _excluded, used in self._spans)
+                used = None if filters is None else await _compile(filters, pacer)
+                reader._spans.append((range(start, end), set(excluded), used))
+        return reader
 
     def filter_at(self, offset: int) -> AnyFilter | None:
         return next((used for span, excluded, used in self._spans if offset in span and offset not in excluded), None)
@@ -187,15 +206,18 @@ class TaskAudit:
         waits for that group's successor for a while.
         """
         state, count = self._state, 0
+        if not offsets:
+            return count, offsets.stop
         groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
-        readers = [_Reader(self._table.credits(group, topic, queue_id), offsets.start) for group in groups]
+        credits = [list(self._table.credits(group, topic, queue_id)) for group in groups]
         now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None) or 0
         is_awaited = now_ms < self._table.deleted_ms.get(topic, 0) + SUCCESSOR_WAIT_MS
-        departed = [AnyFilter(self._table.filter_of(each, topic)) for each in state.holds.departed(topic) if is_awaited]
-        step = max(1, COMPARISONS_AT_ONCE // (1 + sum(each.size for each in readers)))
+        former = [self._table.filter_of(each, topic) for each in state.holds.departed(topic) if is_awaited]
+        pacer = Pacer(COMPARISONS_AT_ONCE)
+        readers = [await _Reader.of(each, offsets.start, pacer) for each in credits]
+        departed = [await _compile(each, pacer) for each in former]
         for offset in offsets:
-            if not offset % step:
-                await trio.lowlevel.checkpoint()
+            await pacer.add(1 + len(readers))
             used = [each for reader in readers if (each := reader.filter_at(offset)) is not None]
             if _EVERYTHING in used:
                 continue
@@ -203,8 +225,8 @@ class TaskAudit:
                 self._is_whole = False
                 return count, offset
             properties = data, properties_start(data, 0), len(data)
-            if not any(each.matches(*properties) for each in used):
-                if any(each.matches(*properties) for each in departed):
+            if not await _any_matches(used, properties, pacer):
+                if await _any_matches(departed, properties, pacer):
                     return count, offset
                 count += 1
         return count, offsets.stop

@@ -162,7 +162,7 @@ class MessageMetrics:
         """Yield each consumer group that has offsets or members."""
         remaining = dict.fromkeys(connected.name for connected in self._broker.clients.consumer_groups())
         for group in self._state.offsets.groups.after():
-            if group in remaining or self._state.offsets.topics_of(group):
+            if group in remaining or self._state.offsets.has_any_of(group):
                 remaining.pop(group, None)
                 yield group
         yield from remaining

@@ -7,6 +7,7 @@ group. If a request refers to a stored message, the code that reads the message 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.access.service import INSPECT, READ, Right
@@ -212,7 +213,9 @@ def _clone(a: Attempt) -> Failure | None:
     failure = _update_group(a, group, (Action.GET, Kind.GROUP, source), *_moving_offsets(a, group, named))
     if failure is not None or named:
         return failure
-    rights = _moving_offsets(a, group, a.broker.state.offsets.topics_of(source))
+    # The group comes first again, so that its new topics count towards the limits.
+    topics = a.broker.state.offsets.topics_of(source)
+    rights = chain([(Action.UPDATE, Kind.GROUP, group)], _moving_offsets(a, group, topics))
     return a.access.check_unnamed(a.principal, rights, "copy the offsets in all of this group's topics")
 
 

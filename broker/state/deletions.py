@@ -130,7 +130,7 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
             ops.insert(0, ("topic_purge", topic, -purged_at))  # only a later purge gives the retries up
     if (shared := retry_topic(name)) not in kept and _has_pop_retries(state, shared):
         kept.add(shared)
-        if holds_pull_retries(state.tables, shared) and (clean or not state.offsets.topics_of(name)):
+        if holds_pull_retries(state.tables, shared) and (clean or not state.offsets.has_any_of(name)):
             # An offset marks the topic as shared, so that the other group does not pop this one's retries.
             ends = {each: state.holds.pending_end(shared, each) for each in state.queues.queues_of(shared)}
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))

@@ -418,8 +418,10 @@ class Holds:
         tables, queues = self._tables, self._queues
         waiting = self._undelivered(tables.timers.begin[0]) if tables.topics.get_pending(retry_topic(group)) else []
         for name in (retry_topic(group), *retry_topics_of(tables, group, topic)):
-            first = tables.offsets.of_topic(group, name) | tables.pop.first_in_flight(group, name)
-            waiting += [(name, at, first.get(at, 0)) for at in queues.pending.get(name.encode(), ())]
+            row, used = tables.offsets.row_of(group, name), queues.pending.get(name.encode(), {})
+            has_unread = any(max(0, row.get(at, 0)) < queue.next_offset for at, queue in used.items())
+            if has_unread or any(tables.pop.of_topic(group, name)):
+                return True
         return any(name != HALF_TOPIC and offset < self.pending_end(name, at) for name, at, offset in waiting)
 
     def keeps_progress(self, group: str) -> bool:
@@ -607,7 +609,7 @@ class Holds:
         """Yield the groups whose offsets release a held topic's messages. Without any, all of them stay."""
         tables, owner = self._tables, topic.removeprefix(DLQ_TOPIC_PREFIX)
         has_letters = owner != topic and not self.is_work_queue(topic)
-        if has_letters and not (tables.groups.get(owner) and tables.offsets.topics_of(owner)):
+        if has_letters and not (tables.groups.get(owner) and tables.offsets.has_any_of(owner)):
             return iter(())  # a deleted group's dead letters stay until it has returned, whoever else reads them
         return self.subscribers(topic) if self.are_subscribers_known(topic) else iter(())
 

@@ -226,7 +226,7 @@ class OffsetTable:
         """Return the topics in which a consumer group has offsets, sorted."""
         return sorted(topic for topic in self._committed.get(group, _NO_TOPICS) if self._readers[topic][group])
 
-    def has_any_of(self, group: str, is_wanted: Callable[[str], bool]) -> bool:
+    def has_any_of(self, group: str, is_wanted: Callable[[str], bool] = bool) -> bool:
         """Return whether a consumer group has offsets in a topic that `is_wanted`."""
         topics = self._committed.get(group, _NO_TOPICS)
         return any(self._readers[topic][group] for topic in filter(is_wanted, topics))

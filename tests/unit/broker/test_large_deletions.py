@@ -10,7 +10,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from broker.access.catalog import CREATION_S
+from broker.access.catalog import CREATION_S, QUEUES_MIN
+from broker.consume.subscriptions import AnyFilter
 from broker.service import ignore_result
 from broker.state.deletions import delete_group, delete_topic
 from broker.state.floors import floor_operation
@@ -18,6 +19,7 @@ from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
 from broker.state.offsets import BEGUN
 from broker.state.pop_order import Window
+from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageQueue
@@ -317,7 +319,7 @@ async def test_a_topics_queues_times_its_groups_are_limited_with_shares(tmp_path
         return Request(RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "readQueueNums": queues})
 
     async with secured(tmp_path) as rig:
-        queues = rig.broker().state.topics.get(T).read_queue_nums
+        queues = QUEUES_MIN
         monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 40 * queues)
         rig.set_users(TENANT)
         burst = [rig.in_background("tenant", pop(group=f"{G}{number}")) for number in range(60)]
@@ -327,6 +329,10 @@ async def test_a_topics_queues_times_its_groups_are_limited_with_shares(tmp_path
         assert "TOPIC_OFFSETS" in await rig.rejected("tenant", pop(group=f"{G}new"))
         assert "TOPIC_OFFSETS" in await rig.rejected("tenant", resized(queues + 1))
         await rig.ok("tenant", commit(T, next(iter(rig.broker().state.offsets.readers_of(T)))))
+        await rig.ok("tenant", create_group(f"{G}copy"))
+        source = next(iter(rig.broker().state.offsets.readers_of(T)))
+        clone = Request(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": source, "destGroup": f"{G}copy"})
+        await rig.rejected("tenant", clone)
         await rig.ok("consumer", pop())
         await rig.ok("root", pop(group=f"{G}new"))
         await rig.ok("root", resized(queues + 1))
@@ -336,7 +342,7 @@ async def test_a_retry_topic_with_many_readers_cannot_be_widened(tmp_path: Path,
     def group(queues: int) -> Request:
         return Request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body={"groupName": G, "retryQueueNums": queues})
 
-    monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 4 * LIMIT)
+    monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 2 * QUEUES_MIN * LIMIT)
     async with secured(tmp_path) as rig:
         rig.set_users(TENANT)
         await rig.ok("tenant", heartbeat("c", {G: [T]}))
@@ -344,9 +350,8 @@ async def test_a_retry_topic_with_many_readers_cannot_be_widened(tmp_path: Path,
         for number in range(LIMIT):
             await rig.ok("tenant", create_group(f"{G}{number}"))
             await rig.ok("tenant", commit(f"%RETRY%{G}", f"{G}{number}"))
-        await trio.sleep(CREATION_S)
-        await rig.ok("tenant", group(2))
-        assert "TOPIC_OFFSETS" in await rig.rejected("tenant", group(5))
+        await rig.ok("tenant", group(QUEUES_MIN + 1))
+        assert "TOPIC_OFFSETS" in await rig.rejected("tenant", group(2 * QUEUES_MIN + 1))
 
 
 async def test_a_row_of_markers_is_not_scanned_for_offsets(tmp_path: Path) -> None:
@@ -401,3 +406,60 @@ async def test_closed_queues_are_examined_once_for_many_new_subscribers(tmp_path
     with at_most_per_pass(1, rig.broker.subscribers, "_finished"):
         log(rig, ("offsets", [[f"g{each}", "T", 0, 0] for each in many[1:]]))
     assert {rig.state.offsets.uncommitted(f"g{each}", "T", 1) for each in many[1:]} == {1}
+
+
+async def test_groups_that_start_at_once_are_counted_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 2 * LIMIT * QUEUES_MIN)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for number in range(2 * LIMIT):
+            await rig.ok("tenant", pop(group=f"{G}{number}"))
+
+
+async def test_a_user_adds_groups_to_only_some_closed_queues_at_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.catalog.CLOSED_AT_ONCE", 2 * QUEUES_MIN)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        await rig.ok(
+            "root",
+            Request(
+                RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "readQueueNums": 2, "writeQueueNums": 2}
+            ),
+        )
+        await rig.ok("root", send(e=1))
+        held = {**create_topic(T).ext, "readQueueNums": 1, "writeQueueNums": 1, "attributes": "+hold.unread=true"}
+        await rig.ok("root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, held))
+        burst = [rig.in_background("tenant", pop(group=f"{G}{number}")) for number in range(LIMIT)]
+        await wait_until(lambda: all(burst))
+        assert [each[0].code == ResponseCode.NO_PERMISSION for each in burst].count(False) == 2
+        for number in range(LIMIT):
+            assert (await rig.ask("tenant", pop(group=f"{G}{number}"))).code != ResponseCode.NO_PERMISSION
+
+
+async def test_a_check_of_rights_does_not_list_a_groups_topics(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        access, offsets = rig.broker().access, rig.broker().state.offsets
+        principal, topics = Principal("tenant", "127.0.0.1"), iter([f"%RETRY%{G}_{T}", U, T])
+        with patch.object(type(offsets), "topics_of", None):
+            assert access.check_consume(principal, G, topics) is not None
+        assert list(topics) == [T]
+
+
+async def test_the_filters_of_a_work_queue_are_compiled_in_steps(tmp_path: Path) -> None:
+    rig, groups = with_messages(tmp_path, ["T"]), [f"g{each}" for each in range(LIMIT)]
+    long = [["SQL92", " OR ".join(f"a = {each}" for each in range(200))]]
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=each)) for each in groups])
+    log(rig, *[("task_filter", each, "T", long, False) for each in groups])
+    log(rig, ("offsets", [[each, "T", 0, 1] for each in groups]))
+    rig.group.retention_time_ms = lambda _store_ms: 0
+    with at_most_per_pass(1, AnyFilter, "__init__"):
+        assert await rig.broker.task_audit._count_skipped("T", 0, range(1)) == (1, 1)
+
+
+async def test_a_groups_retries_are_found_without_a_copy_of_its_offsets(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["T"])
+    log(rig, ("offsets", [["g", "%RETRY%g", at, 0] for at in range(2_000)]))
+    with lines_per_pass() as lines:
+        assert not rig.state.holds._may_have_retries("g", "T")
+    assert max(lines) < 500
