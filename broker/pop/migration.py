@@ -10,7 +10,7 @@ neither loses nor duplicates a message.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from broker.pop.service import POPPING_S, PopService
-from broker.produce.policy import has_priorities, priority_queue
+from broker.produce.policy import priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.produce.spent_properties import NOWHERE, RETURNS_TO
 from broker.service import ignore_result
@@ -84,8 +84,8 @@ class RetryMigration:
         while True:
             await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
             before, self._stalled = self._stalled, {}
-            popping = self._pops.popped_since(clock.monotonic() - POPPING_S)
-            scan = chain(self._unread_by_pull_consumers(popping), self._unread_by_pops(popping))
+            popping = self._pops.groups_since(clock.monotonic() - POPPING_S)
+            scan = chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping))
             unread: list[tuple[QueueKey, float]] = []
             while self._state.is_ready_leader and (found := list(self._state.steps.one_step(scan))):
                 unread += filter(None, found)
@@ -104,9 +104,7 @@ class RetryMigration:
                                 break
                 self._stalled[queue] = self._next_offset(queue), since
 
-    def _unread_by_pull_consumers(
-        self, popping: Collection[tuple[str, str]]
-    ) -> Iterator[tuple[QueueKey, float] | None]:
+    def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float] | None]:
         """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop.
 
         Yields None wherever the scan may pause.
@@ -118,8 +116,6 @@ class RetryMigration:
                 continue
             for topic, pause in by_weight(list(group.subscriptions), lambda _topic: 1, _TOPICS_AT_ONCE):
                 yield from pause
-                if (group.name, topic) in popping and (config := state.topics.get(topic)) and has_priorities(config):
-                    continue  # its retries wait for higher priorities, and would lose their own
                 # Java consumers subscribe to the V1 topic themselves when the broker assigns them pull queues.
                 names = [
                     name for name in retry_topics_of(state.tables, group.name, topic) if name not in group.subscriptions
@@ -131,9 +127,9 @@ class RetryMigration:
                 elif queues:
                     yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: Collection[tuple[str, str]]) -> Iterator[tuple[QueueKey, float] | None]:
+    def _unread_by_pops(self, popping: list[str]) -> Iterator[tuple[QueueKey, float] | None]:
         """Yield each pull retry queue with messages whose group only pops."""
-        for name in dict.fromkeys(group for group, _topic in popping):
+        for name in popping:
             yield None
             group = self._clients.consumer_group(name)
             if group is not None and retry_topic(name) in group.subscriptions:

@@ -255,9 +255,6 @@ class LeaseOwner(Protocol):
     def release(self, batch: PopBatch, leases: Iterable[Lease]) -> None:
         """Make the popped messages in `leases` visible to other consumers again. User code must not have seen them."""
 
-    async def postpone(self, batch: PopBatch, lease: Lease, delay_s: float) -> bool:
-        """Have a failed message redelivered after `delay_s` by its invisible time. Return False if that fails."""
-
 
 class PopBatch(MessageSource):
     """The popped messages of one queue and priority. They share a lane, whichever response has brought them."""
@@ -312,11 +309,6 @@ class PopBatch(MessageSource):
         self.unreleased += leases
         if not (self.dispatcher.is_ordered and self.in_flight):
             self._became_idle()
-
-    async def postpone(self, message: MessageExt, delay_s: float) -> bool:
-        """See `LeaseOwner.postpone`. A message that is no longer held returns anyway."""
-        lease = self.lease_of(message)
-        return lease is None or await self._member.postpone(self, lease, delay_s)
 
     def _became_idle(self) -> None:
         if self.unreleased:

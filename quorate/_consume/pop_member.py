@@ -635,7 +635,7 @@ class PopMember(Member):
             async with self._limiter:
                 ends_at = self._deadline(invisible_s)
                 await change_invisible_time(
-                    self._client, self.group, batch.topic, lease.popped, math.ceil(invisible_s * 1000)
+                    self._client, self.group, batch.topic, lease.popped, int(invisible_s * 1000)
                 )
                 lease.ends_at = ends_at
         finally:
@@ -653,17 +653,6 @@ class PopMember(Member):
         except (Unavailable, RequestRefused) as error:  # the lease ends anyway, once it is not renewed or confirmed
             self._client.log.debug("lease not released", queue=str(batch.queue), reason=str(error))
         batch.forget(lease)
-
-    async def postpone(self, batch: PopBatch, lease: Lease, delay_s: float) -> bool:
-        if not self.wants(self.retry_topic):
-            return False  # this member has chosen to get no retries
-        try:
-            await self._change(batch, lease, max(0.001, delay_s))  # 0 would count no attempt
-        except (Unavailable, RequestRefused) as error:
-            self._client.log.debug("retry not postponed", queue=str(batch.queue), reason=str(error))
-            return False
-        batch.forget(lease)
-        return True
 
     def release(self, batch: PopBatch, leases: Iterable[Lease]) -> None:
         """Make the popped messages in `leases` visible to other consumers again, in the background.

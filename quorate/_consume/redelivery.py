@@ -21,7 +21,6 @@ from quorate.remoting.message import (
     PROPERTY_DELAY,
     PROPERTY_MAX_RECONSUME_TIMES,
     PROPERTY_ORIGIN_MESSAGE_ID,
-    PROPERTY_PRIORITY,
     PROPERTY_RECONSUME_TIME,
     PROPERTY_RETRY_TOPIC,
     PROPERTY_TIMER_DELAY_MS,
@@ -119,8 +118,6 @@ class Redelivery:
         if isinstance(held, PopBatch) and not held.holds(message):
             return True
         queue = held.queue
-        if isinstance(held, PopBatch) and await self._postpone(message, held, delay_level, delay_s):
-            return True
         delay_ms = None if delay_s is None else math.ceil(delay_s * 1000)
         if self.becomes_dead_letter(message, delay_level):
             delay_level, delay_ms = DEAD_LETTER, None
@@ -159,20 +156,6 @@ class Redelivery:
         if self.has_locks and delay_level != DEAD_LETTER:
             return False
         return await self._send_to_retry_topic(message, delay_level, delay_ms)
-
-    async def _postpone(self, message: MessageExt, held: PopBatch, delay_level: int, delay_s: float | None) -> bool:
-        """Retry a message with a priority by its invisible time, because the group's retry topic has no levels.
-
-        Returns False if the message has to be sent back, as has a dead letter, which would otherwise lose its error.
-        """
-        has_priority = PROPERTY_PRIORITY in message.properties
-        if delay_level != DEAD_LETTER and (has_priority or self._config is not None):  # a known limit may be stale
-            await self.refresh_limit(held.queue)
-        if not has_priority or self.becomes_dead_letter(message, delay_level):
-            return False
-        if delay_s is None:
-            delay_s = DELAYS_S[min(delay_level or 3 + max(0, message.reconsume_times), len(DELAYS_S)) - 1]
-        return await held.postpone(message, delay_s)
 
     async def _send_to_retry_topic(self, message: MessageExt, delay_level: int, delay_ms: int | None) -> bool:
         """Send a copy of the message directly to the consumer group's retry topic, on any Raft group."""

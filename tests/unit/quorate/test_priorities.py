@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 import quorate
 from quorate.cli.outgoing import Given, Outgoing, message_in
@@ -32,78 +30,6 @@ async def test_pop_consumers_get_the_highest_priority_first(tmp_path: Path) -> N
                 if len(found) == 81:
                     break
         assert found == sorted([5, *(number % 8 for number in range(80))], reverse=True)
-
-
-JOBS: dict[str, Any] = {"group": "g", "start": "first", "pop": True}
-
-
-@pytest.mark.parametrize("delay", [None, 0, 3.5])
-async def test_a_retry_keeps_its_priority(tmp_path: Path, delay: float | None) -> None:
-    async with whole_cluster(tmp_path) as (mq, _, _):
-        await mq.admin.create_topic("jobs", queues=3, message_type="priority")
-        found = []
-        async with mq.subscribe("jobs", **JOBS) as inbox:
-            failed = []
-            for priority in (0, 2):
-                await mq.send("jobs", "retry", priority=priority)
-                failed.append(await inbox.receive())
-            for _ in range(20):
-                await mq.send("jobs", "new", priority=1)
-            for message in failed:
-                await message.nak(delay)
-            await trio.sleep(15)
-            while (message := await inbox.receive(5)) is not None:
-                found.append((message.priority, message.reconsume_times))
-                await trio.sleep(1)
-                message.ack()
-        assert found.index((2, 1)) <= 2, "only what the worker had popped before"
-        assert found[-1] == (0, 1) and len(found) == 22
-
-
-@pytest.mark.parametrize(
-    ("group_limit", "options", "expected"),
-    [(2, {}, [10, 30]), (1, {"max_reconsume_times": 3, "backoff": [2, 7]}, [2, 7, 7])],
-)
-async def test_retries_with_a_priority_keep_their_delays_their_limit_and_their_error(
-    tmp_path: Path, group_limit: int, options: dict[str, Any], expected: list[int]
-) -> None:
-    calls = []
-
-    async def fail(_message: quorate.ReceivedMessage) -> None:
-        calls.append(trio.current_time())
-        raise OSError("no mail server")
-
-    async with whole_cluster(tmp_path) as (mq, _, _):
-        await mq.admin.create_topic("jobs", queues=3, message_type="priority")
-        await mq.admin.create_group("g", max_reconsume_times=group_limit)
-        await mq.send("jobs", "x", priority=1)
-        async with mq.subscribe("jobs", **JOBS, **options) as inbox:
-            with trio.move_on_after(200):
-                await inbox.run_handler(fail)
-        (letter,) = await mq.admin.dead_letters("g")
-    assert [round(later - earlier) for earlier, later in pairwise(calls)] == expected
-    assert letter.error_text == "no mail server"
-
-
-@pytest.mark.parametrize("delay", [100, 50_000], ids=["invisible", "beyond the longest invisible time"])
-async def test_a_retry_with_a_priority_is_not_early_after_its_worker_has_left(tmp_path: Path, delay: int) -> None:
-    async with whole_cluster(tmp_path) as (mq, namesrv, _):
-        await mq.admin.create_topic("jobs", queues=3, message_type="priority")
-        await mq.send("jobs", "x", priority=1)
-        async with quorate.connect(namesrv) as other, other.subscribe("jobs", **JOBS) as inbox:
-            await (await inbox.receive()).nak(delay)
-        async with mq.subscribe("jobs", **JOBS) as inbox:
-            assert await inbox.receive(95) is None
-            assert (await inbox.receive(10) is not None) == (delay == 100)
-
-
-async def test_a_worker_without_retries_gets_none_with_a_priority(tmp_path: Path) -> None:
-    async with whole_cluster(tmp_path) as (mq, _, _):
-        await mq.admin.create_topic("jobs", queues=3, message_type="priority")
-        await mq.send("jobs", "x", priority=1)
-        async with mq.subscribe("jobs", **JOBS, consume_retries=False) as inbox:
-            await (await inbox.receive()).nak(1)
-            assert await inbox.receive(60) is None
 
 
 async def test_an_invalid_priority_or_type_is_rejected(tmp_path: Path) -> None:
