@@ -94,6 +94,10 @@ not know whether the message was stored.
 
 RESOLVE_S = 3.0
 """The timeout of each round of retries for a send that goes on in the background."""
+RESOLVE_PAUSE_S = 30.0
+"""The longest pause between those rounds. A new send to the queue ends it."""
+_LASTING = (ResponseCode.TOPIC_NOT_EXIST, ResponseCode.NO_PERMISSION)
+"""The rejections that end such a send, although one whose caller waits is retried."""
 UNANSWERED_S = 60.0
 """If a broker responds to other requests this long after such a send, it has dropped the send, and gets it again."""
 
@@ -512,6 +516,7 @@ class _Send:
         "clock",
         "deadline",
         "failed_groups",
+        "is_background",
         "is_rejected",
         "maybe_stored",
         "message",
@@ -520,6 +525,7 @@ class _Send:
         "producer",
         "properties",
         "queue",
+        "route",
         "selector",
         "started",
         "sys_flag",
@@ -562,6 +568,9 @@ class _Send:
         self.failed_groups: list[str] = []
         self.problems: list[str] = []
         self.maybe_stored = False
+        self.route: TopicRoute | None = None
+        """The route of the latest attempt."""
+        self.is_background = False
         self.is_rejected = False
         """Whether the latest attempt was rejected for a reason that applies to the earlier ones too."""
         self._choose(queue)
@@ -591,7 +600,7 @@ class _Send:
 
         Its open attempts are kept. A broker may take a second request on the same connection for a new message.
         """
-        self.queue, self.timeout = self.chosen, RESOLVE_S
+        self.queue, self.timeout, self.is_background, pause_s = self.chosen, RESOLVE_S, True, 0.0
         with tries:
             while self._is_in_doubt(tries):
                 connections = filter(None, map(self.client.remoting.connection, self.targets))
@@ -602,13 +611,19 @@ class _Send:
                 with suppress(QuorateError):
                     await self._retry(tries, None)
                     return
+                if self._is_in_doubt(tries):
+                    await self.producer.doubts.pause(self.chosen, pause_s)
+                    pause_s = min(RESOLVE_PAUSE_S, 2 * pause_s + 1)
 
     async def _retry(self, tries: Tries, first: FirstAttempt | None) -> SendReceipt:
         message, producer, clock = self.message, self.producer, self.clock
         deadline = self.deadline
         while clock.monotonic() < deadline or tries.has_response:
             route = self.client.routes.at_hand(message.topic)
-            if route is None or not route.writable:
+            if self.is_background and self.route and self.chosen:
+                # A name server cannot tell a deleted topic from a Raft group that is down, but its members can.
+                route = route if route and self.chosen.broker_name in route.members else self.route
+            elif route is None or not route.writable:
                 route = await self._find_route(tries)
             if route is None:
                 break
@@ -621,6 +636,7 @@ class _Send:
                     continue  # the route may have changed meanwhile
             target = self.chosen or producer._pick(route, self.failed_groups, self.preferred)
             leader = route.leader(target.broker_name)
+            self.route = route if target.broker_name in route.members else self.route or route
             remaining = max(0.001, deadline - clock.monotonic())
             # Try the leader first. Any other member forwards the request, holding it until there is a leader.
             address = tries.next_of(self.client.attempts.reachable_first(route.addresses(target.broker_name)))
@@ -637,6 +653,7 @@ class _Send:
                 self.problems.append(f"{responder}: {response.remark or response.code}")
                 is_denied = is_access_denied(response.code, response.remark)
                 is_final = is_denied or response.code not in RETRY_ON_ANOTHER_BROKER
+                is_final |= self.is_background and response.code in _LASTING
                 # Brokers also use SYSTEM_ERROR for messages that they never accept, which must not block a queue.
                 is_error = response.code == ResponseCode.SYSTEM_ERROR
                 self.is_rejected = is_final or (is_error and not is_outcome_unknown(response))
@@ -728,6 +745,8 @@ class _Send:
                 request = self.producer._request(
                     self.message, code, self.body, target, self.clock.wall_ms(), self.properties or "", self.sys_flag
                 )
+                if self.is_background:
+                    request.ext["c"] = ""  # the topic may have been deleted, and must not be created again
                 result = await tries.ask(target.broker_name, address, request, limit)
             return result
         except RemoteProtocolError as error:

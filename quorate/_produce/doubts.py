@@ -7,6 +7,7 @@ late request for a retry. Memory is bounded, because each queue keeps only the s
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -27,6 +28,9 @@ class Doubts:
     def __init__(self, client: ClientInstance) -> None:
         self._client = client
         self._resolved: dict[MessageQueue, list[trio.Event]] = {}
+        self._waiting: Counter[MessageQueue | None] = Counter()
+        """The number of later sends that wait for each queue."""
+        self._has_waiting = trio.Event()
 
     def __contains__(self, queue: MessageQueue | None) -> bool:
         return queue in self._resolved
@@ -46,9 +50,23 @@ class Doubts:
             self._client.start_soon(run)
             self._resolved.setdefault(queue, []).append(resolved)
 
+    async def pause(self, queue: MessageQueue | None, seconds: float) -> None:
+        """Pause the retries of a send, unless or until a later one needs its queue."""
+        with self._client.clock.move_on_after(seconds):
+            while not self._waiting[queue]:
+                await self._has_waiting.wait()
+
     async def wait(self, queue: MessageQueue | None, deadline: float) -> bool:
         """Wait until no send to `queue` is in doubt. Return False if one still is at `deadline`."""
-        with self._client.clock.move_on_at(deadline):
-            while queue in self._resolved:
-                await self._resolved[queue][0].wait()
+        if queue not in self:
+            return True
+        self._waiting[queue] += 1
+        self._has_waiting.set()
+        self._has_waiting = trio.Event()
+        try:
+            with self._client.clock.move_on_at(deadline):
+                while queue in self._resolved:
+                    await self._resolved[queue][0].wait()
+        finally:
+            self._waiting -= Counter([queue])
         return queue not in self

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from quorate._consume.handlers import awaitable, check_has_run
-from quorate._produce.doubts import IN_DOUBT
 from quorate._produce.receipt import SendReceipt
 from quorate._session.arguments import Body, Text, text_of
 from quorate._session.compression import inflate_if_whole
@@ -143,6 +142,9 @@ class Transactions:
         outcome.
         """
         client = self.client
+        if is_committed and fields.get("fromTransactionCheck") != "true":  # a broker counts each check-back
+            queue = MessageQueue(message.topic, broker_name, message.queue_id)
+            await self.producer.doubts.wait(queue, client.clock.monotonic() + END_S)
         deadline = client.clock.monotonic() + END_S
         ext = {
             **fields,
@@ -151,8 +153,7 @@ class Transactions:
             "bname": broker_name,
         }
         accept = (ResponseCode.SUCCESS, ResponseCode.SYSTEM_ERROR)
-        queue, problem = MessageQueue(message.topic, broker_name, message.queue_id), IN_DOUBT
-        while not is_committed or await self.producer.doubts.wait(queue, deadline):
+        while True:
             limit = max(0.001, deadline - client.clock.monotonic())
             try:
                 response = await client.call_group(

@@ -2,12 +2,15 @@
 
 from contextlib import asynccontextmanager
 from random import Random
+from unittest.mock import patch
 
 import pytest
 import trio
 
 import quorate
 from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.small_disks import fill_to, small_disks
+from tests.support.broker.trims import SMALL
 from tests.support.client.events import stall
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.whole_cluster import whole_cluster
@@ -22,9 +25,12 @@ WAYS = {
 
 
 @asynccontextmanager
-async def producing(folder, brokers=3):
+async def producing(folder, brokers=3, **settings):
     """Yield a reader, a producer that has stored the message 0, and the brokers."""
-    async with whole_cluster(folder, brokers) as (mq, namesrv, cluster), quorate.connect(namesrv) as producer:
+    async with (
+        whole_cluster(folder, brokers, **settings) as (mq, namesrv, cluster),
+        quorate.connect(namesrv) as producer,
+    ):
         await mq.admin.create_topic("events", queues=1)
         await trio.sleep(5)  # until the route lists every member
         await producer.send("events", "0", order_key=7)
@@ -193,3 +199,49 @@ async def test_random_stalls_timeouts_and_cancellations_reorder_and_repeat_nothi
         numbers = await stored(mq)
     assert numbers == sorted(set(numbers))
     assert acknowledged <= set(numbers) and rejected.isdisjoint(numbers)
+
+
+@asynccontextmanager
+async def with_lost_send(producer, cluster):
+    """Fail a send whose request never arrives. The client can repeat it once the block has ended."""
+    stall(producer, address := cluster.address("n0"))
+    assert await fail(producer.send("events", "1", order_key=7, timeout=0.5))
+    yield
+    producer.remoting.connection(address).close("reset")
+
+
+@pytest.mark.parametrize("creates_topics", [False, True])
+async def test_a_send_in_doubt_neither_creates_its_deleted_topic_nor_enters_the_successor(tmp_path, creates_topics):
+    async with producing(tmp_path, 1, auto_create_topic=creates_topics) as (mq, producer, cluster):
+        async with with_lost_send(producer, cluster):
+            await mq.admin.delete_topic("events")
+        await trio.sleep(120)
+        assert "events" not in await mq.admin.topics()
+        await mq.admin.create_topic("events", queues=1)
+        await producer.send("events", "2", order_key=7, timeout=40)
+        assert await stored(mq) == [2]
+
+
+async def test_a_send_in_doubt_does_not_withhold_a_commit(tmp_path, monkeypatch):
+    others = small_disks(monkeypatch)
+    async with producing(tmp_path, 1, group=SMALL) as (mq, producer, cluster):
+        transaction = producer.transaction_producer("shop", bool).transaction("events", "2", order_key=7)
+        async with transaction, with_lost_send(producer, cluster):
+            fill_to(others, cluster.nodes["n0"], 0.93)
+            await trio.sleep(20)
+        assert await stored(mq) == [0, 2]
+
+
+async def test_sends_in_doubt_pause_until_a_later_one_waits(tmp_path):
+    async with producing(tmp_path, 1) as (mq, producer, cluster):
+        async with with_lost_send(producer, cluster):
+            pass
+        await cluster.kill("n0")
+        await trio.sleep(200)
+        with patch.object(producer.routes, "refresh", wraps=producer.routes.refresh) as refresh:
+            await trio.sleep(100)
+        assert 0 < refresh.call_count < 300
+        await cluster.start("n0")
+        await trio.sleep(5)
+        await producer.send("events", "2", order_key=7)
+        assert await stored(mq) == [0, 1, 2]
