@@ -57,6 +57,7 @@ T = TypeVar("T")
 
 CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
+OFFSETS_PER_ENTRY: Final = 16_384
 TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
 OUTDATED_MAX: Final = 15
@@ -228,14 +229,17 @@ class TopicRetention:
         """Raise the floors of `topics` towards `wanted(topic)`, and return whether all of that was committed."""
         hider, is_whole = self._hider, True
         found: list[Operation] = []
-        pacer = Pacer(STEPS_AT_ONCE)
+        pacer, offsets = Pacer(STEPS_AT_ONCE), 0
         for topic in topics:
             await pacer.add()
             floors = await hider.unneeded(topic, await wanted(topic) or {})
             found += await hider.operations(topic, floors, is_finished=is_finished)
-            if len(found) >= TOPICS_PER_ENTRY or sum(len(op[4]) for op in found if op[4:]) >= PINS_PER_ENTRY:
+            # Applying a floor may count each group's expired messages in each queue.
+            offsets += len(floors) * len(self._state.offsets.readers_of(topic))
+            pins = sum(len(op[4]) for op in found if op[4:])
+            if len(found) >= TOPICS_PER_ENTRY or pins >= PINS_PER_ENTRY or offsets >= OFFSETS_PER_ENTRY:
                 is_whole &= await hider.hide(found, is_finished=is_finished)
-                found = []
+                found, offsets = [], 0
                 if not self._state.is_ready_leader:
                     return False
         return await hider.hide(found, is_finished=is_finished) and is_whole

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import trio
@@ -463,3 +463,13 @@ async def test_a_groups_retries_are_found_without_a_copy_of_its_offsets(tmp_path
     with lines_per_pass() as lines:
         assert not rig.state.holds._may_have_retries("g", "T")
     assert max(lines) < 500
+
+
+async def test_the_floors_of_topics_with_many_offsets_go_into_separate_entries(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.retention.limits.OFFSETS_PER_ENTRY", 2 * LIMIT)
+    rig = with_messages(tmp_path, topics := ["A", "B", "C"], 2)
+    log(rig, ("offsets", [[f"g{each}", topic, 0, 0] for each in range(LIMIT) for topic in topics]))
+    retention = rig.broker.topic_retention
+    with patch.object(retention._hider, "hide", AsyncMock(return_value=True)) as hide:
+        assert await retention._raise(topics, AsyncMock(side_effect=retention._hider.ends))
+    assert [[op[1] for op in call.args[0]] for call in hide.call_args_list] == [["A"], ["B"], ["C"], []]
