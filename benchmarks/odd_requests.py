@@ -163,6 +163,7 @@ class Broker:
         assert what not in self.recorded, what
         response = self.request(code, ext, body) or wire.Response(NO_RESPONSE, "", {}, b"")
         fields = {name: "some" if value and name in VARYING else value for name, value in response.ext.items()}
+        fields.pop("resetId", None)  # an extension for the Python client, which stock clients ignore
         self.recorded[what] = NormalizedResponse(response.code, fields, self._body(response.body), response.remark)
         return response
 
