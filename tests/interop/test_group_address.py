@@ -56,6 +56,7 @@ segment_bytes = 8388608
     for name, host in HOSTS.items()
 )
 WITHIN_S = 120
+QUEUES = 4
 STEADY_MESSAGES = 300
 """A client has settled once this many further messages have been sent and received."""
 GO_SCENARIOS = {"go": "timeline", "go-deadline": "timeline_deadline", "go-ordered": "timeline_ordered"}
@@ -148,6 +149,16 @@ async def three_members(client: quorate.Client) -> dict[int, str]:
             await trio.sleep(0.25)
 
 
+async def committed(client: quorate.Client, group: str, topic: str) -> None:
+    """Wait until the group has an offset in each queue. That takes 10 s if a follower gets the pulls."""
+    with trio.fail_after(WITHIN_S):
+        while True:
+            queues = (await client.admin.group_progress(group)).queues
+            if sum(bool(queue.offset) for queue in queues if queue.topic == topic) == QUEUES:
+                return
+            await trio.sleep(0.25)
+
+
 def shipped(name: str, folder: Path) -> str:
     """Copy a file of deploy/haproxy/ to `folder` with this test's addresses, and return the copy's path."""
     text = (ROOT / "deploy/haproxy" / name).read_text()
@@ -195,11 +206,13 @@ async def run_through(fault: Fault, folder: Path) -> tuple[dict[str, Timeline], 
                     for scenario in GO_SCENARIOS.values():
                         await client.admin.create_topic(f"%RETRY%C_go_timeline_{scenario}", queues=1)
                     for name, (topic, command) in commands.items():
-                        await client.admin.create_topic(topic, queues=4)
+                        await client.admin.create_topic(topic, queues=QUEUES)
                         start(name, CLIENTS, *command)
                     timelines = {name: Timeline(folder / f"{name}.log") for name in commands}
                     await settled(timelines, 0)
                     await settled(timelines, time.time())
+                    for name, scenario in GO_SCENARIOS.items():  # brokers restart no pulls without these offsets
+                        await committed(client, f"C_go_timeline_{scenario}", commands[name][0])
                     address = (await three_members(client))[0]
                 leader = next(name for name, host in HOSTS.items() if address == f"{host}:10911")
                 fault(switch, leader, brokers[leader])
