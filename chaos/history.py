@@ -196,7 +196,7 @@ class Configured(Event, tag="configured", frozen=True):
 
     holds_unread: bool
     reserve_s: float
-    """The topic's retention time, or 0 for none."""
+    """The topic's own retention time, or else the Raft group's. 0 if no message may be hidden for its age."""
     rate: int
     """Each group's limit in messages a second, or 0 for none."""
 

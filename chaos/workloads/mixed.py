@@ -71,7 +71,8 @@ class Mixed(Workload):
 
     async def _set_policies(self, admin: Admin) -> None:
         context, (holds_unread, reserve_s, rate, *_) = self.context, self.context.policies
-        context.history.add(Configured(context.history.now(), "operator", holds_unread, reserve_s, rate))
+        kept_s = reserve_s or context.policies.retention_s
+        context.history.add(Configured(context.history.now(), "operator", holds_unread, kept_s, rate))
         if holds_unread or reserve_s:
             attributes = {"hold.unread": holds_unread, "reserve.time": f"{reserve_s / 3600:.9f}" if reserve_s else None}
             await until_done(context, partial(admin.create_topic, self.topic, attributes=attributes))

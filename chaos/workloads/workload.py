@@ -50,6 +50,8 @@ class Policies(NamedTuple):
     segment_bytes: int = 0
     disk_bytes: int = 0
     """These two scale the messages and the traffic of the `retention` workload."""
+    retention_s: float = 0.0
+    """The Raft group's retention time, which applies to a topic without `reserve_s`."""
 
 
 class Host(Protocol):

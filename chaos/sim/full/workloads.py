@@ -118,6 +118,7 @@ class Workloads:
                         plan.outage_s,
                         plan.segment_bytes,
                         plan.disk_bytes,
+                        plan.retention_seconds,
                     ),
                     raft_groups=raft_groups,
                     start_host=partial(MemberHost, self._world, self._history, self._namesrv, serving, transfer),
