@@ -587,18 +587,21 @@ class _Send:
         with self.client.attempts.begin(self.message.topic) as tries:
             if first is not None:
                 self._adopt(tries, first)
+            receipt = None
             try:
-                return await self._retry(tries, first)
-            except BaseException:  # also a cancellation
+                receipt = await self._retry(tries, first)
+                return receipt
+            finally:
                 # A half message takes its place in the queue only at its commit.
-                if self.chosen is not None and not self.sys_flag & SYSFLAG_PREPARED and self._is_in_doubt(tries):
+                may_be_overtaken = receipt is None and not self.sys_flag & SYSFLAG_PREPARED
+                if may_be_overtaken and self.chosen is not None and self._is_in_doubt(tries):
                     self.producer.doubts.add(self.chosen, partial(self._resolve, tries.hand_over()))
-                raise
 
     async def _resolve(self, tries: Tries) -> None:
         """Continue a send that has failed for its caller, until the message is stored or rejected.
 
         Its open attempts are kept. A broker may take a second request on the same connection for a new message.
+        Only closing the client ends this early, because any time limit would let later messages overtake this one.
         """
         self.queue, self.timeout, self.is_background, pause_s = self.chosen, RESOLVE_S, True, 0.0
         with tries:

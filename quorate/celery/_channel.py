@@ -559,7 +559,7 @@ def _count_originals(queue: str, heard: list[Broadcast]) -> int:
     count = len(heard)
     for *_order, body in heard:
         if _STORED_IN.encode() in body:
-            with suppress(Exception):  # a malformed message is reported when it is delivered
+            with suppress(Exception):  # decoders are plug-ins; the delivery reports what they raise
                 count -= queue in _decoded(body)["properties"][_STORED_IN]
     return count
 
