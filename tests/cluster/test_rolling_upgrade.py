@@ -296,6 +296,50 @@ async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_noth
     print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
 
 
+async def test_a_rolling_upgrade_from_the_last_release_loses_and_repeats_nothing(tmp_path: Path) -> None:
+    env, receipts = real_env(), Receipts()
+    installed = Installation(tmp_path / "venv", LAST_RELEASE)
+    config = config_with(segment_bytes=5 << 20)
+    with cluster(tmp_path / "data", "--no-console", config=config, python=installed.python) as running:
+        async with quorate.connect(running.namesrv) as mq, trio.open_nursery() as workers:
+            for topic, attributes, group in (("ledger", HELD, "billing"), ("tasks", WORK, "workers")):
+                await mq.admin.create_topic(topic, queues=2, attributes=attributes)
+                await queues_of(mq, topic)
+                await mq.admin.create_group(group, topics=[topic])
+            tasks, billed = Tasks(mq), []
+
+            async def bill() -> None:
+                async with mq.subscribe("ledger", group="billing", start="first", orderly=True) as inbox:
+                    async for message in inbox:
+                        billed.append(word_of(message))
+
+            workers.start_soon(bill)
+            workers.start_soon(tasks.work)
+            await mq.send("tasks", "long")
+            async with producing(mq, "ledger", receipts, producers=2, pause_s=0.02), trio.open_nursery() as load:
+                load.start_soon(tasks.send)
+                await tasks.wait_more(40)
+                installed.upgrade()
+                for count, name in enumerate(BROKERS):
+                    await env.run_in_thread(running.restart, name)
+                    for leader in (name, *BROKERS[count + 1 : count + 2]):
+                        await leads(mq, running, leader)
+                        await tasks.wait_more(20)
+                await env.run_in_thread(running.restart, "ns0")
+                await tasks.wait_more(40)
+                tasks.is_sending = False
+            await wait_until(lambda: tasks.received.keys() >= set(tasks.sent), limit=WITHIN_S, what="all tasks")
+            await wait_until(lambda: receipts.acknowledged.keys() <= set(billed), limit=WITHIN_S, what="all messages")
+            assert tasks.long is not None
+            await tasks.long.ack()
+            assert tasks.received == Counter(["long", *tasks.sent])
+            assert (sorted(billed), receipts.failures) == (sorted(receipts.acknowledged), [])
+            check_stored(await read_all(mq, "ledger"), receipts)
+            workers.cancel_scope.cancel()
+        await same_logs(env, running)
+    print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
+
+
 @pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, RELEASE_0_5, LAST_RELEASE])
 @pytest.mark.parametrize("old", ["client", "brokers"])
 def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str, release: str) -> None:
