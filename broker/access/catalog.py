@@ -6,14 +6,12 @@ Many kinds of request add them as a side effect, but each needs rights on the na
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
-from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.shares import Reserve
-from quorate._limits import CATALOG_BYTES, TOPIC_OFFSETS
+from quorate._limits import CATALOG_BYTES
 from quorate.access.model import Action, Kind
 
 if TYPE_CHECKING:
@@ -27,15 +25,10 @@ NAME_BYTES, QUEUE_BYTES, LOCK_BYTES, OFFSET_BYTES = 1_000, 2_000, 600, 100
 MEASURE_S: Final = 2.0
 CREATION_S: Final = 60.0
 """An admitted name counts for this long even if it does not exist, because its creation may be on its way."""
-ADMITTED_MAX: Final = 65_536
-QUEUES_MIN: Final = 16
-"""A narrower topic counts as this wide, because a group costs as much as several of its offsets."""
-CLOSED_AT_ONCE: Final = 8_192
-"""A new subscriber gets offsets in all closed queues in one step, so a user may be about to add only so many."""
 _ADDING: Final = (Action.PUB, Action.SUB, Action.CREATE, Action.UPDATE)
 
 
-def _subscriptions(state: BrokerState, rights: Iterable[Right]) -> Iterator[tuple[str, TopicConfig]]:
+def subscriptions_in(state: BrokerState, rights: Iterable[Right]) -> Iterator[tuple[str, TopicConfig]]:
     """Yield each consumer group that a request with these rights may give offsets, with each topic concerned."""
     group = ""
     for action, kind, name in rights:
@@ -93,91 +86,7 @@ class Catalog:
             if kind is not Kind.CLUSTER and action in _ADDING and table.get(name) is None:
                 queues = 1 if kind is Kind.GROUP else state.config.default_topic_queues
                 yield (kind, name), NAME_BYTES + QUEUE_BYTES * queues, partial(table.get, name)
-        for group, topic in _subscriptions(state, rights):
+        for group, topic in subscriptions_in(state, rights):
             if not state.offsets.has_offsets(group, name := topic.topic_name):
                 nbytes = (LOCK_BYTES + OFFSET_BYTES) * topic.read_queue_nums
                 yield (group, name), nbytes, partial(state.topics.get, name)
-
-
-class TopicSizes:
-    """Bounds each topic's queues times its groups, with which the cost of a purge, a reset or a conversion grows."""
-
-    def __init__(self, state: BrokerState) -> None:
-        self._state = state
-        self._monotonic = state.env.clock.monotonic
-        self._reserve = Reserve()
-        self._admitted: OrderedDict[tuple[str, str], float] = OrderedDict()
-        """Each (group, topic) that may be about to get its first offset, and until when it counts. Oldest first."""
-        self._by_topic: dict[str, set[str]] = {}
-        self._with_closed: dict[str, dict[tuple[str, str], int]] = {}
-        """By user, those of them whose topic is held and has closed queues, with the number of these."""
-
-    def denial(self, user: str, rights: Iterable[Right]) -> str | None:
-        """Admit the groups that are new to a topic. Return an error message if one does not fit."""
-        for group, topic in _subscriptions(self._state, rights):
-            if self._state.offsets.row_of(*(key := (group, topic.topic_name))):
-                continue
-            if not self._is_starting(key) and (excess := self._excess(user, key, topic)) is not None:
-                return excess
-            self._by_topic.setdefault(key[1], set()).add(group)
-            self._admitted[key] = self._monotonic() + CREATION_S
-            self._admitted.move_to_end(key)
-            if len(self._admitted) > ADMITTED_MAX:
-                self._forget(next(iter(self._admitted)))
-        return None
-
-    def _excess(self, user: str, key: tuple[str, str], topic: TopicConfig) -> str | None:
-        name, queues = key[1], self._width(topic)
-        total, exists = queues * self._groups(name, TOPIC_OFFSETS // queues - 1), partial(self._counts, key)
-        if total + queues > TOPIC_OFFSETS and not self._reserve.take(user, TOPIC_OFFSETS, key, exists, queues, total):
-            return _too_large(user, name, "another group", "delete unused groups")
-        used = self._state.queues.queues_of(name) if name in self._state.holds else ()
-        if closed := len(used) - bisect_left(used, max(topic.read_queue_nums, topic.write_queue_nums)):
-            own = {each: count for each, count in self._with_closed.get(user, {}).items() if self._is_starting(each)}
-            self._with_closed[user] = own
-            if own and sum(own.values()) + closed > CLOSED_AT_ONCE:
-                return f"User:{user} is adding too many groups to closed queues, such as those of {name}: try again."
-            own[key] = max(closed, QUEUES_MIN)
-        return None
-
-    def widening_denial(self, user: str, name: str, queues: int) -> str | None:
-        """Return an error message if a topic has too many groups to grow to this number of queues."""
-        topic = self._state.topics.get_pending(name)
-        is_wider = topic is not None and queues > self._width(topic)
-        if is_wider and queues * self._groups(name, 0) > TOPIC_OFFSETS:
-            return _too_large(user, name, f"{queues} queues", "choose fewer")
-        return None
-
-    def _width(self, topic: TopicConfig) -> int:
-        """Return the number of a topic's queues, closed ones too."""
-        used = self._state.queues.pending.get(topic.topic_name.encode(), ())
-        return max(topic.read_queue_nums, topic.write_queue_nums, len(used), QUEUES_MIN)
-
-    def _groups(self, topic: str, exact_above: int) -> int:
-        """Count a topic's groups. A result of at most `exact_above` may be too high."""
-        offsets, admitted = self._state.offsets, self._by_topic.get(topic, set())
-        if len(offsets.readers_of(topic)) + len(admitted) > exact_above:
-            now = self._monotonic()
-            for key in [(group, topic) for group in admitted]:
-                if self._admitted[key] <= now or offsets.row_of(*key):
-                    self._forget(key)
-        return len(offsets.readers_of(topic)) + len(admitted)
-
-    def _is_starting(self, key: tuple[str, str]) -> bool:
-        return self._monotonic() < self._admitted.get(key, -math.inf) and not self._state.offsets.row_of(*key)
-
-    def _counts(self, key: tuple[str, str]) -> bool:
-        return self._is_starting(key) or bool(self._state.offsets.row_of(*key))
-
-    def _forget(self, key: tuple[str, str]) -> None:
-        del self._admitted[key]
-        self._by_topic[key[1]].remove(key[0])
-        if not self._by_topic[key[1]]:
-            del self._by_topic[key[1]]
-
-
-def _too_large(user: str, topic: str, addition: str, step: str) -> str:
-    return (
-        f"User:{user} cannot give the topic {topic} {addition}, because its queues times its consumer groups would "
-        f"exceed {TOPIC_OFFSETS} (TOPIC_OFFSETS): {step}, or ask an administrator."
-    )

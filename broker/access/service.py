@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.access.catalog import Catalog, TopicSizes
+from broker.access.catalog import Catalog
 from broker.access.catalog import Right as Right
+from broker.access.topic_sizes import TopicSizes
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
 from broker.state.topics import HALF_TOPIC

@@ -10,7 +10,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from broker.access.catalog import CREATION_S, QUEUES_MIN
+from broker.access.catalog import CREATION_S
+from broker.access.topic_sizes import QUEUES_MIN
 from broker.consume.subscriptions import AnyFilter
 from broker.service import ignore_result
 from broker.state.deletions import delete_group, delete_topic
@@ -320,7 +321,7 @@ async def test_a_topics_queues_times_its_groups_are_limited_with_shares(tmp_path
 
     async with secured(tmp_path) as rig:
         queues = QUEUES_MIN
-        monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 40 * queues)
+        monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 40 * queues)
         rig.set_users(TENANT)
         burst = [rig.in_background("tenant", pop(group=f"{G}{number}")) for number in range(60)]
         await wait_until(lambda: all(burst))
@@ -342,7 +343,7 @@ async def test_a_retry_topic_with_many_readers_cannot_be_widened(tmp_path: Path,
     def group(queues: int) -> Request:
         return Request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body={"groupName": G, "retryQueueNums": queues})
 
-    monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 2 * QUEUES_MIN * LIMIT)
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * QUEUES_MIN * LIMIT)
     async with secured(tmp_path) as rig:
         rig.set_users(TENANT)
         await rig.ok("tenant", heartbeat("c", {G: [T]}))
@@ -409,7 +410,7 @@ async def test_closed_queues_are_examined_once_for_many_new_subscribers(tmp_path
 
 
 async def test_groups_that_start_at_once_are_counted_once(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("broker.access.catalog.TOPIC_OFFSETS", 2 * LIMIT * QUEUES_MIN)
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * LIMIT * QUEUES_MIN)
     async with secured(tmp_path) as rig:
         rig.set_users(TENANT)
         for number in range(2 * LIMIT):
@@ -417,7 +418,7 @@ async def test_groups_that_start_at_once_are_counted_once(tmp_path: Path, monkey
 
 
 async def test_a_user_adds_groups_to_only_some_closed_queues_at_once(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("broker.access.catalog.CLOSED_AT_ONCE", 2 * QUEUES_MIN)
+    monkeypatch.setattr("broker.access.topic_sizes.CLOSED_AT_ONCE", 2 * QUEUES_MIN)
     async with secured(tmp_path) as rig:
         rig.set_users(TENANT)
         await rig.ok(
