@@ -36,6 +36,12 @@ class TopicSizes:
         self._by_topic: dict[str, set[str]] = {}
         self._with_closed: dict[str, dict[tuple[str, str], int]] = {}
         """By user, those of them whose topic is held and has closed queues, with the number of these."""
+        state.topics.on_deleted.append(self._topics_deleted)
+
+    def _topics_deleted(self, names: set[str]) -> None:
+        """End the admissions to these topics, because their successors may be wider."""
+        for key in [(group, name) for name in names for group in self._by_topic.get(name, ())]:
+            self._forget(key)
 
     def denial(self, user: str, rights: Iterable[Right]) -> str | None:
         """Admit the groups that are new to a topic. Return an error message if one does not fit."""

@@ -474,3 +474,16 @@ async def test_the_floors_of_topics_with_many_offsets_go_into_separate_entries(t
     with patch.object(retention._hider, "hide", AsyncMock(return_value=True)) as hide:
         assert await retention._raise(topics, AsyncMock(side_effect=retention._hider.ends))
     assert [[op[1] for op in call.args[0]] for call in hide.call_args_list] == [["A"], ["B"], ["C"], []]
+
+
+async def test_a_group_is_not_admitted_to_a_recreated_topic_by_its_predecessor(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", LIMIT * QUEUES_MIN)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for number in range(2):
+            await rig.ok("tenant", pop(group=f"{G}{number}"))
+        await rig.ok("tenant", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": T}))
+        wide = {**create_topic(T).ext, "readQueueNums": LIMIT * QUEUES_MIN}
+        await rig.ok("tenant", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, wide))
+        assert (await rig.ask("tenant", pop(group=f"{G}0"))).code != ResponseCode.NO_PERMISSION
+        assert "TOPIC_OFFSETS" in await rig.rejected("tenant", pop(group=f"{G}1"))
