@@ -106,6 +106,11 @@ class ExpiredMessages:
         """By topic and queue id, the offset up to which all groups have been counted."""
         self._ahead: dict[str, dict[int, dict[str, int]]] = {}
         """By topic, queue id and group, the offset up to which a group has been counted since that scan."""
+        self._joined: dict[str, dict[str, dict[int, int]]] = {}
+        """By topic and group, the minimum offsets at which the group has subscribed since that scan."""
+        self._lows_at: tuple[int, ...] = ()
+        self._lows: dict[str, dict[int, int]] = {}
+        """By topic, those offsets in the state `_lows_at`. One entry may add thousands of subscribers."""
         self._in_flight: dict[QueueKey, int] = {}
         """The offset up to which in-flight messages have been counted, for queues that have deleted ones."""
         self._unreadable_popped: dict[QueueKey, set[int]] = {}
@@ -153,14 +158,27 @@ class ExpiredMessages:
         state = self._state
         if not self._is_scan_due or not self._is_in_log_order:
             return
-        is_new = not state.offsets.has_offsets(group, topic)
-        for each in state.queues.queues_of(topic) if is_new else (queue_id,):
-            self._count_up_to(state.queues.min_offset(topic, each), group, topic, each)
+        is_new = not state.offsets.is_subscribed(group, topic)
+        if is_new and group not in (owner_of(topic), self._keeper_of(topic)) and (lows := self._unscanned(topic)):
+            self._joined.setdefault(topic, {})[group] = lows  # it has not needed the messages before these
+        self._count_up_to(state.queues.min_offset(topic, queue_id), group, topic, queue_id)
+
+    def _unscanned(self, topic: str) -> dict[int, int]:
+        """Return the minimum offsets of a topic's queues that have risen since the last scan. The result is shared."""
+        queues, scanned = self._state.queues, self._scanned.get(topic, {})
+        if self._lows_at != (now := (self._state.committed_position, queues.trimmed_to, queues.floor_changes)):
+            self._lows_at, self._lows = now, {}
+        if topic not in self._lows:
+            lows = ((at, queues.min_offset(topic, at)) for at in queues.queues_of(topic))
+            self._lows[topic] = {at: low for at, low in lows if low > scanned.get(at, 0)}
+        return self._lows[topic]
 
     def _count_up_to(self, low: int, group: str, topic: str, queue_id: int) -> None:
         """Count the messages from the group's offset to `low`, the queue's minimum, unless they have been counted."""
         scanned = self._scanned[topic].get(queue_id, 0) if topic in self._scanned else 0
-        if low <= scanned:
+        joined = self._joined.get(topic, {}).get(group, {}).get(queue_id, 0)
+        purged = self._state.tables.floors.purged_to(topic, queue_id)
+        if low <= max(scanned, joined, purged):
             return
         offsets, offset = self._state.offsets, self._state.holds.offset_of(group, topic, queue_id)
         if offsets.query(group, topic, queue_id) is None and group != owner_of(topic):
@@ -172,10 +190,9 @@ class ExpiredMessages:
             offset = 0  # reading dead letters does not finish them
         offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id))
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
-        purged = self._state.tables.floors.purged_to(topic, queue_id)
         if self._state.holds.owner_of_letters(topic) is not None and group == self._keeper_of(topic):
             purged = self._state.queues.floor(topic, queue_id)  # a floor passes only the resent ones
-        self._add(group, topic, count := low - max(offset, scanned, purged, ahead.get(group, 0)))
+        self._add(group, topic, count := low - max(offset, scanned, joined, purged, ahead.get(group, 0)))
         for origin in offsets.topics_of(group) if count > 0 and self._state.groups.get(group) is None else ():
             if (group, topic) in self._state.holds.departed_retries(origin):
                 self._tasks_skipped(origin, count)
@@ -321,6 +338,7 @@ class ExpiredMessages:
             yield from self._count_in_flight()
         for topic in queues.topics() if position != (self._scanned_to or 0) else list(queues.floors):
             yield
+            joined = self._joined.get(topic, {}).copy()
             for queue_id in queues.queues_of(topic):
                 if (queue := queues.get(topic, queue_id)) is None:
                     continue
@@ -337,6 +355,8 @@ class ExpiredMessages:
                         if queue.min_offset == low:
                             self._ahead.get(topic, {}).pop(queue_id, None)
                 yield
+            if later := {g: lows for g, lows in self._joined.pop(topic, {}).items() if lows is not joined.get(g)}:
+                self._joined[topic] = later
         self._scanned_to, self._scanned_floors = position, floor_changes
         self._first_scan_ms = self.since_ms
 
@@ -355,7 +375,7 @@ class ExpiredMessages:
 
     def _topics_deleted(self, names: set[str]) -> None:
         for name in names:
-            for table in (self.counts, self._scanned, self._ahead):
+            for table in (self.counts, self._scanned, self._ahead, self._joined, self._lows):
                 table.pop(name, None)
         self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[1] not in names}
         self._unreadable_popped = {key: at for key, at in self._unreadable_popped.items() if key[1] not in names}

@@ -18,7 +18,7 @@ from broker.state.deletions import delete_group, delete_topic
 from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
-from broker.state.offsets import BEGUN
+from broker.state.offsets import BEGUN, LATEST_START
 from broker.state.pop_order import Window
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -487,3 +487,20 @@ async def test_a_group_is_not_admitted_to_a_recreated_topic_by_its_predecessor(t
         await rig.ok("tenant", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, wide))
         assert (await rig.ask("tenant", pop(group=f"{G}0"))).code != ResponseCode.NO_PERMISSION
         assert "TOPIC_OFFSETS" in await rig.rejected("tenant", pop(group=f"{G}1"))
+
+
+@pytest.mark.parametrize("is_purge", [False, True])
+async def test_new_subscribers_do_not_each_visit_the_queues_that_lost_messages(tmp_path: Path, is_purge: bool) -> None:
+    rig, many = with_messages(tmp_path, ["T"], 100), range(100)
+    expired, groups = rig.broker.expired, [f"g{each}" for each in many]
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=each)) for each in ("early", "elsewhere", *groups)])
+    log(rig, ("offsets", [["early", "T", 0, 0], ["elsewhere", "T", LATEST_START, ~0]]))
+    list(expired._scan(0))
+    log(rig, floor_operation("T", dict.fromkeys(many, 1), is_purge=is_purge))
+    with at_most_per_pass(4 * len(many), type(rig.state.queues), "min_offset"):
+        log(rig, ("offsets", [[each, "T", 0, 0] for each in ("elsewhere", *groups)]))
+    rig.send("T", b"m", queue=1)
+    log(rig, floor_operation("T", {1: 2}, is_purge=False))
+    list(expired._scan(0))
+    lost = 1 if is_purge else 1 + len(many)
+    assert expired.counts == {"T": {"early": lost, "elsewhere": lost, **dict.fromkeys(groups, 1)}}
