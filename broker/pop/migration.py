@@ -85,15 +85,14 @@ class RetryMigration:
             await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
             before, self._stalled = self._stalled, {}
             popping = self._pops.groups_since(clock.monotonic() - POPPING_S)
-            scan = chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping))
-            unread: list[tuple[QueueKey, float]] = []
-            while self._state.is_ready_leader and (found := list(self._state.steps.one_step(scan))):
-                unread += filter(None, found)
-                await trio.lowlevel.checkpoint()
+            unread = await self._collect(chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping)))
+            left = await self._collect(self._left())
             if not self._state.is_ready_leader:
                 continue
-            now = clock.monotonic()
-            for queue, stalled_s in [*(each for each in unread if self._state.groups.get(each[0][0])), *self._left()]:
+            now, groups = clock.monotonic(), self._state.groups
+            unread = [each for each in unread if groups.get(each[0][0])]
+            unread += (each for each in left if groups.get_pending(each[0][0]) is None)
+            for queue, stalled_s in unread:
                 offset, since = before.get(queue, (None, now))
                 if offset != self._next_offset(queue):
                     since = now
@@ -103,6 +102,14 @@ class RetryMigration:
                             if not await self._move(queue):
                                 break
                 self._stalled[queue] = self._next_offset(queue), since
+
+    async def _collect(self, scan: Iterator[tuple[QueueKey, float] | None]) -> list[tuple[QueueKey, float]]:
+        """Run a scan in steps, for as long as this node leads."""
+        unread: list[tuple[QueueKey, float]] = []
+        while self._state.is_ready_leader and (found := list(self._state.steps.one_step(scan))):
+            unread += filter(None, found)
+            await trio.lowlevel.checkpoint()
+        return unread
 
     def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float] | None]:
         """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop.
@@ -140,10 +147,12 @@ class RetryMigration:
             if queues and (has_grpc or self._state.holds.is_holder(name)):
                 yield from ((queue, 0.0) for queue in queues)
 
-    def _left(self) -> Iterator[tuple[QueueKey, float]]:
+    def _left(self) -> Iterator[tuple[QueueKey, float] | None]:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
-        for topic in self._state.tables.departures.groups:
+        for topic in list(self._state.tables.departures.groups):
+            yield None
             for group, name in self._state.holds.departed_retries(topic):
+                yield None
                 if self._state.groups.get_pending(group) is None:
                     yield from ((queue, 0.0) for queue in self._backlogs(group, name))
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from broker.access.catalog import CREATION_S
 from broker.access.topic_sizes import QUEUES_MIN
 from broker.consume.subscriptions import AnyFilter
+from broker.pop import migration
 from broker.service import ignore_result
 from broker.state.deletions import delete_group, delete_topic
 from broker.state.floors import floor_operation
@@ -20,6 +21,7 @@ from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
 from broker.state.offsets import BEGUN, LATEST_START
 from broker.state.pop_order import Window
+from broker.steps import PART_CALLS
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -504,3 +506,14 @@ async def test_new_subscribers_do_not_each_visit_the_queues_that_lost_messages(t
     list(expired._scan(0))
     lost = 1 if is_purge else 1 + len(many)
     assert expired.counts == {"T": {"early": lost, "elsewhere": lost, **dict.fromkeys(groups, 1)}}
+
+
+async def test_the_retries_of_many_deleted_groups_are_found_in_steps(tmp_path: Path) -> None:
+    rig = ProcessorRig(tmp_path)
+    rig.create_topic("T", attributes="+work.queue=true")
+    log(rig, *[("group_left", f"g{each}", ["T"], None) for each in range(3 * PART_CALLS)])
+    with (
+        at_most_per_pass(PART_CALLS, rig.broker.retry_migration, "_backlogs"),
+        rig.env.clock.move_on_after(2 * migration.SCAN_INTERVAL_S),
+    ):
+        await rig.broker.retry_migration.run()
