@@ -77,6 +77,7 @@ class TaskAudit:
         self._state = state
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
+        self._pacer = Pacer(COMPARISONS_AT_ONCE)
         self._is_whole = True
         self._moved: dict[str, set[int]] = {}
         """By retry topic whose offsets were all corrected lately, the queues whose offsets have changed since."""
@@ -166,6 +167,7 @@ class TaskAudit:
         if passed is None and self._table.is_filtered(topic):
             passed = await holds.run_steps(holds.passed(topic))
         for queue_id, end in (passed or {}).items():
+            await self._pacer.add()
             start = max(self._table.checked_to(topic, queue_id), state.queues.min_offset(topic, queue_id))
             skipped, checked = await self._count_skipped(topic, queue_id, range(start, end))
             count += skipped
@@ -205,7 +207,7 @@ class TaskAudit:
         It stops at a task that cannot be read now. It also stops at one that a deleted group would have received, which
         waits for that group's successor for a while.
         """
-        state, count = self._state, 0
+        state, pacer, count = self._state, self._pacer, 0
         if not offsets:
             return count, offsets.stop
         groups = (*state.holds.subscribers(topic), *state.holds.departed(topic))
@@ -213,7 +215,6 @@ class TaskAudit:
         now_ms = state.raft.retention_time_ms(state.staging.last_store_ms or None) or 0
         is_awaited = now_ms < self._table.deleted_ms.get(topic, 0) + SUCCESSOR_WAIT_MS
         former = [self._table.filter_of(each, topic) for each in state.holds.departed(topic) if is_awaited]
-        pacer = Pacer(COMPARISONS_AT_ONCE)
         readers = [await _Reader.of(each, offsets.start, pacer) for each in credits]
         departed = [await _compile(each, pacer) for each in former]
         for offset in offsets:

@@ -96,9 +96,9 @@ class TaskReaders:
 
     def is_changing(self, group: str, topic: str, queue_id: int) -> bool:
         """Return whether a consumer may have got ahead of its group's offset with a former or unknown filter."""
-        ends = self._filters[topic][group][-1][3:] if self.has_had_filter(group, topic) else []
+        row, at = self._filters[topic][group][-1] if self.has_had_filter(group, topic) else [], 3 + queue_id
         offset, backlog = self._offsets.query(group, topic, queue_id) or 0, self._backlogs.get(topic, {})
-        return offset < backlog.get(queue_id, 0) or (queue_id < len(ends) and offset <= ends[queue_id])
+        return offset < backlog.get(queue_id, 0) or (3 <= at < len(row) and offset <= row[at])
 
     def credits(self, group: str, topic: str, queue_id: int) -> Iterator[Credit]:
         """Yield the ranges of offsets that a group has passed. The first one that has an offset applies to it."""

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cluster.forward_server import ForwardServer
-from broker.consume import subscribers, subscriptions, task_reads
+from broker.consume import subscribers, subscriptions, task_audit, task_reads
 from broker.consume.leader_checks import Position
 from broker.consume.task_audit import TaskAudit
 from broker.state import holds, task_readers
@@ -214,3 +214,29 @@ async def test_a_followers_checks_take_their_users_turn(tmp_path):
             assert checks.start_if_due(caller_of("consumer"), Position(G, T, 0, 0), results.append)
             await wait_until(lambda: results)
         assert "consumer" in [each.args[-1] for each in executed.call_args_list]
+
+
+async def test_the_audit_of_a_work_queue_pauses_between_its_queues(jobs, monkeypatch):
+    monkeypatch.setattr(task_audit, "COMPARISONS_AT_ONCE", MANY // 2)
+    async with jobs(WORK, "g") as (node, state):
+        await log(node, "task_filter", "g", "jobs", [["TAG", "a"]], False)
+        await log(node, "offsets", [["g", "jobs", at, 1] for at in range(MANY)])
+        state.holds.started.clear()
+        with at_most_per_pass(MANY // 2, TaskAudit, "_count_skipped"):
+            await node.broker.task_audit.examine_all()
+        assert [state.tables.task_readers.checked_to("jobs", at) for at in range(MANY)] == [1] * MANY
+
+
+async def test_a_check_for_a_change_of_filter_copies_no_ends_of_other_queues(jobs):
+    class Unsliced(list):
+        def __getitem__(self, at):
+            assert isinstance(at, int)
+            return super().__getitem__(at)
+
+    async with jobs(WORK, "g") as (node, state):
+        table = state.tables.task_readers
+        await log(node, "task_filter", "g", "jobs", [["TAG", "a"]], False, 1, 0, 1)
+        await log(node, "offsets", [["g", "jobs", at, 1] for at in range(3)])
+        rows = table._filters["jobs"]["g"]
+        rows[-1] = Unsliced(rows[-1])
+        assert [table.is_changing("g", "jobs", at) for at in range(4)] == [True, False, True, False]
