@@ -21,6 +21,7 @@ from quorate.remoting.codes import TIMER_TOPIC
 from quorate.remoting.message import PROPERTY_CHOSEN_ID
 
 _SCAN_UNITS: Final = 256
+_SCANS_AT_ONCE: Final = 256
 _CLOCK: Final = "clock"
 _DELIVERED: Final = "delivered"
 _BEGIN: Final = "begin"
@@ -60,6 +61,8 @@ class TimerTable:
         self._recalled: PendingTable[str, int] = PendingTable()
         self._recalled_order: list[tuple[int, str]] = []
         """Heap of (due time, key) of the recalled messages, used to forget each recall once its due time has passed."""
+        self._passed = 0
+        """The last result of `oldest_offset`, at which its next search begins."""
 
     @property
     def delivered(self) -> tuple[int, int]:
@@ -135,14 +138,17 @@ class TimerTable:
         return count
 
     def oldest_offset(self, queues: QueueTable) -> int:
-        """Return the offset of the oldest undelivered timer message, or the end of their queue. Raises OSError."""
-        offset = max(self.begin[0], queues.min_offset(TIMER_TOPIC, 0))
-        while units := queues.units(TIMER_TOPIC, 0, offset, _SCAN_UNITS):
-            count = self.count_delivered(units)
-            offset += count
-            if count * UNIT_BYTES < len(units):
+        """Return the offset of the oldest undelivered timer message, or the end of their queue. Raises OSError.
+
+        One delivery can put millions of delivered messages before it. The result is then too low for some calls.
+        """
+        self._passed = max(self._passed, self.begin[0], queues.min_offset(TIMER_TOPIC, 0))
+        for _ in range(_SCANS_AT_ONCE):
+            units = queues.units(TIMER_TOPIC, 0, self._passed, _SCAN_UNITS)
+            self._passed += (count := self.count_delivered(units))
+            if not units or count * UNIT_BYTES < len(units):
                 break
-        return offset
+        return self._passed
 
     def oldest_position(self, queues: QueueTable) -> int | None:
         """Return the log position of the oldest undelivered timer message, or None. Raises OSError."""
@@ -203,6 +209,7 @@ class TimerTable:
 
     def restore(self, snapshot: dict[str, Any] | None) -> None:
         self._progress, self._recalled, self._recalled_order = PendingTable(), PendingTable(), []
+        self._passed = 0
         if snapshot is not None:
             for name, (first, second) in snapshot["progress"].items():
                 self._progress.committed[name] = first, second

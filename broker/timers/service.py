@@ -64,9 +64,6 @@ _BATCH_UNITS: Final = 1_024
 _ROTATION_BYTES: Final = 256 * 1024
 _BATCH_INTERVAL_S: Final = 0.02
 """Messages that become due within this interval share one log entry."""
-_SKIPPED_AT_ONCE: Final = 16
-"""Maximum number of ConsumeQueue reads per call of `_find_begin`, which skips already delivered timer messages."""
-_SKIP_UNITS: Final = 256
 _COLD_READERS: Final = 16
 _SOON_MS: Final = 2_000
 """A timer message that is due within this time is delivered from where it is, not copied by a rotation."""
@@ -238,7 +235,7 @@ class TimerService:
                 return
         # The next five minutes may hold millions of messages, for which the due ones must not wait.
         self._is_splitting = wheel.prepare(now_ms, _CHUNK_UNITS)
-        self._find_begin()
+        self._begin = max(self._begin, self._timers.oldest_offset(state.queues))
 
     def _units(self, offset: int, most: int) -> bytes:
         return self._state.queues.units(TIMER_TOPIC, 0, offset, most)
@@ -263,18 +260,6 @@ class TimerService:
         if self._reloaded_to >= self._read_to:
             self._reloaded_to = None
             wheel.end_reload()
-
-    def _find_begin(self) -> None:
-        """Advance `_begin`, an offset in the timer queue, towards the first undelivered message.
-
-        Each call does a limited amount of work, so it may stop short of that message.
-        """
-        self._begin = max(self._begin, self._timers.begin[0], self._state.queues.min_offset(TIMER_TOPIC, 0))
-        for _ in range(_SKIPPED_AT_ONCE):
-            count = self._timers.count_delivered(self._units(self._begin, _SKIP_UNITS))
-            self._begin += count
-            if count < _SKIP_UNITS:
-                break
 
     # --------------------------------------------------------------------------------------------------- on the leader
 

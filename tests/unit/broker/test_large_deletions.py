@@ -21,7 +21,9 @@ from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
 from broker.state.offsets import BEGUN, LATEST_START
 from broker.state.pop_order import Window
+from broker.state.timers import TimerTable
 from broker.steps import PART_CALLS
+from broker.storage.records import UNIT
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -517,3 +519,16 @@ async def test_the_retries_of_many_deleted_groups_are_found_in_steps(tmp_path: P
         rig.env.clock.move_on_after(2 * migration.SCAN_INTERVAL_S),
     ):
         await rig.broker.retry_migration.run()
+
+
+async def test_delivered_timer_messages_are_passed_once_and_in_parts() -> None:
+    def units(_topic: str, _queue_id: int, offset: int, count: int) -> bytes:
+        return b"".join(UNIT.pack(at, 1, at) for at in range(offset, offset + count))
+
+    table, queues, delivered = TimerTable(), Mock(min_offset=Mock(return_value=0), units=units), 100_000
+    table.restore({"progress": {"delivered": [delivered, delivered]}, "recalled": []})
+    with at_most_per_pass(1.1 * delivered / 256, queues, "units"):
+        found = [table.oldest_offset(queues) for _ in range(4)]
+    assert found[0] < found[1] == found[3] == delivered + 1
+    table.restore({"progress": {"delivered": [7, 7]}, "recalled": []})
+    assert table.oldest_offset(queues) == 8
