@@ -6,8 +6,9 @@ import pytest
 import trio
 
 import quorate
+from broker.delay_levels import MAX_LEVEL
 from broker.storage.records import decode_record
-from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.pop_info import PROPERTIES_MAX
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.task_model import seeds
@@ -34,10 +35,35 @@ async def fail_once(mq, delay_s, **options):
         await (await receive(inbox)).nak(delay_s)
 
 
-async def recreate(mq):
+async def recreate(mq, cluster):
     await mq.admin.delete_topic("jobs")
-    await trio.sleep(15)  # any claim ends
+    await wait_until(lambda: not cluster.nodes["n0"].state.tables.claims.covers("g", "jobs"), limit=15)
     await declare(mq, 0, WORK, "g")
+
+
+async def delays_end(cluster):
+    """Wait until every delayed message has been delivered or dropped."""
+    state = cluster.nodes["n0"].state
+
+    def has_ended():
+        ends = ((level, state.queues.max_offset(SCHEDULE_TOPIC, level - 1)) for level in range(1, MAX_LEVEL + 1))
+        has_levels = any((state.delay.get(level) or 0) < end for level, end in ends)
+        return not has_levels and state.timers.oldest_position(state.queues) is None
+
+    await wait_until(has_ended, limit=180)
+
+
+async def delete_group(mq, cluster):
+    """Delete the group, and wait until all of its retries have been moved or dropped."""
+    state = cluster.nodes["n0"].state
+
+    def are_moved():
+        names = ("%RETRY%g", "%RETRY%g+jobs", "%RETRY%g_jobs")
+        return all((state.offsets.query("g", name, 0) or 0) >= state.queues.max_offset(name, 0) for name in names)
+
+    await mq.admin.delete_group("g")
+    await delays_end(cluster)
+    await wait_until(lambda: not out(cluster) and are_moved(), limit=30)
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
@@ -47,12 +73,12 @@ async def test_a_later_claim_revives_no_retry_of_a_deleted_topic(tmp_path, is_re
         await fail_once(mq, 60)
         async with second_raft_group(tmp_path, namesrv):
             await wait_until(lambda: cluster.nodes["n0"].state.tables.raft_groups.names, limit=30, every=1)
-            await recreate(mq)
+            await recreate(mq, cluster)
             await send_retry(mq, cluster, body=b"new", level=3)
             if is_restarted:
                 await cluster.kill("n0")
                 await cluster.start("n0")
-            await trio.sleep(60)
+            await delays_end(cluster)
             assert await finish_all(mq, "g") == [b"new"]
 
 
@@ -62,10 +88,10 @@ async def test_a_claim_spares_the_retries_since_the_deletion_before_it(tmp_path)
         await fail_once(mq, 120)
         async with second_raft_group(tmp_path, namesrv):
             await wait_until(lambda: cluster.nodes["n0"].state.tables.raft_groups.names, limit=30, every=1)
-            await recreate(mq)
+            await recreate(mq, cluster)
             await send_retry(mq, cluster, body=b"new", level=5)
             await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
-            await trio.sleep(120)
+            await delays_end(cluster)
             assert await finish_all(mq, "g") == [b"new"]
 
 
@@ -76,40 +102,38 @@ async def test_a_copied_retry_of_a_deleted_topic_stays_out_of_the_recreated_queu
         await declare(mq, 1, WORK, "g")
         await fail_once(mq, 5)
         await wait_until(lambda: queues.max_offset("%RETRY%g", 0), limit=10)
-        await recreate(mq)
+        await recreate(mq, cluster)
         await abandon(mq, "g", 0)
         await wait_until(lambda: queues.max_offset("%RETRY%g+jobs", 0), limit=10)
         if copies == "moved and expired":
             await expire(mq, cluster, "g", 1)
         elif copies == "moved and sent back":
             await fail_once(mq, 5, pop=True)
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert await finish_all(mq, "new") == []
         assert queues.max_offset("%DLQ%g", 0) == 1
 
 
 async def test_a_transaction_that_commits_after_a_purge_keeps_its_retries(tmp_path):
-    async with whole_cluster(tmp_path) as (mq, _, _):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 0, WORK, "g")
         async with mq.transaction_producer("p", lambda _message: None).transaction("jobs", b"0"):
             await mq.admin.purge_topic("jobs")
         await fail_once(mq, 5)
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert await finish_all(mq, "new") == [b"0"]
 
 
 @pytest.mark.parametrize("pop", [False, True])
 async def test_a_resent_dead_letter_that_has_outlasted_a_purge_keeps_its_retries(tmp_path, pop):
-    async with whole_cluster(tmp_path) as (mq, _, _):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
         await declare(mq, 1, WORK, "g")
         await reject(mq, "g")
         await trio.sleep(70)  # the group no longer counts as popping
         assert await mq.admin.resend_dead_letters("g") == 1
         await mq.admin.purge_topic("jobs")
         await fail_once(mq, 5, pop=pop)
-        await trio.sleep(10)
+        await delays_end(cluster)
         assert await finish_all(mq, "g", pop=pop) == [b"0"]
 
 
@@ -129,7 +153,7 @@ async def test_a_raft_group_without_the_work_queue_purges_its_retries(tmp_path):
             await send_retry(mq, second, body=b"old", level=3)
             await mq.admin.purge_topic("jobs")
             await send_retry(mq, second, body=b"new", level=3)
-            await trio.sleep(15)
+            await delays_end(second)
             assert await finish_all(mq, "g") == [b"new"]
 
 
@@ -182,8 +206,7 @@ async def test_a_retry_that_a_user_sends_enters_the_queue_only_with_pub(tmp_path
             await send_retry(worker, cluster, level=2 * (path == "delayed"), origin=origin)
             if path in ("sent back", "moved"):
                 await fail_once(worker, 5, pop=path == "moved")
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert (queues.max_offset("jobs", 0), queues.max_offset("%DLQ%g", 0)) == (may_send, not may_send)
 
 
@@ -194,8 +217,7 @@ async def test_a_task_that_a_user_without_pub_sends_back_returns_to_its_queue(tm
         secret = await mq.admin.access.create_user("u", consume=["jobs"], groups=["g"])
         async with quorate.connect(namesrv, access_key="u", secret_key=secret, env=cluster.env) as worker:
             await fail_once(worker, 5)
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert await finish_all(mq, "new") == [b"0"]
 
 
@@ -207,8 +229,7 @@ async def test_a_retry_that_a_user_without_pub_sends_reaches_its_group_and_can_b
             await send_retry(worker, cluster)
             await reject(worker, "g")
         assert await mq.admin.resend_dead_letters("g") == 1
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert await finish_all(mq, "new") == [b"0"]
 
 
@@ -238,13 +259,12 @@ async def test_a_retry_of_another_topic_enters_no_queue_through_an_ambiguous_ret
         await mq.send("mails", b"0")
         fields = {"group": "g_jobs", "offset": queues.first_position("mails", 0, 0), "delayLevel": 1}
         await mq.admin.call(cluster.address("n0"), RequestCode.CONSUMER_SEND_MSG_BACK, fields)
-        await trio.sleep(30)
+        await delays_end(cluster)
         await mq.admin.delete_group("g_jobs", clean_offsets=False)
         if is_moved:
             async with mq.subscribe("jobs", group="g") as inbox:
                 await (await receive(inbox, within_s=30)).nak(5)
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert (queues.max_offset("jobs", 0), queues.max_offset("%DLQ%g", 0)) == (0, 1)
 
 
@@ -265,7 +285,6 @@ async def test_only_tasks_of_a_user_with_pub_are_in_the_queue_after_random_copie
                 async with worker.subscribe("jobs", group="g", pop=step == "pop") as inbox:
                     if (message := await inbox.receive(timeout=5)) is not None:
                         await message.nak(rng.choice([1, 2.5]))
-        await mq.admin.delete_group("g")
-        await trio.sleep(30)
+        await delete_group(mq, cluster)
         assert {*await finish_all(mq, "new")} == {b"0", b"1"}
         assert {each.body for each in await mq.admin.dead_letters("g")} == {b"foreign"}
