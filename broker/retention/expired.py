@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
@@ -150,9 +150,10 @@ class ExpiredMessages:
         # Most queues have nothing to count, whatever the group. That includes those that were only purged.
         lows = ((at, queues.min_offset(topic, at)) for at in queues.queues_of(topic))
         due = [(at, low) for at, low in lows if low > max(scanned.get(at, 0), floors.purged_to(topic, at))]
+        is_filtered = bool(due) and self._state.holds.is_filtered(topic)
         for group in groups if due else ():
             for queue_id, low in due:
-                self._count_up_to(low, group, topic, queue_id)
+                self._count_up_to(low, group, topic, queue_id, is_filtered)
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, _distance: int, _by_pop: bool) -> None:
         state = self._state
@@ -173,7 +174,7 @@ class ExpiredMessages:
             self._lows[topic] = {at: low for at, low in lows if low > scanned.get(at, 0)}
         return self._lows[topic]
 
-    def _count_up_to(self, low: int, group: str, topic: str, queue_id: int) -> None:
+    def _count_up_to(self, low: int, group: str, topic: str, queue_id: int, is_filtered: bool | None = None) -> None:
         """Count the messages from the group's offset to `low`, the queue's minimum, unless they have been counted."""
         scanned = self._scanned[topic].get(queue_id, 0) if topic in self._scanned else 0
         joined = self._joined.get(topic, {}).get(group, {}).get(queue_id, 0)
@@ -188,7 +189,7 @@ class ExpiredMessages:
             offset = offset if has_begun and self._scanned_to is not None else None
         elif self._scanned_to is not None and group == self._state.holds.owner_of_letters(topic):
             offset = 0  # reading dead letters does not finish them
-        offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id))
+        offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id, is_filtered))
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
         if self._state.holds.owner_of_letters(topic) is not None and group == self._keeper_of(topic):
             purged = self._state.queues.floor(topic, queue_id)  # a floor passes only the resent ones
@@ -333,7 +334,8 @@ class ExpiredMessages:
     def _scan(self, position: int) -> Iterator[None]:
         """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
         queues, query = self._state.queues, self._state.offsets.query
-        floor_changes = queues.floor_changes
+        floor_changes, state = queues.floor_changes, self._state
+        is_filtered = lru_cache(1)(lambda topic, _applied_index: state.holds.is_filtered(topic))
         if self._scanned_to is None:  # later losses are counted at once
             yield from self._count_in_flight()
         for topic in queues.topics() if position != (self._scanned_to or 0) else list(queues.floors):
@@ -347,7 +349,7 @@ class ExpiredMessages:
                     for group in self._groups_of(topic):
                         is_behind = (query(group, topic, queue_id) or 0) < low or topic == dlq_topic(group)
                         if is_behind and not queue.gone:
-                            self._count_up_to(low, group, topic, queue_id)
+                            self._count_up_to(low, group, topic, queue_id, is_filtered(topic, state.applied_index))
                         yield
                     if not queue.gone:
                         self._scanned.setdefault(topic, {})[queue_id] = low

@@ -484,7 +484,7 @@ class Holds:
             groups = list(islice(self.subscribers(topic), READERS_MAX + 1))
             groups = groups or self.departed(topic)[-READERS_MAX - 1 :] or list(islice(offsets.groups_of(topic), 1))
             groups = [*groups, group] if not is_new else groups if len(groups) <= READERS_MAX else []
-        found, is_filtered = {}, is_new and bool(groups or reached) and self._is_filtered(topic)
+        found, is_filtered = {}, is_new and bool(groups or reached) and self.is_filtered(topic)
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)
             received = (
@@ -494,7 +494,7 @@ class Holds:
             )
             offset = min(received, default=reached)
             if is_new and offset > low:
-                offset = min(offset, self._checked_to(topic, queue_id, is_filtered), self.polled_to(topic, queue_id))
+                offset = min(offset, self.checked_to(topic, queue_id, is_filtered), self.polled_to(topic, queue_id))
             found[queue_id] = min(high, max(low, offset))
         return found
 
@@ -532,15 +532,16 @@ class Holds:
         except OSError:
             return 0
 
-    def checked_to(self, topic: str, queue_id: int) -> int:
-        """Return the offset from which filters may have skipped tasks that have not been counted."""
-        return self._checked_to(topic, queue_id, self._is_filtered(topic))
-
-    def _is_filtered(self, topic: str) -> bool:
+    def is_filtered(self, topic: str) -> bool:
         return self.is_work_queue(topic) and self._tables.task_readers.is_filtered(topic)
 
-    def _checked_to(self, topic: str, queue_id: int, is_filtered: bool) -> int:
+    def checked_to(self, topic: str, queue_id: int, is_filtered: bool | None = None) -> int:
+        """Return the offset from which filters may have skipped tasks that have not been counted.
+
+        A loop should pass `is_filtered`, which may examine each of the topic's groups.
+        """
         readers = self._tables.task_readers
+        is_filtered = self.is_filtered(topic) if is_filtered is None else is_filtered
         is_audited = is_filtered or queue_id in readers.unchecked.get(topic, ())
         return readers.checked_to(topic, queue_id) if is_audited else NOTHING_NEEDED
 
@@ -573,8 +574,8 @@ class Holds:
                 is_unknown = polled < offset and self.is_poll_failing
                 first[at] = min(offset, polled), None if is_unknown else group
                 yield from repeat(None, polled != NOTHING_NEEDED)
-            is_filtered = self._is_filtered(topic)
-            return {at: (min(row[0], self._checked_to(topic, at, is_filtered)), row[1]) for at, row in first.items()}
+            is_filtered = self.is_filtered(topic)
+            return {at: (min(row[0], self.checked_to(topic, at, is_filtered)), row[1]) for at, row in first.items()}
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))

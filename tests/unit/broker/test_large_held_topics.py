@@ -13,6 +13,7 @@ from broker.consume import subscribers, subscriptions, task_audit, task_reads
 from broker.consume.leader_checks import Position
 from broker.consume.task_audit import TaskAudit
 from broker.state import holds, task_readers
+from broker.state.floors import floor_operation
 from broker.state.offsets import OffsetTable
 from broker.state.pop_order import PopOrder
 from broker.state.topics import retry_topic
@@ -240,3 +241,12 @@ async def test_a_check_for_a_change_of_filter_copies_no_ends_of_other_queues(job
         rows = table._filters["jobs"]["g"]
         rows[-1] = Unsliced(rows[-1])
         assert [table.is_changing("g", "jobs", at) for at in range(4)] == [True, False, True, False]
+
+
+async def test_a_count_of_expired_tasks_examines_the_filters_once(jobs):
+    async with jobs(WORK, "g") as (node, _state):
+        expired = node.broker.expired
+        await log(node, *floor_operation("jobs", dict.fromkeys(range(MANY), 1), is_purge=False))
+        with at_most(2, task_readers.TaskReaders, "is_filtered"):
+            assert expired.of("g", "jobs") == MANY
+            list(expired._scan(0))
