@@ -13,9 +13,9 @@ import cbor2
 from namesrv.config import NamesrvConfig
 from namesrv.registry import ACCESS_COMMAND, Change, ControlState, Registry
 from quorate.access.audit import AuditLog
-from quorate.access.authentication import authenticate
+from quorate.access.authentication import authenticate, identify
 from quorate.access.changes import Proposal
-from quorate.access.control import AccessControl
+from quorate.access.control import AccessControl, Principal
 from quorate.access.describe import describe_access
 from quorate.access.model import Action, Kind
 from quorate.access.nodes import NodeProofs, Session, node_principal, session_of
@@ -94,13 +94,17 @@ class NamesrvAccess:
         if not control.is_on or permission is Permission.ANYONE:
             return None
         if permission is Permission.ROUTES and self._config.access.open_routes:
+            # A client that signs gets its user's turns, which a flood of unsigned requests from its host cannot take.
+            found = None if connection.is_authenticated else identify(control, request, connection.peer[0])
+            if isinstance(found, Principal):
+                connection.authenticated_as(found.user)
             return None
         if permission in (Permission.ROUTES, Permission.NODE_OR_SUPER) and node_principal(connection) is not None:
             return None
         principal = authenticate(control, request, connection.peer[0])
         if isinstance(principal, str):
             return principal
-        connection.is_authenticated = True
+        connection.authenticated_as(principal.user)
         connection.principal = principal
         match permission:
             case Permission.ROUTES:

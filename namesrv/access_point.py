@@ -214,7 +214,7 @@ class AccessPoint:
         relayed = self._describe(call, call.body, next(self._call_ids) if call.method == RECEIVE else 0)
         budget, key = self._budgets[call.method], _order_key(call)
         user, now = call.connection.connection.user, self._clock.monotonic()
-        if call.method == RECEIVE and not self._polls.admit(user, len(call.body), now):
+        if call.method == RECEIVE and not self._polls.admit(user, relayed.nbytes, now):
             _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
         elif key is None:
             self._start(call, relayed, budget, self._poll if call.method == RECEIVE else self._ask)
@@ -242,9 +242,9 @@ class AccessPoint:
             try:
                 await self._contained(call, partial(serve, call, relayed))
             finally:
-                budget.release(user, len(relayed.body))
+                budget.release(user, relayed.nbytes)
 
-        if has_room := budget.take(user, len(relayed.body), is_authenticated=call.connection.is_authenticated):
+        if has_room := budget.take(user, relayed.nbytes, is_authenticated=call.connection.is_authenticated):
             self._nursery.start_soon(run)
         else:
             _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
@@ -271,8 +271,8 @@ class AccessPoint:
     ) -> list[bytes]:
         """Relay a call once its user's window has room, and return the response messages."""
         # Each broker has windows of its own, so that a silent one holds up no calls to another.
-        user, admitted, began = call.connection.connection.user, trio.Event(), self._clock.monotonic()
-        window, nbytes, is_lost = user and f"{user} {addresses[:1]}", len(relayed.body), False
+        user, admitted, began = _user_of(call), trio.Event(), self._clock.monotonic()
+        window, nbytes, is_lost = user and f"{user} {addresses[:1]}", relayed.nbytes, False
 
         def lost() -> str:
             nonlocal is_lost
@@ -283,12 +283,12 @@ class AccessPoint:
             with self._clock.move_on_after(max(relayed.timeout_s, 0)) as waiting:
                 if place is not None:
                     await place.wait(addresses[:1])
-                if needs_window(call.method, relayed.body) and not self._windows.enter(window, admitted, nbytes):
+                if needs_window(call.method, nbytes) and not self._windows.enter(window, admitted, nbytes):
                     await admitted.wait()
             if waiting.cancelled_caught or (call.is_done and call.method == _SEND):
                 return [status_response(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)]
             relayed = replace(relayed, timeout_s=began + relayed.timeout_s - self._clock.monotonic())
-            return await self._relay.ask(addresses, relayed, lost, place)
+            return await self._relay.ask(addresses, relayed, user, lost, place)
         finally:
             if is_lost and user and nbytes > LARGE_BYTES and call.method != RECEIVE:
                 self._nursery.start_soon(self._leave_once_sent, window, admitted, addresses, began + TIMEOUT_S)
@@ -333,7 +333,7 @@ class AccessPoint:
             await self._ask(call, relayed)
         if scope.cancelled_caught:
             _note_loss(call)
-            self._relay.cancel(relayed)
+            await self._relay.cancel(relayed, _user_of(call))
 
     # ---------------------------------------------------------------------------------------------- Telemetry streams
 
@@ -370,7 +370,7 @@ class AccessPoint:
                 break
             await self._ask_all_groups(call, relayed, lambda _responses: None)
         if call.is_done:
-            self._relay.cancel(relayed)
+            await self._relay.cancel(relayed, _user_of(call))
 
     def _pushed(self, connection: Connection, request: Command) -> None:
         """Pass a broker's message, which is a check-back, to the stream that it names."""
@@ -471,6 +471,11 @@ def _order_key(call: Call) -> Hashable | None:
         if group := message.system_properties.message_group:
             return call.connection, message.topic.name, group
     return None
+
+
+def _user_of(call: Call) -> str:
+    """Return whose window a call takes. Under access control, clients without a valid signature share one."""
+    return call.connection.connection.user if call.connection.is_authenticated else " "
 
 
 def _via(call: Call) -> str:

@@ -5,21 +5,34 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
 
 from namesrv.route_manager import RouteManager
+from quorate.access.windows import Unread
 from quorate.grpc import messages as pb
-from quorate.grpc.relay import CANCEL, RelayedCall, decode_responses, relay_request
+from quorate.grpc.relay import (
+    RelayedCall,
+    cancel_request,
+    decode_responses,
+    needs_window,
+    ping_request,
+    relay_request,
+)
 from quorate.grpc.status import status_response
 from quorate.remoting.bodies import BrokerData
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.connection import Connection
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemotingError
 from quorate.remoting.pool import RemotingClient
 from quorate.runtime.env import Env
 
 ATTEMPTS: Final = 3
+PING_S: Final = 1.0
+"""How long a user's calls wait for a broker to read its earlier ones. They must leave time to try another broker."""
+_UNREAD: Final = "unread"
 
 
 class Place:
@@ -58,6 +71,7 @@ class Relay:
         self._clock = env.clock
         self._routes = routes
         self._client = client
+        self._waiting: WeakValueDictionary[tuple[Connection, str], trio.Lock] = WeakValueDictionary()
 
     def brokers_for(self, topic: str, broker_name: str = "") -> list[str]:
         """Return the addresses of the Raft group `broker_name`, or else of the brokers that have the topic, or of all.
@@ -76,7 +90,7 @@ class Relay:
         return list(self._routes.cluster_info().broker_addr_table.values())
 
     async def ask(
-        self, addresses: list[str], call: RelayedCall, lost: Callable[[], str], place: Place | None = None
+        self, addresses: list[str], call: RelayedCall, user: str, lost: Callable[[], str], place: Place | None = None
     ) -> list[bytes]:
         """Return the response messages of the first broker that serves the call, or a response with an error.
 
@@ -94,7 +108,10 @@ class Relay:
             # A broker that has gone silent must leave time to ask another one.
             share_s = left_s if address == addresses[-1] else left_s * 2 / 3
             try:
-                await self._client.connect(address, timeout=share_s)
+                connection = await self._client.connect(address, timeout=share_s)
+                if not needs_window(call.method, call.nbytes):
+                    with self._clock.move_on_at(deadline):
+                        await self._pace(connection, user, call.nbytes)
                 timeout_s = min(share_s if is_repeatable else left_s, deadline - self._clock.monotonic())
                 if timeout_s <= 0:
                     problem = f"the call timed out before it reached the broker at {address}"
@@ -122,12 +139,24 @@ class Relay:
         """Return whether any bytes wait to be sent to one of these brokers."""
         return any(each is not None and each.outbox_bytes for each in map(self._client.connection, addresses))
 
-    def cancel(self, call: RelayedCall) -> None:
+    async def cancel(self, call: RelayedCall, user: str) -> None:
         """End a long poll or a stream at whichever brokers have it."""
         for address in self._client.connected_addresses():
             if (connection := self._client.connection(address)) is not None:
+                await self._pace(connection, user, 0)
                 with suppress(ConnectionLost):
-                    connection.send_oneway(relay_request(replace(call, method=CANCEL, body=b"")))
+                    connection.send_oneway(cancel_request(call.call_id))
+
+    async def _pace(self, connection: Connection, user: str, nbytes: int) -> None:
+        """Wait while a user has too many calls that the broker may not have read. They go on in order of arrival."""
+        unread = connection.attributes.get(_UNREAD) or connection.attributes.setdefault(_UNREAD, Unread())
+        if (connection, user) not in self._waiting and unread.admit(user, nbytes):
+            return
+        async with self._waiting.setdefault((connection, user), trio.Lock()):
+            while not unread.admit(user, nbytes):
+                with suppress(RemotingError):
+                    await connection.request(ping_request(), PING_S)
+                unread.clear()
 
 
 def _leaders_first(groups: Iterable[BrokerData]) -> list[str]:

@@ -43,9 +43,7 @@ class Pending:
         self.order = order
         self.number = 0
         self.window: Windows[Pending] | None = None
-        sender = rpc.sender
-        texts = len(sender.client_id) + len(sender.language) + len(sender.authorization) + len(sender.date)
-        self.nbytes = len(rpc.body) + texts + _OVERHEAD_BYTES
+        self.nbytes = len(rpc.body) + rpc.sender.nbytes + _OVERHEAD_BYTES
         self.maybe_done = False
         """True if an earlier attempt may have been executed. An error must then report "outcome unknown"."""
 
@@ -87,13 +85,13 @@ class Backlog:
         user = pending.user
         has_room = self.counts.room(user, CALLS_MAX) and pending.nbytes <= self._bytes.room(user, IN_FLIGHT_BYTES_MAX)
         has_room = has_room and not (user and self.counts.by_user.get(user, 0) >= FORWARDED_CALLS)
-        if not has_room or (rpc.method == RECEIVE and not self._polls.admit(user, len(rpc.body), now)):
+        if not has_room or (rpc.method == RECEIVE and not self._polls.admit(user, pending.nbytes, now)):
             rpc.reject(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
             return
         self.counts.add(user, 1)
         self._bytes.add(user, pending.nbytes)
         nbytes = pending.nbytes
-        if needs_window(rpc.method, rpc.body):
+        if needs_window(rpc.method, nbytes):
             pending.window = None if is_returned and rpc.method == "SendMessage" else self._windows
         elif user and rpc.method != RECEIVE:
             pending.window, nbytes = self._small, LARGE_BYTES

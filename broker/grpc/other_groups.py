@@ -19,9 +19,10 @@ from broker.grpc.backlog import Backlog, Pending, Withdrawn
 from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.shares import Shares, user_of
+from quorate.access.windows import Unread
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
-from quorate.grpc.relay import decode_responses, relay_request
+from quorate.grpc.relay import decode_responses, ping_request, relay_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import BodyError, RemotingError
 
@@ -86,6 +87,8 @@ class _Link:
         self.health = _SendHealth()
         self._asked: dict[int, Asked] = {}
         self._count = 0
+        self._unread = Unread()
+        self._ping: Asked | None = None
         self._connection: Connection | None = None
         self._addresses: list[str] = []
         """The group's members in order of preference. A connection is always to the first one."""
@@ -114,6 +117,12 @@ class _Link:
         return f"no broker of the Raft group {self._name} can be reached ({self._problem})"
 
     def _collect(self) -> None:
+        if (ping := self._ping) is not None and ping.response is None and ping.lost is None:
+            ping.event = self.wake
+        elif ping is not None:
+            ping.drop()
+            self._ping, self._unanswered_since = None, math.inf
+            self._unread.clear()
         for number, asked in list(self._asked.items()):
             pending = self.backlog.in_flight.get(number)
             if pending is not None and asked.response is None and asked.lost is None:
@@ -158,6 +167,10 @@ class _Link:
         for pending in self.backlog.in_order():
             if connection is None or connection.is_closed or connection.outbox_bytes > UNSENT_BYTES_MAX:
                 return
+            if pending.rpc.method == RECEIVE and not self._unread.admit(pending.user, pending.nbytes):
+                self._ping = self._ping or connection.ask(ping_request(), self.wake)
+                self._unanswered_since = min(self._unanswered_since, now)
+                continue
             self._count += 1
             request = relay_request(pending.rpc.relayed(now, self.backlog.via))
             self._asked[self._count] = connection.ask(request, self.wake)

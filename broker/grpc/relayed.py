@@ -64,7 +64,7 @@ class RelayedCalls:
             self._admit(rpc, partial(self._add, key, rpc))
         if old is not None:
             # Last, so that a client whose stream is renewed never counts as disconnected.
-            self._loop.turns.take(rpc.principal, lambda _busy: old.cancel())
+            self._loop.turns.take(old.principal, lambda _busy: old.cancel())
 
     def _add(self, key: tuple[Caller, int], rpc: Rpc) -> bool:
         if not self._shares.room(user := user_of(rpc.principal), OPEN_MAX):

@@ -240,8 +240,13 @@ class TopicTable(ConfigTable[TopicConfig]):
         """Return the topics as name servers must list them: read-only while the Raft group is draining.
 
         Retry and dead-letter topics stay writable, because they receive messages that the group already holds.
-        A closed Raft group lists only its system topics, so that clients stop using it.
+        A closed Raft group lists only its system topics, so that clients stop using it. Free text is left out, because
+        routes do not need it, and one user's could make a name server reject the whole registration.
         """
+        configs = {
+            name: msgspec.structs.replace(config, topic_filter_type="SINGLE_TAG", attributes={})
+            for name, config in configs.items()
+        }
         if not self.is_draining:
             return configs
         if self.closed_ms:

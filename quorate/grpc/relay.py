@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from quorate._limits import CLIENT_ID_CHARS
 from quorate.access.windows import LARGE_BYTES
 from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, SCHEME, Signature
@@ -27,8 +28,8 @@ CANCEL: Final = "Cancel"
 """In place of a method's name: the client no longer waits for the call with this id."""
 RENEW_S: Final = 10.0
 """The interval at which a name server repeats a stream's settings. A broker ends the stream if two renewals fail."""
-_NAMESPACE_BYTES: Final = 256
-"""Every name in a namespace of this length is too long, so the rest of the header need not be kept."""
+_HEADER_BYTES: Final = 512
+"""A header of this length, except the client id, is invalid or unknown, so the rest of it need not be kept."""
 
 
 class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,10 +53,17 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @classmethod
     def of(cls, peer: tuple[str, int], headers: Mapping[bytes, bytes], user: str = "") -> Sender:
         """Describe the client at the address `peer` by the headers of its call."""
-        client_id, language = (headers.get(name, b"").decode(errors="replace") for name in (CLIENT_ID, LANGUAGE))
-        namespace = headers.get(NAMESPACE, b"")[:_NAMESPACE_BYTES].decode(errors="replace")
-        signature = Signature(b"", b"") if user else Signature.of(headers)
+        client_id = headers.get(CLIENT_ID, b"").decode(errors="replace")[: CLIENT_ID_CHARS + 1]
+        language = headers.get(LANGUAGE, b"")[:_HEADER_BYTES].decode(errors="replace")
+        namespace = headers.get(NAMESPACE, b"")[:_HEADER_BYTES].decode(errors="replace")
+        authorization, date = (b"", b"") if user else Signature.of(headers)
+        signature = authorization[: 2 * _HEADER_BYTES], date[:_HEADER_BYTES]
         return cls(*peer, client_id, language, user, *signature, namespace, False, headers.get(SCHEME) == b"https")
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the headers that go with each of the client's calls to another node."""
+        return len(f"{self.client_id}{self.language}{self.namespace}".encode() + self.authorization + self.date)
 
 
 class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -72,6 +80,10 @@ class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     call_id: int = 0
     """Identifies a long poll or a stream among those of one name server. It is 0 for any other call."""
 
+    @property
+    def nbytes(self) -> int:
+        return len(self.body) + self.sender.nbytes
+
 
 _CALL: Final = msgspec.msgpack.Decoder(RelayedCall)
 _RESPONSES: Final = msgspec.msgpack.Decoder(list[bytes])
@@ -80,6 +92,16 @@ _RESPONSES: Final = msgspec.msgpack.Decoder(list[bytes])
 def relay_request(call: RelayedCall) -> Command:
     """Build the GRPC_CALL request that carries `call`."""
     return Command(code=RequestCode.GRPC_CALL, opaque=0, version=VERSION, body=msgspec.msgpack.encode(call))
+
+
+def cancel_request(call_id: int) -> Command:
+    """Build the request that ends a long poll or a stream."""
+    return relay_request(RelayedCall(CANCEL, Sender("", 0, "", ""), b"", 0.0, True, call_id=call_id))
+
+
+def ping_request() -> Command:
+    """Build a request without effect. Its response shows that the broker has read all earlier calls."""
+    return cancel_request(0)
 
 
 def decode_call(body: bytes) -> RelayedCall:
@@ -103,6 +125,6 @@ def decode_responses(body: bytes) -> list[bytes]:
         raise BodyError(f"the response to a relayed gRPC call is malformed: {error}") from None
 
 
-def needs_window(method: str, body: bytes) -> bool:
-    """Return whether a call counts toward its user's window. A long poll has `LargeRequests` instead."""
-    return method == "SendMessage" or (len(body) > LARGE_BYTES and method != RECEIVE)
+def needs_window(method: str, nbytes: int) -> bool:
+    """Return whether a call counts toward its user's window until its response. That of a long poll comes too late."""
+    return method == "SendMessage" or (nbytes > LARGE_BYTES and method != RECEIVE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -144,6 +145,19 @@ def test_changes_are_known_from_each_version_on(tmp_path: Path) -> None:
         put(table, "T", number)
     assert changes.since(before) is None
     assert table.get("T") == TopicConfig(topic_name="T")
+
+
+@pytest.mark.parametrize("field", ["attributes", "topicFilterType"])
+async def test_the_text_in_topics_does_not_block_the_registration(tmp_path: Path, field: str) -> None:
+    """A name server estimates the number of topics from the braces in the request."""
+    async with registered(tmp_path, 1) as (cluster, client, namesrv):
+        value = {"+note": "{" * 7_900} if field == "attributes" else "{" * 7_900
+        configs = [{"topicName": f"odd{number}", field: value} for number in range(31)]
+        body = json.dumps({"topicConfigList": configs}).encode()
+        request = client.request(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body)
+        assert (await client.invoke(cluster.address(await cluster.leader()), request, 30)).code == ResponseCode.SUCCESS
+        await create(cluster, client, "later")
+        assert await has_route(client, namesrv, "later") and await has_route(client, namesrv, "odd30")
 
 
 async def test_a_large_table_is_registered_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

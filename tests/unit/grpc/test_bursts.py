@@ -11,18 +11,24 @@ import pytest
 import trio
 
 from broker.grpc.ack import AckHandlers
+from broker.grpc.front import Front
 from namesrv.access_point import TIMEOUT_S, AccessPoint
 from quorate._limits import FORWARDED_BYTES, GRPC_METADATA_BYTES
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl
+from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import arrivals
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import RUST
+from quorate.grpc.relay import CANCEL, RelayedCall
+from quorate.grpc.signature import AUTHORIZATION, DATE
 from quorate.grpc.wire import field
+from quorate.remoting import connection
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import RequestTimeout
 from quorate.remoting.pool import RemotingClient
 from quorate.runtime.env import Env
-from tests.support.broker.secured import G, T, user
+from tests.support.broker.secured import NO_KEY, G, T, user
 from tests.support.env import wait_until
 from tests.support.grpc.client import ClientStream, GrpcClient, connect, framed
 from tests.support.grpc.echo import echo_server
@@ -164,6 +170,62 @@ async def test_a_name_server_queues_one_window_for_a_slow_broker(tmp_path: Path,
                 await trio.sleep(1)
             assert FORWARDED_BYTES <= sum(queued) < FORWARDED_BYTES + 2 * len(PADDING)
         assert status_in(await client.call("SendMessage", send_request(), timeout=TIMEOUT_S / 5)).code == pb.Code.OK
+
+
+class Relayed:
+    """Records the calls that brokers read from other nodes, and the most that were written but still unread."""
+
+    def __init__(self, monkeypatch: Any) -> None:
+        self.read: list[RelayedCall] = []
+        self.written = self.most_unread = 0
+        encode, serve = connection.encode_command, Front.serve_relayed
+
+        def writing(command: Any) -> bytes:
+            self.written += command.code == RequestCode.GRPC_CALL
+            return encode(command)
+
+        def reading(front: Front, call: RelayedCall, source: Any) -> None:
+            self.most_unread = max(self.most_unread, self.written - len(self.read))
+            self.read.append(call)
+            serve(front, call, source)
+
+        monkeypatch.setattr(connection, "encode_command", writing)
+        monkeypatch.setattr(Front, "serve_relayed", reading)
+
+    def count(self, method: str) -> int:
+        return sum(call.method == method for call in self.read)
+
+
+@pytest.mark.parametrize(
+    ("place", "who"), [(NAME_SERVER, "consumer"), (NAME_SERVER, NO_KEY), ("broker-b/n0", "consumer")]
+)
+async def test_few_of_a_users_receives_are_unread_on_a_shared_connection(
+    tmp_path: Path, monkeypatch: Any, place: str, who: str
+) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10 * LARGE_BYTES)
+    async with grpc_rig(tmp_path, groups=2, mode=AccessMode.ENFORCE) as rig:
+        assert await rig.receive(place, "consumer", wait_s=0) == []
+        client, relayed = await rig.connect(place, headers_of(who)), Relayed(monkeypatch)
+        streams = await end_together(client, "ReceiveMessage", [receive_request(wait_s=20).SerializeToString()] * 100)
+        await wait_until(lambda: relayed.count("ReceiveMessage") == 100, limit=1)
+        if (place, who) == (NAME_SERVER, "consumer"):
+            for stream in streams:
+                stream.cancel()
+            await wait_until(lambda: not rig.broker().grpc.front.relayed.open, limit=1)
+            assert relayed.count(CANCEL) >= 100
+        assert relayed.most_unread <= 11
+
+
+@pytest.mark.parametrize("header", ["x-mq-language", "x-mq-client-id", DATE, AUTHORIZATION])
+async def test_a_name_server_passes_on_only_the_start_of_a_long_header(
+    tmp_path: Path, monkeypatch: Any, header: str | bytes
+) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        headers = headers_of("producer")
+        client, relayed = await rig.connect(NAME_SERVER, headers | {header: "x" * 12_000}), Relayed(monkeypatch)
+        status = status_in(await client.call("SendMessage", send_request()))
+        assert (status.code == pb.Code.OK) == (header == "x-mq-language")
+        assert [call.sender.nbytes < LARGE_BYTES for call in relayed.read] == [True]
 
 
 async def test_users_share_the_room_for_the_rights_of_streams(tmp_path: Path, monkeypatch: Any) -> None:

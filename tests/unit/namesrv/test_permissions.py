@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
+from namesrv.processors import Processors
 from namesrv.server import NameServer
 from quorate.access.bodies import Export, UserInfo, encode_export
 from quorate.access.changes import Import, Proposal, PutUser
@@ -146,6 +147,24 @@ async def test_closed_routes_need_a_valid_user_or_a_node(tmp_path: Path) -> None
         for code in (Code.GET_ROUTEINFO_BY_TOPIC, Code.GET_BROKER_CLUSTER_INFO):
             served = {one for one in EVERYONE if (await send(plane, "ns0", one, code)).code == ResponseCode.SUCCESS}
             assert served == VALID
+
+
+@pytest.mark.parametrize("code", [Code.GET_ROUTEINFO_BY_TOPIC, Code.GET_KV_CONFIG], ids=lambda code: code.name)
+async def test_only_nodes_are_exempt_from_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: Code) -> None:
+    """The user also decides which connections are evicted first."""
+    handle, seen = Processors.handle, []
+
+    def noting(self: Processors, request: Command, connection: Connection) -> object:
+        response = handle(self, request, connection)
+        seen.append((connection.turn, connection.user))
+        return response
+
+    async with control_plane(tmp_path) as plane:
+        await populated(plane)
+        monkeypatch.setattr(Processors, "handle", noting)
+        for sender, expected in {"producer": ("producer",) * 2, "wrong key": (" ", ""), "node": ("", "")}.items():
+            await send(plane, "ns0", sender, code)
+            assert seen[-1] == expected
 
 
 async def test_audit_mode_serves_and_counts_but_protects_the_users(tmp_path: Path) -> None:
