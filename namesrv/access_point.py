@@ -52,6 +52,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError
 from quorate.remoting.pool import RemotingClient
+from quorate.remoting.time_slices import USER_WAKEUPS_MAX, TimeSlices
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
@@ -127,9 +128,13 @@ class AccessPoint:
         access: NamesrvAccess,
         log: Logger,
         failures: Boundaries,
+        slices: TimeSlices,
     ) -> None:
         self._clock = env.clock
         self._failures = failures
+        self._slices = slices
+        self._starting = Shares()
+        """The calls whose tasks have yet to begin."""
         self._has_namespaces = config.grpc_namespaces
         self._access = access
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
@@ -236,15 +241,20 @@ class AccessPoint:
         self, call: Call, relayed: RelayedCall, budget: _Budget, serve: Callable[[Call, RelayedCall], Awaitable[None]]
     ) -> bool:
         """Run `serve` in a task of its own, within the call's failure boundary. Return False if `budget` is full."""
-        user = call.connection.connection.user
+        user, turn = call.connection.connection.user, _user_of(call)
+        is_burst = bool(turn) and self._starting.by_user.get(turn, 0) >= USER_WAKEUPS_MAX
 
         async def run() -> None:
             try:
+                if is_burst:  # a task's work is outside the time slice in which its call was read
+                    await self._slices.wait(turn)
+                self._starting.add(turn, -1)
                 await self._contained(call, partial(serve, call, relayed))
             finally:
                 budget.release(user, relayed.nbytes)
 
         if has_room := budget.take(user, relayed.nbytes, is_authenticated=call.connection.is_authenticated):
+            self._starting.add(turn, 1)
             self._nursery.start_soon(run)
         else:
             _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)

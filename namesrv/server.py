@@ -142,7 +142,9 @@ class NameServer:
         from namesrv.access_point import AccessPoint
         from quorate.grpc.server import GrpcServer
 
-        access_point = AccessPoint(self._env, self._config, self.routes, self.access, self._log, self.failures)
+        access_point = AccessPoint(
+            self._env, self._config, self.routes, self.access, self._log, self.failures, resources.slices
+        )
         await nursery.start(access_point.run)
         return GrpcServer(access_point, resources)
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from broker.consume.pop_waits import PopWaits, WaitKey
 from broker.loop import NodeLoop
-from broker.shares import Shares, user_of
+from broker.shares import Shares
 from broker.state.machine import BrokerState
 from dledger.wake_up import WakeUp
 from quorate._limits import LARGE_POP_BYTES, UNSENT_BYTES, USER_POP_BYTES
@@ -72,10 +72,12 @@ class ResponseMemory:
         own = building.by_user.get(user, 0) + self._state.raft.unsent_app_bytes(since)
         total = building.total
         if not is_large:
+            if user and self.unsent.bytes_of("") > USER_POP_BYTES:  # a node's connection must never fill up
+                own += sum(nbytes for connection, nbytes in self.unsent.reading_since(since) if not connection.turn)
             return own < 2 * USER_POP_BYTES and total < UNSENT_BYTES
         reading = Shares()
         for connection, nbytes in self.unsent.reading_since(since):
-            reading.add(user_of(connection.principal), nbytes)
+            reading.add(connection.turn, nbytes)
         for reader, nbytes in reading.by_user.items():
             # Other responses do not wait, so one user can fill the pool with them.
             total += min(nbytes, 2 * USER_POP_BYTES)

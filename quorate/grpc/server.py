@@ -477,7 +477,6 @@ class GrpcConnection:
                 http2.reset(stream_id)
             data += http2.output()
         if data:
-            connection.principal = self.principal
             connection.write(data)
             connection.flush()
         if http2.error is not None:
@@ -550,8 +549,8 @@ class _Share:
         self.nbytes = 0
 
     @property
-    def principal(self) -> Any:
-        return self._owner.principal
+    def turn(self) -> str:
+        return self._owner.connection.turn
 
     def update(self, nbytes: int, *, made_progress: bool) -> None:
         self.nbytes = 0 if self._owner.is_closed else nbytes

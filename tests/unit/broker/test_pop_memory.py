@@ -6,6 +6,7 @@ import tracemalloc
 import zlib
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -87,6 +88,19 @@ async def test_clients_that_do_not_read_delay_only_large_pops_of_their_user_and_
         await rig.ok("other", pop(U, H))
         await rig.ok("root", pop())
         await rig.ok("root", pop("large", pollTime=int(1_500 * STALLED_S)))
+
+
+@pytest.mark.parametrize("nbytes", [100, 2 * LARGE_POP_BYTES])
+@pytest.mark.parametrize(("turn", "user"), [("", ""), ("consumer", "consumer"), (" 10.0.0.1", "")])
+async def test_only_a_nodes_unsent_responses_delay_the_pops_of_every_user(
+    tmp_path: Path, turn: str, user: str, nbytes: int
+) -> None:
+    """A name server's connection would be closed if it filled up, and with it the calls of all its clients."""
+    async with secured(tmp_path, group=LOG) as rig:
+        memory, reader = rig.broker().pops.memory, Mock(turn=turn)
+        memory.unsent.hold(reader, 2 * USER_POP_BYTES, rig.cluster.env.clock.monotonic(), made_progress=True, user=user)
+        assert memory.admits("other", (H, U, -1), nbytes) == bool(turn)
+        memory.unsent.release(reader)
 
 
 async def test_an_idle_connection_does_not_keep_its_last_response(tmp_path: Path) -> None:

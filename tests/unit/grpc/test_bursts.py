@@ -13,6 +13,7 @@ import trio
 from broker.grpc.ack import AckHandlers
 from broker.grpc.front import Front
 from namesrv.access_point import TIMEOUT_S, AccessPoint
+from namesrv.relay import Relay
 from quorate._limits import FORWARDED_BYTES, GRPC_METADATA_BYTES
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl
@@ -27,7 +28,9 @@ from quorate.remoting import connection
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import RequestTimeout
 from quorate.remoting.pool import RemotingClient
+from quorate.remoting.time_slices import USER_WAKEUPS_MAX
 from quorate.runtime.env import Env
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import NO_KEY, G, T, user
 from tests.support.env import wait_until
 from tests.support.grpc.client import ClientStream, GrpcClient, connect, framed
@@ -214,6 +217,14 @@ async def test_few_of_a_users_receives_are_unread_on_a_shared_connection(
             await wait_until(lambda: not rig.broker().grpc.front.relayed.open, limit=1)
             assert relayed.count(CANCEL) >= 100
         assert relayed.most_unread <= 11
+
+
+async def test_a_name_server_begins_a_users_burst_of_calls_in_turns(tmp_path: Path, monkeypatch: Any) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, relayed = await rig.connect(NAME_SERVER, headers_of("consumer")), Relayed(monkeypatch)
+        with at_most_per_pass(2 * USER_WAKEUPS_MAX, Relay, "brokers_for"):
+            await end_together(client, "ReceiveMessage", [receive_request().SerializeToString()] * 500)
+            await wait_until(lambda: relayed.count("ReceiveMessage") == 500, limit=1)
 
 
 @pytest.mark.parametrize("header", ["x-mq-language", "x-mq-client-id", DATE, AUTHORIZATION])
