@@ -37,13 +37,12 @@ from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
 from quorate.access.shares import Shares
-from quorate.access.windows import LARGE_BYTES, LargeRequests, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import qualified_name
-from quorate.grpc.relay import RENEW_S, TELEMETRY, RelayedCall, Sender, decode_call, needs_window
+from quorate.grpc.relay import RENEW_S, TELEMETRY, RelayedCall, Sender, decode_call
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
 from quorate.grpc.status import status_response, stream_error
@@ -52,7 +51,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError
 from quorate.remoting.pool import RemotingClient
-from quorate.remoting.time_slices import USER_WAKEUPS_MAX, TimeSlices
+from quorate.remoting.time_slices import SOFT_LIMIT_S, USER_WAKEUPS_MAX, TimeSlices
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
@@ -65,8 +64,6 @@ RIGHTS_PER_STEP: Final = 10_000
 
 _RIGHT_BYTES: Final = 128
 """The memory for one of a stream's rights, apart from its name."""
-_UNSENT_POLL_S: Final = 0.05
-"""No event announces that a connection has sent its backlog, and only abandoned calls wait for that."""
 _TOO_MANY: Final = "too many calls wait for a broker: try again later"
 _SEND: Final = "SendMessage"
 _SESSION: Final = (TELEMETRY, "Heartbeat", "NotifyClientTermination")
@@ -149,7 +146,6 @@ class AccessPoint:
             **dict.fromkeys(_LOOKUPS, _Budget(GRPC_RELAYED_CALLS)),
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
-        self._windows, self._polls = Windows[trio.Event](), LargeRequests()
         self._last_sends: dict[Hashable, Place] = {}
         """The place of the last unfinished send of each `_order_key`."""
         self._call_ids = count(1)
@@ -176,9 +172,10 @@ class AccessPoint:
         connection.is_authenticated = not self._is_enforcing
 
     def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> list[Call]:
-        nbytes = 0
+        nbytes, until = 0, self._clock.monotonic() + SOFT_LIMIT_S
         for at, call in enumerate(calls):
-            if nbytes >= GRPC_METADATA_BYTES:  # one read can complete many large requests, which are slow to parse
+            # One read can complete many large requests, which are slow to parse, or repeat costly headers.
+            if nbytes >= GRPC_METADATA_BYTES or (at and self._clock.monotonic() > until):
                 return calls[at:]
             nbytes += len(call.body)
             principal = None
@@ -218,10 +215,7 @@ class AccessPoint:
     def _start_call(self, call: Call) -> None:
         relayed = self._describe(call, call.body, next(self._call_ids) if call.method == RECEIVE else 0)
         budget, key = self._budgets[call.method], _order_key(call)
-        user, now = call.connection.connection.user, self._clock.monotonic()
-        if call.method == RECEIVE and not self._polls.admit(user, relayed.nbytes, now):
-            _reject(call, pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)
-        elif key is None:
+        if key is None:
             self._start(call, relayed, budget, self._poll if call.method == RECEIVE else self._ask)
         else:
             place = Place(self._last_sends.get(key))
@@ -274,46 +268,20 @@ class AccessPoint:
         topic, broker_name = _destination(relayed)
         name = qualified_name(topic, relayed.sender.namespace, self._has_namespaces)
         addresses = self._relay.brokers_for(name, broker_name)
-        _respond(call, await self._ask_in_window(call, relayed, addresses, place))
+        _respond(call, await self._ask_brokers(call, relayed, addresses, place))
 
-    async def _ask_in_window(
+    async def _ask_brokers(
         self, call: Call, relayed: RelayedCall, addresses: list[str], place: Place | None = None
     ) -> list[bytes]:
-        """Relay a call once its user's window has room, and return the response messages."""
-        # Each broker has windows of its own, so that a silent one holds up no calls to another.
-        user, admitted, began = _user_of(call), trio.Event(), self._clock.monotonic()
-        window, nbytes, is_lost = user and f"{user} {addresses[:1]}", relayed.nbytes, False
-
-        def lost() -> str:
-            nonlocal is_lost
-            is_lost = True
-            return _note_loss(call)
-
-        try:
-            with self._clock.move_on_after(max(relayed.timeout_s, 0)) as waiting:
-                if place is not None:
-                    await place.wait(addresses[:1])
-                if needs_window(call.method, nbytes) and not self._windows.enter(window, admitted, nbytes):
-                    await admitted.wait()
-            if waiting.cancelled_caught or (call.is_done and call.method == _SEND):
-                return [status_response(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)]
-            relayed = replace(relayed, timeout_s=began + relayed.timeout_s - self._clock.monotonic())
-            return await self._relay.ask(addresses, relayed, user, lost, place)
-        finally:
-            if is_lost and user and nbytes > LARGE_BYTES and call.method != RECEIVE:
-                self._nursery.start_soon(self._leave_once_sent, window, admitted, addresses, began + TIMEOUT_S)
-            else:
-                self._leave(window, admitted)
-
-    async def _leave_once_sent(self, window: str, admitted: trio.Event, addresses: list[str], until: float) -> None:
-        """Keep a request in its window while it may be unsent, so that a short deadline gains its user nothing."""
-        while self._relay.has_unsent(addresses) and self._clock.monotonic() < until:
-            await self._clock.sleep(_UNSENT_POLL_S)
-        self._leave(window, admitted)
-
-    def _leave(self, window: str, admitted: trio.Event) -> None:
-        for event in self._windows.leave(window, admitted):
-            event.set()
+        """Relay a call after those that must precede it, and return the response messages."""
+        user, deadline = _user_of(call), self._clock.monotonic() + relayed.timeout_s
+        with self._clock.move_on_at(deadline) as waiting:
+            if place is not None:
+                await place.wait(addresses[:1], user)
+        if waiting.cancelled_caught or (call.is_done and call.method == _SEND):
+            return [status_response(pb.Code.TOO_MANY_REQUESTS, _TOO_MANY)]
+        relayed = replace(relayed, timeout_s=deadline - self._clock.monotonic())
+        return await self._relay.ask(addresses, relayed, user, partial(_note_loss, call), place)
 
     async def _ask_all_groups(self, call: Call, relayed: RelayedCall, respond: Callable[[list[bytes]], None]) -> None:
         """Relay a call to every Raft group. Pass the first success to `respond`, or else the last error."""
@@ -322,7 +290,7 @@ class AccessPoint:
 
         async def ask(addresses: list[str]) -> None:
             nonlocal awaited
-            responses = await self._ask_in_window(call, relayed, addresses)
+            responses = await self._ask_brokers(call, relayed, addresses)
             awaited -= 1
             # The status is field 1 of every response type.
             is_success = all(_parse(pb.HeartbeatResponse, each).status.code == pb.Code.OK for each in responses)
@@ -343,7 +311,7 @@ class AccessPoint:
             await self._ask(call, relayed)
         if scope.cancelled_caught:
             _note_loss(call)
-            await self._relay.cancel(relayed, _user_of(call))
+            self._relay.cancel(relayed, _user_of(call))
 
     # ---------------------------------------------------------------------------------------------- Telemetry streams
 
@@ -380,7 +348,7 @@ class AccessPoint:
                 break
             await self._ask_all_groups(call, relayed, lambda _responses: None)
         if call.is_done:
-            await self._relay.cancel(relayed, _user_of(call))
+            self._relay.cancel(relayed, _user_of(call))
 
     def _pushed(self, connection: Connection, request: Command) -> None:
         """Pass a broker's message, which is a check-back, to the stream that it names."""
@@ -484,8 +452,8 @@ def _order_key(call: Call) -> Hashable | None:
 
 
 def _user_of(call: Call) -> str:
-    """Return whose window a call takes. Under access control, clients without a valid signature share one."""
-    return call.connection.connection.user if call.connection.is_authenticated else " "
+    """Return whose turns a call takes. Under access control, clients without a valid signature share theirs."""
+    return call.connection.connection.user if call.connection.is_authenticated else " unsigned"
 
 
 def _via(call: Call) -> str:

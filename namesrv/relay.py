@@ -5,34 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
-from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
 
 from namesrv.route_manager import RouteManager
-from quorate.access.windows import Unread
 from quorate.grpc import messages as pb
-from quorate.grpc.relay import (
-    RelayedCall,
-    cancel_request,
-    decode_responses,
-    needs_window,
-    ping_request,
-    relay_request,
-)
+from quorate.grpc.arrivals import RECEIVE
+from quorate.grpc.relay import CANCEL, RelayedCall, Sender, decode_responses, relay_request
 from quorate.grpc.status import status_response
 from quorate.remoting.bodies import BrokerData
 from quorate.remoting.codes import ResponseCode
-from quorate.remoting.connection import Connection
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemotingError
 from quorate.remoting.pool import RemotingClient
 from quorate.runtime.env import Env
 
 ATTEMPTS: Final = 3
-PING_S: Final = 1.0
-"""How long a user's calls wait for a broker to read its earlier ones. They must leave time to try another broker."""
-_UNREAD: Final = "unread"
 
 
 class Place:
@@ -41,15 +29,16 @@ class Place:
     def __init__(self, previous: Place | None) -> None:
         self._previous = previous
         self._first_choice: list[str] | None = None
+        self._user = ""
         self._written, self._done = trio.Event(), trio.Event()
 
-    async def wait(self, first_choice: list[str]) -> None:
-        """Wait until the earlier sends are on their way to the same broker, or have ended."""
+    async def wait(self, first_choice: list[str], user: str = "") -> None:
+        """Wait until the earlier sends are on their way over the same connection, or have ended."""
         if (previous := self._previous) is not None:
             await previous._written.wait()
-            if previous._first_choice != first_choice:
+            if (previous._first_choice, previous._user) != (first_choice, user):
                 await previous._done.wait()
-        self._first_choice = first_choice
+        self._first_choice, self._user = first_choice, user
 
     def writes_to(self, address: str) -> None:
         if [address] == self._first_choice:
@@ -71,7 +60,6 @@ class Relay:
         self._clock = env.clock
         self._routes = routes
         self._client = client
-        self._waiting: WeakValueDictionary[tuple[Connection, str], trio.Lock] = WeakValueDictionary()
 
     def brokers_for(self, topic: str, broker_name: str = "") -> list[str]:
         """Return the addresses of the Raft group `broker_name`, or else of the brokers that have the topic, or of all.
@@ -108,18 +96,18 @@ class Relay:
             # A broker that has gone silent must leave time to ask another one.
             share_s = left_s if address == addresses[-1] else left_s * 2 / 3
             try:
-                connection = await self._client.connect(address, timeout=share_s)
-                if not needs_window(call.method, call.nbytes):
+                connection = await self._client.connect(address, timeout=share_s, owner=_owner(call, user))
+                if connection.is_behind:
                     with self._clock.move_on_at(deadline):
-                        await self._pace(connection, user, call.nbytes)
+                        await connection.wait_writable()
                 timeout_s = min(share_s if is_repeatable else left_s, deadline - self._clock.monotonic())
-                if timeout_s <= 0:
+                if timeout_s <= 0 or connection.is_behind:
                     problem = f"the call timed out before it reached the broker at {address}"
                     break
-                request = relay_request(replace(call, timeout_s=timeout_s))
+                request = relay_request(replace(call, timeout_s=timeout_s), user)
                 if place is not None:
                     place.writes_to(address)
-                response = await self._client.invoke(address, request, timeout_s)
+                response = await connection.request(request, timeout_s)
                 if response.code == ResponseCode.SUCCESS:
                     return decode_responses(bytes(response.body))
             except RemotingError as error:
@@ -135,28 +123,18 @@ class Relay:
                 problem = f"the broker at {address} rejected the call: {response.remark}"
         return [status_response(pb.Code.HA_NOT_AVAILABLE, f"{problem}. Check the cluster with `quorate status`.")]
 
-    def has_unsent(self, addresses: list[str]) -> bool:
-        """Return whether any bytes wait to be sent to one of these brokers."""
-        return any(each is not None and each.outbox_bytes for each in map(self._client.connection, addresses))
-
-    async def cancel(self, call: RelayedCall, user: str) -> None:
+    def cancel(self, call: RelayedCall, user: str) -> None:
         """End a long poll or a stream at whichever brokers have it."""
-        for address in self._client.connected_addresses():
-            if (connection := self._client.connection(address)) is not None:
-                await self._pace(connection, user, 0)
+        request = replace(call, method=CANCEL, sender=Sender("", 0, "", ""), body=b"")
+        for address in _leaders_first(self._all_groups()):
+            if (connection := self._client.connection(address, _owner(call, user))) is not None:
                 with suppress(ConnectionLost):
-                    connection.send_oneway(cancel_request(call.call_id))
+                    connection.send_oneway(relay_request(request))
 
-    async def _pace(self, connection: Connection, user: str, nbytes: int) -> None:
-        """Wait while a user has too many calls that the broker may not have read. They go on in order of arrival."""
-        unread = connection.attributes.get(_UNREAD) or connection.attributes.setdefault(_UNREAD, Unread())
-        if (connection, user) not in self._waiting and unread.admit(user, nbytes):
-            return
-        async with self._waiting.setdefault((connection, user), trio.Lock()):
-            while not unread.admit(user, nbytes):
-                with suppress(RemotingError):
-                    await connection.request(ping_request(), PING_S)
-                unread.clear()
+
+def _owner(call: RelayedCall, user: str) -> str:
+    """Return which connection a call takes. Receives have their own, as their responses would hold up other calls."""
+    return f"{user} receives" if call.method == RECEIVE else user
 
 
 def _leaders_first(groups: Iterable[BrokerData]) -> list[str]:

@@ -85,7 +85,7 @@ CONNECTION_GROUPS: Final = 10_000
 RESERVE_PERCENT: Final = 25
 """How far a full table may exceed its limit for the users that have little in it, if access control is on."""
 FORWARDED_BYTES: Final = 1024 * 1024
-"""One user's unanswered sends and large requests that a node has passed to another. Further ones wait."""
+"""One user's unanswered sends and large requests that a broker has passed to another. Further ones wait."""
 FORWARDED_POLL_BYTES: Final = 8 * 1024 * 1024
 """The same per second for pops, receives and gRPC clients' settings of over 2 KiB. Further polls are rejected."""
 FORWARDED_CALLS: Final = 10_000

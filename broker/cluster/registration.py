@@ -325,9 +325,9 @@ class Registration:
                 last_error = error
         raise last_error
 
-    async def connect(self, address: str, timeout: float) -> Connection:
-        """Return the connection to a broker of another group. Raises ConnectFailed. Cancel-safe."""
-        return await self._client.connect(address, timeout=timeout)
+    async def connect(self, address: str, timeout: float, user: str = "") -> Connection:
+        """Return the connection for a user's calls to a broker of another group. Raises ConnectFailed. Cancel-safe."""
+        return await self._client.connect(address, timeout=timeout, owner=user)
 
     async def invoke(self, address: str, command: Command, timeout: float) -> Command:
         """Send a request to a broker of another group and return its response. Raises RemotingError. Cancel-safe."""

@@ -16,7 +16,6 @@ from quorate._limits import FORWARDED_CALLS
 from quorate.access.windows import LARGE_BYTES, LargeRequests, Windows
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
-from quorate.grpc.relay import needs_window
 
 CALLS_MAX: Final = 50_000
 """The most calls that are queued or await a response. Further calls are rejected as overload."""
@@ -91,7 +90,7 @@ class Backlog:
         self.counts.add(user, 1)
         self._bytes.add(user, pending.nbytes)
         nbytes = pending.nbytes
-        if needs_window(rpc.method, nbytes):
+        if rpc.method == "SendMessage" or (nbytes > LARGE_BYTES and rpc.method != RECEIVE):
             pending.window = None if is_returned and rpc.method == "SendMessage" else self._windows
         elif user and rpc.method != RECEIVE:
             pending.window, nbytes = self._small, LARGE_BYTES

@@ -1,8 +1,8 @@
 """Passes gRPC calls to the brokers of other Raft groups.
 
-A message group's queue, or the message behind a handle, may belong to another Raft group than the client's node. All
-calls for one Raft group use one connection, which keeps them in order. If that connection fails, the calls that may be
-retried go to the group's next member, which forwards them to its leader.
+A message group's queue, or the message behind a handle, may belong to another Raft group than the client's node. A
+user's calls for one Raft group use one connection, which keeps them in order. If that connection fails, the calls that
+may be retried go to the group's next member, which forwards them to its leader.
 """
 
 from __future__ import annotations
@@ -19,10 +19,9 @@ from broker.grpc.backlog import Backlog, Pending, Withdrawn
 from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.shares import Shares, user_of
-from quorate.access.windows import Unread
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
-from quorate.grpc.relay import decode_responses, ping_request, relay_request
+from quorate.grpc.relay import decode_responses, relay_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import BodyError, RemotingError
 
@@ -85,15 +84,15 @@ class _Link:
         self.backlog = backlog
         self.wake = trio.Event()
         self.health = _SendHealth()
-        self._asked: dict[int, Asked] = {}
+        self._asked: dict[int, tuple[Asked, str]] = {}
+        """The calls in flight, with their users."""
         self._count = 0
-        self._unread = Unread()
-        self._ping: Asked | None = None
-        self._connection: Connection | None = None
+        self._connections: dict[str, tuple[Connection, str]] = {}
+        """Each user's connection, with its address."""
         self._addresses: list[str] = []
-        """The group's members in order of preference. A connection is always to the first one."""
-        self._unanswered_since = math.inf
-        """When the first call was sent since the last response. Long polls do not count."""
+        """The group's members in order of preference."""
+        self._unanswered_since: dict[str, float] = {}
+        """When each user's first call was sent since its last response. Long polls do not count."""
         self._problem = "no connection yet"
 
     async def run(self) -> None:
@@ -104,7 +103,8 @@ class _Link:
                 if self.wake.is_set():
                     self.wake = trio.Event()
                 self._collect()
-                self._leave_if_silent()
+                if self._leave_silent_brokers():
+                    self._collect()
                 self.backlog.expire(self._clock.monotonic(), self._why_queued)
                 self._send()
                 self._loop.flush_responses()
@@ -117,13 +117,7 @@ class _Link:
         return f"no broker of the Raft group {self._name} can be reached ({self._problem})"
 
     def _collect(self) -> None:
-        if (ping := self._ping) is not None and ping.response is None and ping.lost is None:
-            ping.event = self.wake
-        elif ping is not None:
-            ping.drop()
-            self._ping, self._unanswered_since = None, math.inf
-            self._unread.clear()
-        for number, asked in list(self._asked.items()):
+        for number, (asked, user) in list(self._asked.items()):
             pending = self.backlog.in_flight.get(number)
             if pending is not None and asked.response is None and asked.lost is None:
                 asked.event = self.wake
@@ -131,20 +125,25 @@ class _Link:
             del self._asked[number]
             asked.drop()
             if asked.response is not None or asked.lost is not None:
-                self._unanswered_since = math.inf
+                self._unanswered_since.pop(user, None)
             if pending is not None and asked.response is not None:
                 self._deliver(pending, asked.response)
             elif pending is not None:
                 self.backlog.lost(pending)
 
-    def _leave_if_silent(self) -> None:
-        """Close the connection to a broker that does not respond, and prefer the group's other members from now on."""
-        if self._connection is not None and self._clock.monotonic() - self._unanswered_since > SILENT_S:
-            self._unanswered_since = math.inf
-            if len(self._addresses) > 1:
-                self._addresses.append(self._addresses.pop(0))
-                self._connection.close(f"no response for {SILENT_S} s")
-                self._collect()
+    def _leave_silent_brokers(self) -> bool:
+        """Close the connections that get no response, and prefer other members. Return whether any was silent."""
+        sent_before = self._clock.monotonic() - SILENT_S
+        for user in (silent := [user for user, since in self._unanswered_since.items() if since < sent_before]):
+            del self._unanswered_since[user]
+            if len(self._addresses) > 1 and (connection := self._connection_of(user)) is not None:
+                self._addresses.sort(key=self._connections[user][1].__eq__)
+                connection.close(f"no response for {SILENT_S} s")
+        return bool(silent)
+
+    def _connection_of(self, user: str) -> Connection | None:
+        connection, _address = self._connections.get(user, (None, ""))
+        return None if connection is None or connection.is_closed else connection
 
     def _deliver(self, pending: Pending, response: Command) -> None:
         rpc = self.backlog.remove(pending)
@@ -163,42 +162,44 @@ class _Link:
                 rpc.reject(pb.Code.INTERNAL_SERVER_ERROR, str(error))
 
     def _send(self) -> None:
-        connection, now = self._connection, self._clock.monotonic()
+        now = self._clock.monotonic()
         for pending in self.backlog.in_order():
-            if connection is None or connection.is_closed or connection.outbox_bytes > UNSENT_BYTES_MAX:
-                return
-            if pending.rpc.method == RECEIVE and not self._unread.admit(pending.user, pending.nbytes):
-                self._ping = self._ping or connection.ask(ping_request(), self.wake)
-                self._unanswered_since = min(self._unanswered_since, now)
+            connection = self._connection_of(user := pending.user)
+            if connection is None or connection.outbox_bytes > UNSENT_BYTES_MAX:
                 continue
             self._count += 1
-            request = relay_request(pending.rpc.relayed(now, self.backlog.via))
-            self._asked[self._count] = connection.ask(request, self.wake)
+            request = relay_request(pending.rpc.relayed(now, self.backlog.via), user)
+            self._asked[self._count] = connection.ask(request, self.wake), user
             self.backlog.sent(pending, self._count)
             if pending.rpc.method != RECEIVE:
-                self._unanswered_since = min(self._unanswered_since, now)
+                self._unanswered_since.setdefault(user, now)
 
     async def _keep_connected(self) -> None:
         while True:
-            if self.backlog and (self._connection is None or self._connection.is_closed):
-                await self._connect()
+            for user in [user for user in self.backlog.counts.by_user if self._connection_of(user) is None]:
+                if not await self._connect(user):
+                    await self._find_members()
+                    break
             if self.backlog:
                 await self._clock.sleep(RETRY_INTERVAL_S)
             else:
                 await self.wake.wait()
                 await trio.lowlevel.checkpoint()
 
-    async def _connect(self) -> None:
-        """Connect to the first member that is reachable. If none is, ask the name servers for the members again."""
-        for at, address in enumerate(self._addresses):
+    async def _connect(self, user: str) -> bool:
+        """Connect to the first member that is reachable. Return False if none is."""
+        for address in list(self._addresses):
             try:
-                self._connection = await self._registration.connect(address, CONNECT_S)
+                self._connections[user] = await self._registration.connect(address, CONNECT_S, user), address
             except RemotingError as error:
                 self._problem = str(error)
             else:
-                self._addresses.insert(0, self._addresses.pop(at))
+                self._addresses.sort(key=address.__ne__)
                 self.wake.set()
-                return
+                return True
+        return False
+
+    async def _find_members(self) -> None:
         try:
             addresses = await self._registration.members_of(self._name)
         except RemotingError as error:

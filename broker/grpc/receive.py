@@ -127,6 +127,7 @@ class ReceiveHandler:
             path=lease_path(rpc.path, rpc.forwarded_by or self._state.raft.node_id, is_tied=is_tied),
             deadline=rpc.deadline,
             counts_remaining=False,
+            through_follower=bool(rpc.forwarded_by),
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits)

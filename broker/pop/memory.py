@@ -36,7 +36,7 @@ class ResponseMemory:
         self.reserved = Shares()
         """The bytes of the selected messages that have yet to be read."""
         self._waiting: dict[tuple[str, bool], dict[WaitKey, None]] = {}
-        """The waiting pops by their user, and by whether their response is large."""
+        """The waiting pops by their user, and by whether their response is large or goes to a follower."""
         self._compressed: dict[str, dict[Respond, tuple[int, float]]] = {}
         """Each user's responses that wait for decompression, with their stored size and their deadline."""
         self._inflated = Shares()
@@ -46,9 +46,10 @@ class ResponseMemory:
         self._resumed: WaitKey | None = None
         self._has_waiting = WakeUp()
 
-    def admits(self, user: str, key: WaitKey, nbytes: int) -> bool:
+    def admits(self, user: str, key: WaitKey, nbytes: int, through_follower: bool = False) -> bool:
         """Return whether a response may be built. If not, the pops that wait for `key` are retried once it may."""
-        kind = user, nbytes > LARGE_POP_BYTES
+        # Small responses to a follower could otherwise keep its connection so full that large ones never get a turn.
+        kind = user, through_follower or nbytes > LARGE_POP_BYTES
         if (kind not in self._waiting or key == self._resumed) and self._has_room(*kind, self.reserved):
             return True
         self._waiting.setdefault(kind, {})[key] = None
@@ -69,19 +70,17 @@ class ResponseMemory:
 
     def _has_room(self, user: str, is_large: bool, building: Shares) -> bool:
         since = self._state.env.clock.monotonic() - STALLED_S
-        own = building.by_user.get(user, 0) + self._state.raft.unsent_app_bytes(since)
-        total = building.total
+        own, total = building.by_user.get(user, 0), building.total
         if not is_large:
-            if user and self.unsent.bytes_of("") > USER_POP_BYTES:  # a node's connection must never fill up
-                own += sum(nbytes for connection, nbytes in self.unsent.reading_since(since) if not connection.turn)
             return own < 2 * USER_POP_BYTES and total < UNSENT_BYTES
+        own += self._state.raft.unsent_app_bytes(since)
         reading = Shares()
         for connection, nbytes in self.unsent.reading_since(since):
             reading.add(connection.turn, nbytes)
         for reader, nbytes in reading.by_user.items():
             # Other responses do not wait, so one user can fill the pool with them.
             total += min(nbytes, 2 * USER_POP_BYTES)
-            own += nbytes if reader in (user, "") else 0  # a node relays for any user
+            own += nbytes if reader in (user, "") else 0  # a node of an earlier release relays for any user
         return own < USER_POP_BYTES and total < UNSENT_BYTES - USER_POP_BYTES
 
     async def run(self) -> None:

@@ -130,6 +130,7 @@ class PopRequest:
     """If set with `receiver`, the messages stay invisible while this owner is present (see `broker.pop.owners`)."""
     counts_remaining: bool = True
     """Whether the client is told `Popped.remaining`, which takes a pass over the queues."""
+    through_follower: bool = False
 
 
 class PoppedBatch(NamedTuple):
@@ -542,7 +543,7 @@ class PopService:
         key = request.group, request.topic, request.queue_id
         # Only this selection knows that a reset discards the queue's previous ordered pop.
         is_urgent = request.is_ordered and any(each.is_after_reset for each in selections)
-        if is_admitted := is_urgent or self.memory.admits(pop.user, key, pop.nbytes):
+        if is_admitted := is_urgent or self.memory.admits(pop.user, key, pop.nbytes, request.through_follower):
             self._log(pop, selections)
         return is_admitted
 

@@ -9,9 +9,10 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from broker.remoting.responses import Client, respond_later
-from quorate.grpc.relay import RelayedCall, decode_call, encode_responses, relay_request
+from quorate.grpc.relay import TURN, RelayedCall, decode_call, encode_responses, relay_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_request, encode_response
+from quorate.remoting.connection import Connection
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -42,6 +43,8 @@ def serve_grpc_call(broker: BrokerContext, request: Command, conn: Client) -> by
     if not broker.config.grpc:
         return encode_response(request, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, remark="gRPC is turned off")
     call = decode_call(bytes(request.body))
+    if (user := request.ext.get(TURN)) and isinstance(conn, Connection):
+        conn.authenticated_as(user)
     source = _Source(broker.loop, request, conn, call)
     if broker.grpc.when_loaded(lambda front: front.serve_relayed(call, source), len(request.body)):
         return None

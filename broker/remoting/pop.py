@@ -71,6 +71,7 @@ class PopProcessor:
             retry_limit=optional(ext, "maxReconsumeTimes", int, None),
             receiver=Receiver(group, topic, 0, require(ext, "clientID", str)) if token else None,
             owner=Owner(token, require(ext, "popSerial", int), invisible_ms) if token else None,
+            through_follower=conn.is_forwarded,
         )
         if token:
             self._presence.heard_from(token)

@@ -171,6 +171,8 @@ class NodeProofs:
             if any(hmac.compare_digest(proof, expected) for proof in proofs):
                 connection.attributes[_SESSION] = Session(secret, transcript)
                 connection.is_authenticated = True
+                if connection.release_address is not None:  # a node has a connection for each user
+                    connection.release_address()
                 return encode_response(request, ResponseCode.SUCCESS, body=_derive(secret, "server proof", transcript))
         return self._reject(request, connection, "the cluster secrets differ, or a proxy terminates TLS in between")
 

@@ -23,24 +23,6 @@ def is_full(in_transit: Shares, user: str) -> bool:
     return bool(user) and in_transit.by_user.get(user, 0) >= FORWARDED_BYTES
 
 
-class Unread:
-    """Counts each user's requests that the other node may not have read yet, if they have no place in a `Windows`.
-
-    Once a user has too many, the sender asks that node for a response, and then calls `clear`.
-    """
-
-    def __init__(self) -> None:
-        self._bytes = Shares()
-
-    def admit(self, user: str, nbytes: int) -> bool:
-        if is_allowed := not is_full(self._bytes, user):
-            self._bytes.add(user, max(nbytes, LARGE_BYTES))
-        return is_allowed
-
-    def clear(self) -> None:
-        self._bytes = Shares()
-
-
 class LargeRequests:
     """Limits the rate of a user's large requests that cannot use its window, as they get a late response or none."""
 

@@ -3,6 +3,9 @@
 A name server, or a broker of another Raft group, sends the call in the remoting request GRPC_CALL, which only nodes of
 the cluster may use. The response's body holds the call's encoded response messages.
 
+Each user's calls have a connection of their own, and name that user. The broker then treats the connection as the
+user's, so its requests and responses delay nobody else.
+
 A name server gives a long poll or a Telemetry stream an id. The broker ends that call when it gets `CANCEL` with the
 same id, or loses the connection. It sends a stream's later messages back in one-way GRPC_CALL requests with that id.
 """
@@ -15,8 +18,6 @@ from typing import Final
 import msgspec
 
 from quorate._limits import CLIENT_ID_CHARS
-from quorate.access.windows import LARGE_BYTES
-from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, SCHEME, Signature
 from quorate.remoting.codes import VERSION, RequestCode
 from quorate.remoting.command import Command
@@ -26,6 +27,8 @@ from quorate.remoting.fastjson import DECODE_ERRORS
 TELEMETRY: Final = "Telemetry"
 CANCEL: Final = "Cancel"
 """In place of a method's name: the client no longer waits for the call with this id."""
+TURN: Final = "turn"
+"""The header field of GRPC_CALL that names the user whose calls the connection carries."""
 RENEW_S: Final = 10.0
 """The interval at which a name server repeats a stream's settings. A broker ends the stream if two renewals fail."""
 _HEADER_BYTES: Final = 512
@@ -89,19 +92,10 @@ _CALL: Final = msgspec.msgpack.Decoder(RelayedCall)
 _RESPONSES: Final = msgspec.msgpack.Decoder(list[bytes])
 
 
-def relay_request(call: RelayedCall) -> Command:
-    """Build the GRPC_CALL request that carries `call`."""
-    return Command(code=RequestCode.GRPC_CALL, opaque=0, version=VERSION, body=msgspec.msgpack.encode(call))
-
-
-def cancel_request(call_id: int) -> Command:
-    """Build the request that ends a long poll or a stream."""
-    return relay_request(RelayedCall(CANCEL, Sender("", 0, "", ""), b"", 0.0, True, call_id=call_id))
-
-
-def ping_request() -> Command:
-    """Build a request without effect. Its response shows that the broker has read all earlier calls."""
-    return cancel_request(0)
+def relay_request(call: RelayedCall, user: str = "") -> Command:
+    """Build the GRPC_CALL request that carries `call`, for the connection of `user`."""
+    ext = {TURN: user} if user else {}
+    return Command(code=RequestCode.GRPC_CALL, opaque=0, version=VERSION, ext=ext, body=msgspec.msgpack.encode(call))
 
 
 def decode_call(body: bytes) -> RelayedCall:
@@ -123,8 +117,3 @@ def decode_responses(body: bytes) -> list[bytes]:
         return _RESPONSES.decode(body)
     except DECODE_ERRORS as error:
         raise BodyError(f"the response to a relayed gRPC call is malformed: {error}") from None
-
-
-def needs_window(method: str, nbytes: int) -> bool:
-    """Return whether a call counts toward its user's window until its response. That of a long poll comes too late."""
-    return method == "SendMessage" or (nbytes > LARGE_BYTES and method != RECEIVE)

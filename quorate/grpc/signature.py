@@ -21,6 +21,8 @@ AUTHORIZATION: Final = b"authorization"
 SCHEME: Final = b":scheme"
 SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE, SCHEME
 """The headers that say who has made a call. Several clients in one process may share a connection."""
+_FIELDS_MAX: Final = 8
+"""Stock clients send three fields in the authorization header."""
 
 
 class Signature(NamedTuple):
@@ -35,7 +37,7 @@ class Signature(NamedTuple):
 
     def field(self, name: bytes) -> bytes:
         """Return the value of `name=value` in the authorization header, or b"" if there is no such field."""
-        for part in self.authorization.partition(b" ")[2].split(b","):
+        for part in self.authorization.partition(b" ")[2].split(b",", _FIELDS_MAX):
             key, _, value = part.strip().partition(b"=")
             if key == name:
                 return value

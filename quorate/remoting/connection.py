@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 import trio
@@ -144,6 +145,7 @@ class Connection:
         "peer_text",
         "principal",
         "received_bytes",
+        "release_address",
         "user",
     )
 
@@ -202,6 +204,8 @@ class Connection:
         """
         self.user = ""
         """The user whose valid signature a server has last seen on this connection. Its connections share its turns."""
+        self.release_address: Callable[[], None] | None = None
+        """Exempts an accepted connection from `Limits.connections_per_address`."""
         self.attributes: dict[str, Any] = {}
         """Free-form state that request handlers keep about this connection, such as the client id and group."""
         self.principal: Any = None

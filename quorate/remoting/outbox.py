@@ -201,9 +201,6 @@ class Backlog:
         if (row := self._held.pop(connection, None)) is not None:
             self._count(row[2], -row[0])
 
-    def bytes_of(self, user: str) -> int:
-        return self._by_user[user]
-
     def reading_since(self, moment: float) -> Iterator[tuple[Any, int]]:
         """Yield the connections that have not been stalled since `moment`, each with its unsent bytes."""
         return ((connection, nbytes) for connection, (nbytes, since, _user) in self._held.items() if since >= moment)

@@ -52,9 +52,10 @@ class DialFailure:
 class _Slot:
     """The pool's state for one address: the open connection, a connection attempt in progress, or the last failure."""
 
-    __slots__ = ("connection", "dialling", "failure", "pause_s")
+    __slots__ = ("connection", "dialling", "failure", "key", "pause_s")
 
-    def __init__(self) -> None:
+    def __init__(self, key: str) -> None:
+        self.key = key
         self.connection: Connection | None = None
         self.dialling: trio.Event | None = None
         self.failure: DialFailure | None = None
@@ -125,9 +126,9 @@ class RemotingClient:
         """Return a new pool with the same keys and TLS settings, whose connections are separate from this one's."""
         return RemotingClient(self._env, log=self._log, on_lost=on_lost, sign=self.sign, limits=limits)
 
-    def connection(self, address: str) -> Connection | None:
+    def connection(self, address: str, owner: str = "") -> Connection | None:
         """Return the open connection to `address`, if there is one."""
-        slot = self._slots.get(address)
+        slot = self._slots.get(_key(address, owner))
         return slot.connection if slot is not None else None
 
     def failure(self, address: str) -> DialFailure | None:
@@ -149,19 +150,19 @@ class RemotingClient:
         slot = self._slots.pop(address, None)
         return slot.connection if slot is not None else None
 
-    async def connect(self, address: str, *, timeout: float | None = None) -> Connection:
+    async def connect(self, address: str, *, timeout: float | None = None, owner: str = "") -> Connection:
         """Return the connection to "host:port", dialling for at most `timeout` seconds (default 3) if necessary.
 
-        Raises ConnectFailed. Cancel-safe.
+        Each `owner` gets a connection of its own. Raises ConnectFailed. Cancel-safe.
         """
-        slot = self._slots.get(address)
+        slot = self._slots.get(key := _key(address, owner))
         if slot is not None and slot.connection is not None and not slot.connection.is_closed:
             return slot.connection
         deadline = self._env.clock.monotonic() + (self._connect_timeout_s if timeout is None else timeout)
         while True:
-            slot = self._slots.get(address)
+            slot = self._slots.get(key)
             if slot is None:
-                slot = self._new_slot(address)
+                slot = self._new_slot(key)
             if slot.connection is not None and not slot.connection.is_closed:
                 return slot.connection
             if slot.dialling is None:
@@ -182,13 +183,12 @@ class RemotingClient:
             await self.connect(address)
         self._background_dials.discard(address)
 
-    def _new_slot(self, address: str) -> _Slot:
+    def _new_slot(self, key: str) -> _Slot:
         if len(self._slots) >= self._addresses_limit:
             for other, slot in list(self._slots.items()):
                 if slot.connection is None and slot.dialling is None:
                     del self._slots[other]
-        slot = _Slot()
-        self._slots[address] = slot
+        slot = self._slots[key] = _Slot(key)
         return slot
 
     async def _dial(self, address: str, slot: _Slot, deadline: float) -> Connection:
@@ -215,7 +215,7 @@ class RemotingClient:
         finally:
             slot.dialling.set()
             slot.dialling = None
-        if self._nursery is None or self._slots.get(address) is not slot:
+        if self._nursery is None or self._slots.get(slot.key) is not slot:
             stream.abort()
             raise ConnectFailed(f"cannot connect to {address}: closed meanwhile")
         connection = Connection(self._env, stream, self._limits)
@@ -248,7 +248,7 @@ class RemotingClient:
         try:
             with self._env.clock.move_on_at(deadline):
                 await on_connect(address, connection)
-                is_ready, detail = self._slots.get(address) is slot and not connection.is_closed, "closed meanwhile"
+                is_ready, detail = self._slots.get(slot.key) is slot and not connection.is_closed, "closed meanwhile"
         except RemotingError as error:
             detail = str(error)
         finally:
@@ -400,6 +400,10 @@ class RemotingClient:
             for slot in list(self._slots.values()):
                 if slot.connection is not None and slot.connection.last_activity < oldest:
                     slot.connection.close(f"idle for {idle_s:g} s")
+
+
+def _key(address: str, owner: str) -> str:
+    return f"{address} {owner}" if owner else address
 
 
 def _text(value: object) -> str:

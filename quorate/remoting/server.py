@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -181,18 +181,19 @@ class _Server:
             await trio.lowlevel.checkpoint()
             return
         self._by_address[address] = of_address + 1
+        (counted := ExitStack()).callback(self._release_address, address)
         try:
             with self._boundaries.connection(peer_text(stream.peer)), self._slots.hold() as slot:
                 negotiated = None
                 with self._env.clock.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError):
                     negotiated = await self._negotiate(stream)
                 if negotiated is not None:
-                    await self._serve(negotiated, slot)
+                    await self._serve(negotiated, slot, counted.close)
             if slot.is_evicted:
                 self._evicted.count(self._slots.capacity, stream.peer)
         finally:
             stream.abort()
-            self._release_address(address)
+            counted.close()
 
     async def _negotiate(self, accepted: Stream) -> Stream:
         """Return the stream on which to serve a new connection, after its TLS handshake if there is one."""
@@ -205,11 +206,11 @@ class _Server:
             self._self_signed = SelfSignedTls(self._env, self._log)
         return await self._self_signed.admit(accepted)
 
-    async def _serve(self, stream: Stream, slot: Slot) -> None:
+    async def _serve(self, stream: Stream, slot: Slot, release_address: Callable[[], None]) -> None:
         stream.limit_unsent(self._limits.unsent_bytes)
         connection = Connection(self._env, stream, self._limits, self.backlog, self.slices)
         self._connections[id(connection)] = connection
-        opened = connection.last_activity
+        connection.release_address, opened = release_address, connection.last_activity
         # A connection that has sent nothing yet is evicted before one whose sender is known.
         slot.freshness = lambda: (
             connection.is_authenticated and connection.last_activity > opened,

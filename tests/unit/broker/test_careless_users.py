@@ -367,14 +367,11 @@ async def test_a_follower_awaits_a_former_leader_that_returns_sends_slowly(tmp_p
             await wait_until(lambda: stored() == before + 3)
 
 
-@pytest.mark.parametrize("place", ["follower", NAME_SERVER])
-async def test_grpc_sends_beyond_a_users_window_wait_where_they_have_arrived(
-    tmp_path: Path, monkeypatch, place: str
-) -> None:
+async def test_grpc_sends_beyond_a_users_window_wait_at_the_follower(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10_000)
     async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
         await rig.create_topic(U)
-        client, other = [await rig.connect(getattr(rig, place, place), headers_of(who)) for who in ("producer", "root")]
+        client, other = [await rig.connect(rig.follower, headers_of(who)) for who in ("producer", "root")]
         held, handle = [], SendHandler._submit
 
         def hold(handler: SendHandler, rpc: Any, request: Any, *rest: Any) -> None:
@@ -383,7 +380,7 @@ async def test_grpc_sends_beyond_a_users_window_wait_where_they_have_arrived(
                 held.pop()()
 
         with patch.object(SendHandler, "_submit", hold):
-            request = partial(send_request, body=bytes(4_000), message_group="one" * (place != NAME_SERVER))
+            request = partial(send_request, body=bytes(4_000), message_group="one")
             calls = [client.start("SendMessage", request(), timeout=3) for _ in range(20)]
             await wait_until(lambda: held)
             late = client.start("SendMessage", request(), timeout=0.5)
@@ -395,7 +392,7 @@ async def test_grpc_sends_beyond_a_users_window_wait_where_they_have_arrived(
             call()
         rig.broker().loop.flush_responses()
         offsets = [(await each.responses())[0].entries[0].offset for each in calls]
-        assert offsets == list(range(20)) or place == NAME_SERVER
+        assert offsets == list(range(20))
 
 
 async def test_a_name_server_keeps_the_order_of_a_message_groups_pipelined_sends(tmp_path: Path) -> None:
@@ -471,11 +468,10 @@ async def test_a_follower_limits_the_rate_of_a_users_large_pops(tmp_path: Path, 
         assert ["OVERLOAD" in (each.remark or "") for each in responses] == [False, False, True, True, True, False]
 
 
-@pytest.mark.parametrize("place", ["follower", NAME_SERVER])
-async def test_the_rate_of_a_users_large_receives_is_limited_too(tmp_path: Path, monkeypatch, place: str) -> None:
+async def test_the_rate_of_a_users_large_receives_is_limited_too(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("quorate.access.windows.FORWARDED_POLL_BYTES", 50_000)
     async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
-        client = await rig.connect(getattr(rig, place, place), headers_of("consumer"))
+        client = await rig.connect(rig.follower, headers_of("consumer"))
         request = receive_request(wait_s=0, filter_expression=pb.FilterExpression(expression="t" * 10_000))
         calls = [client.start("ReceiveMessage", request, timeout=3) for _ in range(5)]
         codes = [status_in(await each.responses()).code for each in calls]

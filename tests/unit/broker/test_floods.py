@@ -97,7 +97,7 @@ async def send_lightly(rig: GrpcRig, kind: str, at: str, delays: list[float]) ->
 
 @pytest.mark.parametrize("seed", [*range(8), *(pytest.param(each, marks=pytest.mark.slow) for each in range(8, 200))])
 async def test_floods_across_a_transfer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    rng, validate, delays = Random(seed), SendValidator.validate_message, []
+    rng, validate, delays, spent_s = Random(seed), SendValidator.validate_message, [], 0.0
     users, cost_s = [f"user{number}" for number in range((1, 1, 3, 6)[seed % 4])], rng.uniform(0.2, 1.2) * SOFT_LIMIT_S
 
     monkeypatch.setattr("broker.produce.pending_topics.USER_BYTES", WINDOW_BYTES // 16)
@@ -105,7 +105,9 @@ async def test_floods_across_a_transfer(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr("broker.remoting.router._SHARED_BATCH_BYTES", WINDOW_BYTES // 16)
 
     def slowly(validator: SendValidator, incoming: Any, policy: Any) -> Any:
-        trio.lowlevel.current_clock().jump(0 if incoming.request.topic == T else cost_s)
+        nonlocal spent_s
+        trio.lowlevel.current_clock().jump(seconds := 0 if incoming.request.topic == T else cost_s)
+        spent_s += seconds
         return validate(validator, incoming, policy)
 
     async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig, trio.open_nursery() as light:
@@ -117,6 +119,8 @@ async def test_floods_across_a_transfer(tmp_path: Path, monkeypatch: pytest.Monk
             if kind == GRPC or rng.random() < 0.5:  # otherwise the sends create it
                 await rig.create_topic(topic, queues=1, attributes="+message.type=MIXED")
         monkeypatch.setattr(SendValidator, "validate_message", slowly)
+        # A node that is slow without using its CPU would rightly give up its leadership.
+        monkeypatch.setattr(type(rig.env.clock), "cpu_seconds", lambda _clock: spent_s)
         for kind, at in ways[3:]:
             light.start_soon(send_lightly, rig, kind, at, delays)
         async with trio.open_nursery() as heavy:

@@ -90,17 +90,25 @@ async def test_clients_that_do_not_read_delay_only_large_pops_of_their_user_and_
         await rig.ok("root", pop("large", pollTime=int(1_500 * STALLED_S)))
 
 
-@pytest.mark.parametrize("nbytes", [100, 2 * LARGE_POP_BYTES])
 @pytest.mark.parametrize(("turn", "user"), [("", ""), ("consumer", "consumer"), (" 10.0.0.1", "")])
-async def test_only_a_nodes_unsent_responses_delay_the_pops_of_every_user(
-    tmp_path: Path, turn: str, user: str, nbytes: int
+async def test_only_a_nodes_unsent_responses_delay_the_large_pops_of_every_user(
+    tmp_path: Path, turn: str, user: str
 ) -> None:
-    """A name server's connection would be closed if it filled up, and with it the calls of all its clients."""
     async with secured(tmp_path, group=LOG) as rig:
         memory, reader = rig.broker().pops.memory, Mock(turn=turn)
         memory.unsent.hold(reader, 2 * USER_POP_BYTES, rig.cluster.env.clock.monotonic(), made_progress=True, user=user)
-        assert memory.admits("other", (H, U, -1), nbytes) == bool(turn)
+        assert memory.admits("other", (H, U, -1), 2 * LARGE_POP_BYTES) == bool(turn)
         memory.unsent.release(reader)
+
+
+async def test_a_full_connection_to_a_follower_delays_only_its_own_small_pops(tmp_path: Path) -> None:
+    async with secured(tmp_path, group=LOG) as rig:
+        for _ in range(2):
+            await rig.ok("producer", send())
+        rig.broker().raft.unsent_app_bytes = lambda _since: USER_POP_BYTES
+        request = pop(maxMsgNums=1, initMode=0)
+        assert (await rig.ask("consumer", request, rig.follower)).code != ResponseCode.SUCCESS
+        assert (await rig.ask("consumer", request)).code == ResponseCode.SUCCESS
 
 
 async def test_an_idle_connection_does_not_keep_its_last_response(tmp_path: Path) -> None:

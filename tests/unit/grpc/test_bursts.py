@@ -5,33 +5,30 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
 
 from broker.grpc.ack import AckHandlers
 from broker.grpc.front import Front
-from namesrv.access_point import TIMEOUT_S, AccessPoint
+from namesrv.access_point import AccessPoint
 from namesrv.relay import Relay
-from quorate._limits import FORWARDED_BYTES, GRPC_METADATA_BYTES
+from quorate._limits import GRPC_METADATA_BYTES
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl
 from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import arrivals
 from quorate.grpc import messages as pb
-from quorate.grpc.clients import RUST
-from quorate.grpc.relay import CANCEL, RelayedCall
-from quorate.grpc.signature import AUTHORIZATION, DATE
+from quorate.grpc.relay import RelayedCall
+from quorate.grpc.signature import AUTHORIZATION, DATE, identify
 from quorate.grpc.wire import field
-from quorate.remoting import connection
 from quorate.remoting.codes import RequestCode
-from quorate.remoting.errors import RequestTimeout
-from quorate.remoting.pool import RemotingClient
-from quorate.remoting.time_slices import USER_WAKEUPS_MAX
+from quorate.remoting.connection import Connection, Limits
+from quorate.remoting.time_slices import SOFT_LIMIT_S, USER_WAKEUPS_MAX
 from quorate.runtime.env import Env
 from tests.support.broker.passes import at_most_per_pass
-from tests.support.broker.secured import NO_KEY, G, T, user
+from tests.support.broker.secured import NO_KEY, G, H, T, send, user
 from tests.support.env import wait_until
 from tests.support.grpc.client import ClientStream, GrpcClient, connect, framed
 from tests.support.grpc.echo import echo_server
@@ -40,6 +37,7 @@ from tests.support.grpc.rig import (
     ack_request,
     grpc_rig,
     headers_of,
+    messages_in,
     open_telemetry,
     receive_request,
     send_request,
@@ -151,72 +149,107 @@ async def test_a_name_server_starts_large_sends_in_steps_and_in_order(tmp_path: 
         assert max(steps.counts.values()) < GRPC_METADATA_BYTES + len(requests[0])
 
 
-@pytest.mark.parametrize("method", ["Heartbeat", "SendMessage"])
-async def test_a_name_server_queues_one_window_for_a_slow_broker(tmp_path: Path, monkeypatch: Any, method: str) -> None:
+def stop_reading(monkeypatch: Any, link: Connection) -> None:
+    """Make the other end of `link` stop reading, after its current read."""
+    receive = Connection.receive
+
+    async def stalled(connection: Connection, *arguments: Any) -> Any:
+        await (trio.sleep_forever if connection.local == link.peer else trio.lowlevel.checkpoint)()
+        return await receive(connection, *arguments)
+
+    monkeypatch.setattr(Connection, "receive", stalled)
+
+
+async def test_a_name_server_writes_no_further_call_for_a_broker_that_is_behind(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
     async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
-        client = await rig.connect(NAME_SERVER, headers_of("root") | {"x-mq-language": RUST})
-        await client.call("SendMessage", send_request())
-        queued: list[int] = []
-
-        async def never_sent(_self: Any, _address: str, request: Any, timeout: float) -> None:
-            queued.append(len(request.body))
-            await trio.sleep(timeout)
-            raise RequestTimeout("test")
-
-        request = send_request() if method == "SendMessage" else pb.HeartbeatRequest(group={"name": G})
-        with monkeypatch.context() as slow:
-            slow.setattr(RemotingClient, "invoke", never_sent)
-            slow.setattr(RemotingClient, "connection", lambda *_: Mock(outbox_bytes=1))
+        client = await rig.connect(NAME_SERVER, headers_of("root"))
+        with patch.object(Connection, "request", autospec=True, side_effect=Connection.request) as written:
+            await client.call("SendMessage", send_request())
+        (connection,) = (each.args[0] for each in written.call_args_list if each.args[1].code == RequestCode.GRPC_CALL)
+        request, unsent = send_request(body=bytes(3_000_000)), []
+        stop_reading(monkeypatch, connection)
+        for _ in range(3):
             for _ in range(3):
-                for _ in range(15):
-                    client.start(method, request.SerializeToString() + PADDING, timeout=0.5)
-                await trio.sleep(1)
-            assert FORWARDED_BYTES <= sum(queued) < FORWARDED_BYTES + 2 * len(PADDING)
-        assert status_in(await client.call("SendMessage", send_request(), timeout=TIMEOUT_S / 5)).code == pb.Code.OK
+                client.start("SendMessage", request, timeout=1)
+            await trio.sleep(2)
+            unsent.append(connection.outbox_bytes)
+        assert 0 < max(unsent) < Limits().outbox_bytes + 2 * request.ByteSize()
 
 
 class Relayed:
-    """Records the calls that brokers read from other nodes, and the most that were written but still unread."""
+    """Records the calls that brokers read from other nodes, and the connection of each."""
 
     def __init__(self, monkeypatch: Any) -> None:
         self.read: list[RelayedCall] = []
-        self.written = self.most_unread = 0
-        encode, serve = connection.encode_command, Front.serve_relayed
-
-        def writing(command: Any) -> bytes:
-            self.written += command.code == RequestCode.GRPC_CALL
-            return encode(command)
+        self.links: list[Connection] = []
+        serve = Front.serve_relayed
 
         def reading(front: Front, call: RelayedCall, source: Any) -> None:
-            self.most_unread = max(self.most_unread, self.written - len(self.read))
             self.read.append(call)
+            self.links.append(source.connection)
             serve(front, call, source)
 
-        monkeypatch.setattr(connection, "encode_command", writing)
         monkeypatch.setattr(Front, "serve_relayed", reading)
 
     def count(self, method: str) -> int:
         return sum(call.method == method for call in self.read)
 
 
-@pytest.mark.parametrize(
-    ("place", "who"), [(NAME_SERVER, "consumer"), (NAME_SERVER, NO_KEY), ("broker-b/n0", "consumer")]
-)
-async def test_few_of_a_users_receives_are_unread_on_a_shared_connection(
-    tmp_path: Path, monkeypatch: Any, place: str, who: str
+@pytest.mark.parametrize("place", [NAME_SERVER, "broker-b/n0"])
+async def test_a_users_relayed_calls_have_a_connection_that_takes_its_turns(
+    tmp_path: Path, monkeypatch: Any, place: str
 ) -> None:
-    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 10 * LARGE_BYTES)
+    """Nodes are exempt from the limit per address, which these connections would exceed."""
+    async with grpc_rig(tmp_path, groups=2, mode=AccessMode.ENFORCE, connections_per_address=4) as rig:
+        relayed, users = Relayed(monkeypatch), [f"user{number}" for number in range(5)]
+        rig.set_users(*(user(name, f"Sub Topic:{T}", f"Sub Group:{G}") for name in users))
+        for name in users:
+            client = await rig.connect(place, headers_of(name))
+            assert messages_in(await client.call("ReceiveMessage", receive_request(wait_s=0))) == []
+            client.close()
+        assert [link.turn for link in relayed.links] == users and len(set(relayed.links)) == len(users)
+
+
+@pytest.mark.parametrize("place", [NAME_SERVER, "broker-b/n0"])
+async def test_a_user_whose_relayed_responses_are_stuck_holds_up_nobody_else(
+    tmp_path: Path, monkeypatch: Any, place: str
+) -> None:
     async with grpc_rig(tmp_path, groups=2, mode=AccessMode.ENFORCE) as rig:
-        assert await rig.receive(place, "consumer", wait_s=0) == []
-        client, relayed = await rig.connect(place, headers_of(who)), Relayed(monkeypatch)
-        streams = await end_together(client, "ReceiveMessage", [receive_request(wait_s=20).SerializeToString()] * 100)
-        await wait_until(lambda: relayed.count("ReceiveMessage") == 100, limit=1)
-        if (place, who) == (NAME_SERVER, "consumer"):
-            for stream in streams:
-                stream.cancel()
-            await wait_until(lambda: not rig.broker().grpc.front.relayed.open, limit=1)
-            assert relayed.count(CANCEL) >= 100
-        assert relayed.most_unread <= 11
+        relayed, stuck = Relayed(monkeypatch), await rig.connect(place, headers_of("consumer"))
+        await stuck.call("ReceiveMessage", receive_request(wait_s=0))
+        (link,) = relayed.links
+        stop_reading(monkeypatch, link)
+        for _ in range(5):
+            stuck.start("ReceiveMessage", receive_request(batch_size=1))
+            await rig.admin(RequestCode.SEND_MESSAGE_V2, send().ext, bytes(3_000_000))
+        await wait_until(lambda: link.is_behind)
+        with trio.fail_after(1):
+            other = await rig.connect(place, headers_of("root"))
+            assert messages_in(await other.call("ReceiveMessage", receive_request(group=H, batch_size=1)))
+
+
+async def test_unsigned_calls_at_a_name_server_do_not_get_the_turns_of_a_node(tmp_path: Path, monkeypatch: Any) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        relayed = Relayed(monkeypatch)
+        await rig.call("SendMessage", send_request(), NAME_SERVER, NO_KEY)
+        assert [link.turn for link in relayed.links] == [" unsigned"]
+
+
+async def test_a_name_server_checks_the_signatures_of_streams_in_slices(tmp_path: Path, monkeypatch: Any) -> None:
+    def slowly(*arguments: Any) -> Any:
+        trio.lowlevel.current_clock().jump(SOFT_LIMIT_S / 4)
+        steps.add()
+        return identify(*arguments)
+
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, steps = await rig.connect(NAME_SERVER, headers_of("consumer")), Steps()
+        monkeypatch.setattr("namesrv.access_point.identify", slowly)
+        for _ in range(50):
+            client.open("Telemetry")
+        await wait_until(lambda: steps.counts.total() == 50)
+        assert max(steps.counts.values()) <= 10
 
 
 async def test_a_name_server_begins_a_users_burst_of_calls_in_turns(tmp_path: Path, monkeypatch: Any) -> None:
