@@ -137,7 +137,7 @@ class AccessPoint:
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
         prove = self._prove if config.secrets.accepted else None
         self._client = RemotingClient(env, log=log, on_connect=prove, on_request=self._pushed)
-        self._relay = Relay(env, routes, self._client)
+        self._relay = Relay(env, routes, self._client, slices)
         self._nursery: trio.Nursery
         # Separate budgets keep routes available however many clients send or wait for messages.
         self._waits = _Budget(GRPC_RELAYED_WAITS)

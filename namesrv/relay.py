@@ -18,6 +18,7 @@ from quorate.remoting.bodies import BrokerData
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemotingError
 from quorate.remoting.pool import RemotingClient
+from quorate.remoting.time_slices import TimeSlices
 from quorate.runtime.env import Env
 
 ATTEMPTS: Final = 3
@@ -56,10 +57,11 @@ class Place:
 class Relay:
     """Sends calls to the brokers in `routes`, over the connections of `client`."""
 
-    def __init__(self, env: Env, routes: RouteManager, client: RemotingClient) -> None:
+    def __init__(self, env: Env, routes: RouteManager, client: RemotingClient, slices: TimeSlices) -> None:
         self._clock = env.clock
         self._routes = routes
         self._client = client
+        self._slices = slices
 
     def brokers_for(self, topic: str, broker_name: str = "") -> list[str]:
         """Return the addresses of the Raft group `broker_name`, or else of the brokers that have the topic, or of all.
@@ -96,7 +98,10 @@ class Relay:
             # A broker that has gone silent must leave time to ask another one.
             share_s = left_s if address == addresses[-1] else left_s * 2 / 3
             try:
-                connection = await self._client.connect(address, timeout=share_s, owner=_owner(call, user))
+                former = self._client.connection(address, owner := _owner(call, user))
+                connection = await self._client.connect(address, timeout=share_s, owner=owner)
+                if user and connection is not former:  # thousands of calls may have waited for the dial
+                    await self._slices.wait(user)
                 if connection.is_behind:
                     with self._clock.move_on_at(deadline):
                         await connection.wait_writable()

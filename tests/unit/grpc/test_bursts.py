@@ -255,7 +255,8 @@ async def test_a_name_server_checks_the_signatures_of_streams_in_slices(tmp_path
 async def test_a_name_server_begins_a_users_burst_of_calls_in_turns(tmp_path: Path, monkeypatch: Any) -> None:
     async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
         client, relayed = await rig.connect(NAME_SERVER, headers_of("consumer")), Relayed(monkeypatch)
-        with at_most_per_pass(2 * USER_WAKEUPS_MAX, Relay, "brokers_for"):
+        limit = 2 * USER_WAKEUPS_MAX
+        with at_most_per_pass(limit, Relay, "brokers_for"), at_most_per_pass(limit, Connection, "request"):
             await end_together(client, "ReceiveMessage", [receive_request().SerializeToString()] * 500)
             await wait_until(lambda: relayed.count("ReceiveMessage") == 500, limit=1)
 
