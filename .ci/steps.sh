@@ -119,9 +119,9 @@ step_in_background() {
     { output="$(run_step "$1" nice -n 19 "${@:2}")" && echo "$output"; } &
 }
 
-# sized_step SIZE NAME COMMAND...: as `step`, unless the size is 0.
+# sized_step SIZE NAME COMMAND...: as `step`, or the function that `run_sized` names, unless the size is 0.
 sized_step() {
-    if [ "$1" = 0 ]; then left_out+=("$2"); else step "${@:2}"; fi
+    if [ "$1" = 0 ]; then left_out+=("$2"); else "${run_sized:-step}" "${@:2}"; fi
 }
 
 # Print one line for each step, as Markdown. Fails unless every step has reported success.
@@ -187,6 +187,7 @@ run_and_report() {
     [ -z "$(git status --porcelain --untracked-files=no 2>/dev/null)" ] || commit="$commit-changed"
     mkdir -p .cache/reports
     run_parts
+    wait
     file=".cache/reports/$(date -u +%Y-%m-%dT%H%M%S)-$commit.md"
     report "$1" "$commit" >"$file"
     echo "== report: $file"

@@ -29,6 +29,8 @@ keep_freed_memory()
 # Clusters run without a console unless a test passes --console. Earlier releases ignore the variable.
 os.environ["QUORATE_CONSOLE"] = "off"
 
+SEED_WEEKS = 4
+
 
 @pytest.fixture(scope="session")
 def contained_report(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
@@ -59,6 +61,7 @@ def contained() -> Iterator[list[str]]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--virtual-seed", type=int, default=0, help="seed of task order and latencies in tests/unit")
+    parser.addoption("--week", type=int, help=f"run one in {SEED_WEEKS} seeds of each slow test, chosen by this number")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
@@ -89,9 +92,16 @@ def pytest_make_collect_report(
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """All workers must list the tests in the same order."""
-    if hasattr(config, "workerinput"):
+    if (week := config.getoption("week")) is not None:
+        config.hook.pytest_deselected(items=[item for item in items if not _is_due(item, week)])
+        items[:] = [item for item in items if _is_due(item, week)]
+    if hasattr(config, "workerinput"):  # all workers must list the tests in the same order
         items.sort(key=lambda item: item.nodeid.partition("::")[0])
+
+
+def _is_due(item: pytest.Item, week: int) -> bool:
+    seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
+    return seed is None or item.get_closest_marker("slow") is None or (seed - week) % SEED_WEEKS == 0
 
 
 def pytest_collection_finish() -> None:

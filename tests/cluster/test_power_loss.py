@@ -7,7 +7,7 @@ longest log wins.
 
 The first test cuts the power during compactions, so the messages of earlier rounds are read from retained files.
 
-QUORATE_POWER_LOSS_ROUNDS sets the number of rounds of the first test (2; `.ci/full` uses 50).
+QUORATE_POWER_LOSS_ROUNDS sets the number of rounds of the first test (2; `.ci/full` uses 20).
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ def test_one_bad_step_fails_the_run_and_the_others_still_run(tmp_path: Path, scr
 def test_an_unknown_part_of_the_full_run_is_rejected() -> None:
     ran = bash(".ci/full", "cluster", "clutser")
     assert (ran.returncode, ran.stdout) == (2, "")
-    assert "'clutser'" in ran.stderr and "The parts are: cluster " in ran.stderr
+    assert "'clutser'" in ran.stderr and "The parts are: seeds " in ran.stderr
 
 
 @pytest.mark.parametrize("script", [".ci/run", ".ci/full", ".ci/benchmarks"])
