@@ -20,7 +20,7 @@ from dledger.recovery.fetch import LogSource
 from dledger.recovery.install import Installer
 from dledger.recovery.lost_writes import LostWriteDetector
 from dledger.recovery.repair import RepairPhase
-from dledger.store import log_store, recovery
+from dledger.store import log_store, recovery, walk
 from dledger.store.log_reader import LogReader
 from dledger.store.log_store import LogStore
 from dledger.store.meta import MetaFile
@@ -62,8 +62,9 @@ def damage_cut(patch: Any) -> None:
 
 
 def evidence_lost(patch: Any) -> None:
-    """Injected bug: A restarting node ignores which log entries were synced, and so mistakes corruption for a torn
-    write."""
+    """Injected bug: A restarting node ignores which log entries were synced or fully written, and so mistakes
+    corruption for a torn write."""
+    patch.setattr(walk, "_may_be_torn", lambda *_: True)
     patch.setattr(Walk, "evidence", property(lambda _walk: 0))
 
 
