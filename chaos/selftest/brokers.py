@@ -13,6 +13,7 @@ from broker.state.locks import QueueLocks
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetTable
 from broker.state.proposer import Proposer
+from broker.state.resets import ResetIds
 from broker.state.topics import TopicTable
 from broker.storage import consume_queue, queue_files
 from broker.storage.dedup import DedupWindow
@@ -71,6 +72,8 @@ def queue_as_wished(patch: Any) -> None:
 def former_offsets_kept(patch: Any) -> None:
     """Injected bug: Consumers keep their old offsets after a topic is deleted and recreated."""
     patch.setattr(RecreatedTopics, "is_lost", lambda *_: False)
+    # The Python client also learns of the deletion from its reset id, which stock clients lack.
+    patch.setattr(ResetIds, "_advance_topics", lambda *_: None)
 
 
 def offsets_not_replicated(patch: Any) -> None:
