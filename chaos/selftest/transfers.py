@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from broker.cluster import forwarding
 from broker.cluster.drain import Drain
 from broker.cluster.forwarding import Forwarder
 from chaos.selftest.injection import InjectedBug, reword
@@ -25,7 +26,9 @@ def no_backpressure(patch: Any) -> None:
 
 def queue_overtaken(patch: Any) -> None:
     """Injected bug: After a transfer has timed out, new sends are stored before those that have waited."""
-    reword(patch, Forwarder, "is_caught_up", ("self._queued or ", ""))
+    reword(patch, Forwarder, "is_caught_up", ("self._queued or ", ""), (" and not self._queued", ""))
+    # The bug shows only until the next retry. The real interval divides the timeout, which leaves a few milliseconds.
+    patch.setattr(forwarding, "RETRY_INTERVAL_S", 0.07)
 
 
 def former_leader_ignored(patch: Any) -> None:
