@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.consume.offsets import OffsetService
+from broker.consume.task_audit import TaskAudit
 from broker.retention import visible
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import COMPACTING, INTERRUPT
@@ -31,6 +32,7 @@ def pins_not_copied(patch: Any) -> None:
 def commit_skips_tasks(patch: Any) -> None:
     """Injected bug: A work queue accepts an offset beyond its end."""
     reword(patch, OffsetService, "update", ("return Failure(ErrorCode.INVALID_ARGUMENT, message)", "pass"))
+    patch.setattr(TaskAudit, "_correct", lambda *_: None)  # it would rewind that offset
 
 
 _STRAY = {**COMPACTING, "features": (STRAY_COMMITS,), "fault_interval": 1e9}
@@ -39,5 +41,5 @@ INJECTED = (
     InjectedBug(compacts_after_one_checkpoint, 0, "cannot start from its own files", _INTERRUPTED),
     InjectedBug(retained_file_not_synced, 0, "retained file", _INTERRUPTED),
     InjectedBug(pins_not_copied, 0, "cannot read its visible message", {**_INTERRUPTED, "fault_interval": 1e9}),
-    InjectedBug(commit_skips_tasks, 4, "never reached", _STRAY),
+    InjectedBug(commit_skips_tasks, 0, "never reached", _STRAY),
 )

@@ -38,6 +38,8 @@ ATTRIBUTES: Final = {
 ROLLING: Final = "rolling"
 ROLLING_S: Final = 8.0
 STRAY_COMMITS: Final = "stray commits"
+UNATTENDED_S: Final = 2.0
+"""How late the workers start among stray commits. A waiting pop takes each task before a commit can skip it."""
 DELAY_S: Final = 25.0
 SHORTEN_S: Final = 40.0
 """How long a disk may exceed its bound: a scan, the deduplication window, a decision, and two checkpoints."""
@@ -147,6 +149,8 @@ class Compaction(Workload):
         topic = GROUPS[group]
         if topic != TASKS:
             await self._grow_old(self._history.now())
+        elif STRAY_COMMITS in self.context.policies.features:
+            await self._clock.sleep(UNATTENDED_S)
         async with (
             self.context.connect(group) as client,
             client.subscribe(
