@@ -13,7 +13,7 @@ from broker.state.reader import MessageReader
 from broker.storage.queue_checksums import QueueChecksums
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import DAMAGED_READS, FILLING, INDEX_FLIP, SEGMENT_FLIP
-from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS
+from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS, HUGE_BACKLOG
 from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
 from dledger.limits import Shortage, Situation
 
@@ -84,14 +84,14 @@ def _calm(*features: str, **changes: Any) -> dict[str, Any]:
     return {**FILLING, "delete_when_full": "unneeded", "fault_interval": 1e9, "features": features, **changes}
 
 
+_LARGE_DISK = 64 * FILLING["segment_bytes"]
+"""A small disk rejects sends before it reaches the watermark for deletions, to keep `DRAIN_SEGMENTS` free."""
 _UNACCOUNTED = "neither acknowledged nor dead letters"
 INJECTED = (
     InjectedBug(topic_size_overestimated, 0, "justifies events", _calm(EVENTS, "reserve.bytes")),
     InjectedBug(garbage_counts_as_visible, 0, "ordinary messages", _calm(EVENTS)),
     InjectedBug(long_lived_hidden_first, 0, "long-lived messages", _calm(BACKLOG, EVENTS, ARCHIVE)),
-    InjectedBug(
-        needed_deleted_by_default, 2, "needed messages", _calm(BACKLOG, disk_bytes=16 * FILLING["segment_bytes"])
-    ),
+    InjectedBug(needed_deleted_by_default, 0, "needed messages", _calm(BACKLOG, HUGE_BACKLOG, disk_bytes=_LARGE_DISK)),
     InjectedBug(renamed_group_finishes_tasks, 4, _UNACCOUNTED, _calm("rename", "failures")),
     InjectedBug(clone_finishes_tasks, 0, _UNACCOUNTED, _calm(CLONE, MQADMIN)),
     InjectedBug(filtered_tasks_not_counted, 0, _UNACCOUNTED, _calm(FILTERS)),

@@ -55,7 +55,10 @@ FEATURES: Final = {
 OLD_BACKLOG: Final = "old backlog"
 """The backlog takes a third of a disk early on, among tasks, so a member that was down must copy all of it."""
 OLD_BACKLOG_VOLUMES: Final = {**VOLUMES, TASKS: (0.5, 0.7), BACKLOG: (0.35, 0.4)}
-CHOICES: Final = (*FEATURES, PURGES_AT_END, OLD_BACKLOG, task_groups.DEPLOY, task_groups.CLONE, task_groups.MQADMIN)
+HUGE_BACKLOG: Final = "huge backlog"
+"""The backlog does not fit on a disk. It is never chosen at random."""
+HUGE_BACKLOG_VOLUMES: Final = {**VOLUMES, TASKS: (0.1,), BACKLOG: (1.2,)}
+CHOICES: Final = (*FEATURES, PURGES_AT_END, OLD_BACKLOG, HUGE_BACKLOG, *task_groups.SPECIAL_FEATURES)
 FLOOD_BATCHES: Final = (24, 40)
 BATCH: Final = 250
 TINY_RECORD_BYTES: Final = 150
@@ -74,6 +77,7 @@ class Retention(Workload):
         context = self.context
         self._features, self._clock, rng = context.policies.features, context.clock, context.rng("retention")
         choices = OLD_BACKLOG_VOLUMES if OLD_BACKLOG in self._features else VOLUMES
+        choices = HUGE_BACKLOG_VOLUMES if HUGE_BACKLOG in self._features else choices
         volumes = {topic: int(rng.choice(shares) * context.policies.disk_bytes) for topic, shares in choices.items()}
         self._flood = rng.randint(*FLOOD_BATCHES) if FLOOD in self._features else 0
         self._attributes = {

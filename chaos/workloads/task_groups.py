@@ -41,6 +41,7 @@ MQADMIN: Final = "mqadmin"
 """Groups are cloned and deleted with mqadmin's requests, and added queues open for writing first."""
 DEPLOY: Final = "deploy"
 """The group changes its filter, and members with the old and the new one overlap."""
+SPECIAL_FEATURES: Final = (DEPLOY, CLONE, MQADMIN)
 _EITHER: Final = " || ".join(TAGS)
 DEPLOYMENTS: Final = ((TAGS[0], _EITHER), (TAGS[0], ""), (TAGS[0], TAGS[1]), (_EITHER, TAGS[1]))
 """Pairs of an old and a new filter."""
