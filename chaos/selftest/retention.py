@@ -14,7 +14,7 @@ from broker.storage.queue_checksums import QueueChecksums
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import DAMAGED_READS, FILLING, INDEX_FLIP, SEGMENT_FLIP
 from chaos.workloads.retention import ARCHIVE, BACKLOG, EVENTS, HUGE_BACKLOG
-from chaos.workloads.task_groups import CLONE, DEPLOY, FILTERS, MQADMIN
+from chaos.workloads.task_groups import CLONE, COMPETING_POPS, DEPLOY, FILTERS, MQADMIN
 from dledger.limits import Shortage, Situation
 
 
@@ -72,7 +72,7 @@ def pull_trusts_page_cache(patch: Any) -> None:
 
 def former_filter_skips_tasks(patch: Any) -> None:
     """Injected bug: During a deployment, a pop skips the tasks that only the other filter matches."""
-    reword(patch, PopService, "_share_tasks", ("> FILTERS_AT_ONCE", "> 1"))
+    reword(patch, PopService, "_share_tasks", ("sorted(map(list, recent)) if others else []", "own"))
 
 
 def trim_trusts_index(patch: Any) -> None:
@@ -102,7 +102,7 @@ INJECTED = (
         grpc_skips_damage, 0, "gRPC receive returns", _calm(ARCHIVE, kinds=(DAMAGED_READS,), fault_interval=1.0)
     ),
     InjectedBug(pull_trusts_page_cache, 0, "a pull returns", _calm(ARCHIVE, kinds=(SEGMENT_FLIP,), fault_interval=1.0)),
-    InjectedBug(former_filter_skips_tasks, 0, "the new filter matches", _calm(DEPLOY)),
+    InjectedBug(former_filter_skips_tasks, 0, "the new filter matches", _calm(DEPLOY, COMPETING_POPS)),
     InjectedBug(
         trim_trusts_index, 16, "justifies archive", _calm(ARCHIVE, kinds=(INDEX_FLIP,), fault_interval=1.0, rate=1e-6)
     ),

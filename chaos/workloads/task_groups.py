@@ -41,7 +41,9 @@ MQADMIN: Final = "mqadmin"
 """Groups are cloned and deleted with mqadmin's requests, and added queues open for writing first."""
 DEPLOY: Final = "deploy"
 """The group changes its filter, and members with the old and the new one overlap."""
-SPECIAL_FEATURES: Final = (DEPLOY, CLONE, MQADMIN)
+COMPETING_POPS: Final = "competing pops"
+"""In that deployment, the members pop, and the new filter is wider. It is never chosen at random."""
+SPECIAL_FEATURES: Final = (DEPLOY, CLONE, MQADMIN, COMPETING_POPS)
 _EITHER: Final = " || ".join(TAGS)
 DEPLOYMENTS: Final = ((TAGS[0], _EITHER), (TAGS[0], ""), (TAGS[0], TAGS[1]), (_EITHER, TAGS[1]))
 """Pairs of an old and a new filter."""
@@ -119,6 +121,8 @@ class TaskGroups:
         history, kind = self._context.history, self._rng.choice(KINDS)
         # A later group has no filter, and so takes the tasks that wait for this group's successor.
         former, self._group.tag = self._rng.choice(DEPLOYMENTS)
+        if COMPETING_POPS in self._features:
+            kind, former, self._group.tag = "pop", TAGS[0], _EITHER
         self._group.is_ordered = kind == "pop" and self._context.rng("tasks/ordered").random() < 0.5
         tags = tuple(tag for tag in TAGS if tag in (self._group.tag or _EITHER))
         old = self._start(evolve(self._group, tag=former), "former", kind)
