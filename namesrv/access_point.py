@@ -452,8 +452,15 @@ def _order_key(call: Call) -> Hashable | None:
 
 
 def _user_of(call: Call) -> str:
-    """Return whose turns a call takes. Under access control, clients without a valid signature share theirs."""
-    return call.connection.connection.user if call.connection.is_authenticated else " unsigned"
+    """Return whose turns a call takes. Under access control, clients without a valid signature share theirs.
+
+    A connection keeps its first user, so that a cancellation takes the same way as its call.
+    """
+    connection = call.connection
+    if not connection.is_authenticated:
+        return " unsigned"
+    user: str = connection.attributes.setdefault("user", connection.connection.user)
+    return user
 
 
 def _via(call: Call) -> str:

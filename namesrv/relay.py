@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from namesrv.route_manager import RouteManager
 from quorate.grpc import messages as pb
-from quorate.grpc.arrivals import RECEIVE
+from quorate.grpc.arrivals import RECEIVING
 from quorate.grpc.relay import CANCEL, RelayedCall, Sender, decode_responses, relay_request
 from quorate.grpc.status import status_response
 from quorate.remoting.bodies import BrokerData
@@ -139,7 +139,7 @@ class Relay:
 
 def _owner(call: RelayedCall, user: str) -> str:
     """Return which connection a call takes. Receives have their own, as their responses would hold up other calls."""
-    return f"{user} receives" if call.method == RECEIVE else user
+    return f"{user} receives" if call.method in RECEIVING else user
 
 
 def _leaders_first(groups: Iterable[BrokerData]) -> list[str]:

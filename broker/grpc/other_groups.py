@@ -1,8 +1,11 @@
 """Passes gRPC calls to the brokers of other Raft groups.
 
-A message group's queue, or the message behind a handle, may belong to another Raft group than the client's node. A
-user's calls for one Raft group use one connection, which keeps them in order. If that connection fails, the calls that
-may be retried go to the group's next member, which forwards them to its leader.
+A message group's queue, or the message behind a handle, may belong to another Raft group than the client's node. All
+calls for one Raft group use one connection, which keeps them in order. If that connection fails, the calls that may be
+retried go to the group's next member, which forwards them to its leader.
+
+Receives have no window, and their responses are large. So under access control, each user's receives have a connection
+of their own, to the same member.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.shares import Shares, user_of
 from quorate.grpc import messages as pb
-from quorate.grpc.arrivals import RECEIVE
+from quorate.grpc.arrivals import RECEIVE, RECEIVING
 from quorate.grpc.relay import decode_responses, relay_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.errors import BodyError, RemotingError
@@ -35,6 +38,8 @@ if TYPE_CHECKING:
 GROUPS_MAX: Final = 256
 """The most Raft groups for which calls may wait at the same time. Clients can name groups that do not exist."""
 CONNECT_S: Final = 0.5
+USER_CONNECT_S: Final = 10.0
+"""A user's connection goes to a member that is known to respond, so its handshake may take long under load."""
 WATCH_INTERVAL_S: Final = 0.05
 IDLE_S: Final = 60.0
 """After this time without a call, the task for a Raft group ends."""
@@ -84,40 +89,42 @@ class _Link:
         self.backlog = backlog
         self.wake = trio.Event()
         self.health = _SendHealth()
-        self._asked: dict[int, tuple[Asked, str]] = {}
-        """The calls in flight, with their users."""
+        self._asked: dict[int, Asked] = {}
         self._count = 0
-        self._connections: dict[str, tuple[Connection, str]] = {}
-        """Each user's connection, with its address."""
+        self._connection: Connection | None = None
+        self._receiving: dict[str, tuple[Connection, str]] = {}
+        """The connection for each user's receives, with its address."""
+        self._dialling: set[tuple[str, str]] = set()
+        self._nursery: trio.Nursery
         self._addresses: list[str] = []
-        """The group's members in order of preference."""
-        self._unanswered_since: dict[str, float] = {}
-        """When each user's first call was sent since its last response. Long polls do not count."""
+        """The group's members in order of preference. A connection is always to the first one."""
+        self._unanswered_since = math.inf
+        """When the first call was sent since the last response. Long polls do not count."""
         self._problem = "no connection yet"
 
     async def run(self) -> None:
         """Serve the backlog, and return once it has been empty for `IDLE_S`."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_connected)
+        async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(self._keep_connected)
             while self.backlog or self.wake.is_set():
                 if self.wake.is_set():
                     self.wake = trio.Event()
+                self._leave_former_members()
                 self._collect()
-                if self._leave_silent_brokers():
-                    self._collect()
+                self._leave_if_silent()
                 self.backlog.expire(self._clock.monotonic(), self._why_queued)
                 self._send()
                 self._loop.flush_responses()
                 idle_s = IDLE_S if self._addresses else 0.0
                 with self._clock.move_on_after(WATCH_INTERVAL_S if self.backlog else idle_s):
                     await self.wake.wait()
-            nursery.cancel_scope.cancel()
+            self._nursery.cancel_scope.cancel()
 
     def _why_queued(self) -> str:
         return f"no broker of the Raft group {self._name} can be reached ({self._problem})"
 
     def _collect(self) -> None:
-        for number, (asked, user) in list(self._asked.items()):
+        for number, asked in list(self._asked.items()):
             pending = self.backlog.in_flight.get(number)
             if pending is not None and asked.response is None and asked.lost is None:
                 asked.event = self.wake
@@ -125,25 +132,27 @@ class _Link:
             del self._asked[number]
             asked.drop()
             if asked.response is not None or asked.lost is not None:
-                self._unanswered_since.pop(user, None)
+                self._unanswered_since = math.inf
             if pending is not None and asked.response is not None:
                 self._deliver(pending, asked.response)
             elif pending is not None:
                 self.backlog.lost(pending)
 
-    def _leave_silent_brokers(self) -> bool:
-        """Close the connections that get no response, and prefer other members. Return whether any was silent."""
-        sent_before = self._clock.monotonic() - SILENT_S
-        for user in (silent := [user for user, since in self._unanswered_since.items() if since < sent_before]):
-            del self._unanswered_since[user]
-            if len(self._addresses) > 1 and (connection := self._connection_of(user)) is not None:
-                self._addresses.sort(key=self._connections[user][1].__eq__)
-                connection.close(f"no response for {SILENT_S} s")
-        return bool(silent)
+    def _leave_if_silent(self) -> None:
+        """Close the connection to a broker that does not respond, and prefer the group's other members from now on."""
+        if self._connection is not None and self._clock.monotonic() - self._unanswered_since > SILENT_S:
+            self._unanswered_since = math.inf
+            if len(self._addresses) > 1:
+                self._addresses.append(self._addresses.pop(0))
+                self._connection.close(f"no response for {SILENT_S} s")
+                self._leave_former_members()
+                self._collect()
 
-    def _connection_of(self, user: str) -> Connection | None:
-        connection, _address = self._connections.get(user, (None, ""))
-        return None if connection is None or connection.is_closed else connection
+    def _leave_former_members(self) -> None:
+        for user, (connection, address) in list(self._receiving.items()):
+            if connection.is_closed or address != self._addresses[0]:
+                connection.close("another member is preferred")
+                del self._receiving[user]
 
     def _deliver(self, pending: Pending, response: Command) -> None:
         rpc = self.backlog.remove(pending)
@@ -162,44 +171,62 @@ class _Link:
                 rpc.reject(pb.Code.INTERNAL_SERVER_ERROR, str(error))
 
     def _send(self) -> None:
-        now = self._clock.monotonic()
+        shared, now = self._connection, self._clock.monotonic()
         for pending in self.backlog.in_order():
-            connection = self._connection_of(user := pending.user)
-            if connection is None or connection.outbox_bytes > UNSENT_BYTES_MAX:
+            if shared is None or shared.is_closed or shared.outbox_bytes > UNSENT_BYTES_MAX:
+                return
+            user = pending.user if pending.rpc.method in RECEIVING else ""
+            if (connection := self._connection_of(user) if user else shared) is None:
                 continue
             self._count += 1
             request = relay_request(pending.rpc.relayed(now, self.backlog.via), user)
-            self._asked[self._count] = connection.ask(request, self.wake), user
+            self._asked[self._count] = connection.ask(request, self.wake)
             self.backlog.sent(pending, self._count)
-            if pending.rpc.method != RECEIVE:
-                self._unanswered_since.setdefault(user, now)
+            if not user and pending.rpc.method != RECEIVE:
+                self._unanswered_since = min(self._unanswered_since, now)
+
+    def _connection_of(self, user: str) -> Connection | None:
+        """Return the connection for a user's receives if it can take one now. Begin to open it if there is none."""
+        if user in self._receiving:
+            connection, _address = self._receiving[user]
+            return None if connection.is_closed or connection.outbox_bytes > UNSENT_BYTES_MAX else connection
+        if (dial := (user, self._addresses[0])) not in self._dialling:
+            self._dialling.add(dial)
+            self._nursery.start_soon(self._dial, *dial)
+        return None
+
+    async def _dial(self, user: str, address: str) -> None:
+        try:
+            connection = await self._registration.connect(address, USER_CONNECT_S, user)
+            if address == self._addresses[0]:
+                self._receiving[user] = connection, address
+                self.wake.set()
+        except RemotingError as error:
+            self._problem = str(error)
+        finally:
+            self._dialling.remove((user, address))
 
     async def _keep_connected(self) -> None:
         while True:
-            for user in [user for user in self.backlog.counts.by_user if self._connection_of(user) is None]:
-                if not await self._connect(user):
-                    await self._find_members()
-                    break
+            if self.backlog and (self._connection is None or self._connection.is_closed):
+                await self._connect()
             if self.backlog:
                 await self._clock.sleep(RETRY_INTERVAL_S)
             else:
                 await self.wake.wait()
                 await trio.lowlevel.checkpoint()
 
-    async def _connect(self, user: str) -> bool:
-        """Connect to the first member that is reachable. Return False if none is."""
-        for address in list(self._addresses):
+    async def _connect(self) -> None:
+        """Connect to the first member that is reachable. If none is, ask the name servers for the members again."""
+        for at, address in enumerate(self._addresses):
             try:
-                self._connections[user] = await self._registration.connect(address, CONNECT_S, user), address
+                self._connection = await self._registration.connect(address, CONNECT_S)
             except RemotingError as error:
                 self._problem = str(error)
             else:
-                self._addresses.sort(key=address.__ne__)
+                self._addresses.insert(0, self._addresses.pop(at))
                 self.wake.set()
-                return True
-        return False
-
-    async def _find_members(self) -> None:
+                return
         try:
             addresses = await self._registration.members_of(self._name)
         except RemotingError as error:

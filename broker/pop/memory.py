@@ -6,6 +6,7 @@ The size of a compressed message is unknown until then. Its response may wait br
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from enum import Enum, auto
 from typing import Final
 
 from broker.consume.pop_waits import PopWaits, WaitKey
@@ -24,6 +25,15 @@ Respond = Callable[[bool], int]
 """Sends a response and returns its size. If called with False, it gives the messages back instead."""
 
 
+class _Kind(Enum):
+    """The kinds of response. Each waits for different memory."""
+
+    SMALL = auto()
+    FORWARDED = auto()
+    """A small one for a follower. Unchecked, these could keep its connection too full for any large one."""
+    LARGE = auto()
+
+
 class ResponseMemory:
     """Lets pops wait, oldest first, while too many of their user's responses are being built or read."""
 
@@ -35,8 +45,8 @@ class ResponseMemory:
         """The pool of the node's server."""
         self.reserved = Shares()
         """The bytes of the selected messages that have yet to be read."""
-        self._waiting: dict[tuple[str, bool], dict[WaitKey, None]] = {}
-        """The waiting pops by their user, and by whether their response is large or goes to a follower."""
+        self._waiting: dict[tuple[str, _Kind], dict[WaitKey, None]] = {}
+        """The waiting pops by their user, and by the kind of their response."""
         self._compressed: dict[str, dict[Respond, tuple[int, float]]] = {}
         """Each user's responses that wait for decompression, with their stored size and their deadline."""
         self._inflated = Shares()
@@ -48,8 +58,8 @@ class ResponseMemory:
 
     def admits(self, user: str, key: WaitKey, nbytes: int, through_follower: bool = False) -> bool:
         """Return whether a response may be built. If not, the pops that wait for `key` are retried once it may."""
-        # Small responses to a follower could otherwise keep its connection so full that large ones never get a turn.
-        kind = user, through_follower or nbytes > LARGE_POP_BYTES
+        small = _Kind.FORWARDED if through_follower else _Kind.SMALL
+        kind = user, _Kind.LARGE if nbytes > LARGE_POP_BYTES else small
         if (kind not in self._waiting or key == self._resumed) and self._has_room(*kind, self.reserved):
             return True
         self._waiting.setdefault(kind, {})[key] = None
@@ -66,17 +76,20 @@ class ResponseMemory:
         self._has_waiting.notify()
 
     def _may_inflate(self, user: str) -> bool:
-        return self.inflating.by_user.get(user, 0) < USER_POP_BYTES and self._has_room(user, True, self._inflated)
+        is_inflating = self.inflating.by_user.get(user, 0) >= USER_POP_BYTES
+        return not is_inflating and self._has_room(user, _Kind.LARGE, self._inflated)
 
-    def _has_room(self, user: str, is_large: bool, building: Shares) -> bool:
+    def _has_room(self, user: str, kind: _Kind, building: Shares) -> bool:
         since = self._state.env.clock.monotonic() - STALLED_S
         own, total = building.by_user.get(user, 0), building.total
-        if not is_large:
-            return own < 2 * USER_POP_BYTES and total < UNSENT_BYTES
-        own += self._state.raft.unsent_app_bytes(since)
+        forwarded = 0 if kind is _Kind.SMALL else self._state.raft.unsent_app_bytes(since)
+        if kind is not _Kind.LARGE:
+            return own + forwarded < 2 * USER_POP_BYTES and forwarded < USER_POP_BYTES and total < UNSENT_BYTES
+        own += forwarded
         reading = Shares()
         for connection, nbytes in self.unsent.reading_since(since):
-            reading.add(connection.turn, nbytes)
+            if not connection.turn.startswith(" "):  # no pop waits for a client that has not authenticated
+                reading.add(connection.turn, nbytes)
         for reader, nbytes in reading.by_user.items():
             # Other responses do not wait, so one user can fill the pool with them.
             total += min(nbytes, 2 * USER_POP_BYTES)

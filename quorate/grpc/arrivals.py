@@ -23,6 +23,8 @@ from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE
 
 RECEIVE: Final = "ReceiveMessage"
 CONFIRM: Final = "ConfirmReceive"
+RECEIVING: Final = RECEIVE, CONFIRM
+"""Other nodes pass these calls on over one connection, so that a receive does not overtake a confirmation."""
 PING_AFTER_S: Final = 0.5
 """Most responses need no PING, because the next receive follows sooner."""
 IN_TIME_S: Final = 0.25

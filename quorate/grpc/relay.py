@@ -3,8 +3,8 @@
 A name server, or a broker of another Raft group, sends the call in the remoting request GRPC_CALL, which only nodes of
 the cluster may use. The response's body holds the call's encoded response messages.
 
-Each user's calls have a connection of their own, and name that user. The broker then treats the connection as the
-user's, so its requests and responses delay nobody else.
+A connection that carries only one user's calls names that user. The broker then treats the connection as the user's, so
+its requests and responses delay nobody else.
 
 A name server gives a long poll or a Telemetry stream an id. The broker ends that call when it gets `CANCEL` with the
 same id, or loses the connection. It sends a stream's later messages back in one-way GRPC_CALL requests with that id.
@@ -32,7 +32,7 @@ TURN: Final = "turn"
 RENEW_S: Final = 10.0
 """The interval at which a name server repeats a stream's settings. A broker ends the stream if two renewals fail."""
 _HEADER_BYTES: Final = 512
-"""A header of this length, except the client id, is invalid or unknown, so the rest of it need not be kept."""
+"""A language or a namespace of this length is invalid, so the rest of it need not be kept."""
 
 
 class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -59,8 +59,7 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
         client_id = headers.get(CLIENT_ID, b"").decode(errors="replace")[: CLIENT_ID_CHARS + 1]
         language = headers.get(LANGUAGE, b"")[:_HEADER_BYTES].decode(errors="replace")
         namespace = headers.get(NAMESPACE, b"")[:_HEADER_BYTES].decode(errors="replace")
-        authorization, date = (b"", b"") if user else Signature.of(headers)
-        signature = authorization[: 2 * _HEADER_BYTES], date[:_HEADER_BYTES]
+        signature = Signature(b"", b"") if user else Signature.of(headers)
         return cls(*peer, client_id, language, user, *signature, namespace, False, headers.get(SCHEME) == b"https")
 
     @property

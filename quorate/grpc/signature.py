@@ -21,6 +21,8 @@ AUTHORIZATION: Final = b"authorization"
 SCHEME: Final = b":scheme"
 SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE, SCHEME
 """The headers that say who has made a call. Several clients in one process may share a connection."""
+_HEADER_BYTES: Final = 1024
+"""Stock clients' headers are far shorter. The rest is ignored, because it would be passed on with each call."""
 _FIELDS_MAX: Final = 8
 """Stock clients send three fields in the authorization header."""
 
@@ -33,7 +35,7 @@ class Signature(NamedTuple):
 
     @classmethod
     def of(cls, headers: Mapping[bytes, bytes]) -> Signature:
-        return cls(headers.get(AUTHORIZATION, b""), headers.get(DATE, b""))
+        return cls(headers.get(AUTHORIZATION, b"")[:_HEADER_BYTES], headers.get(DATE, b"")[:_HEADER_BYTES])
 
     def field(self, name: bytes) -> bytes:
         """Return the value of `name=value` in the authorization header, or b"" if there is no such field."""

@@ -101,6 +101,19 @@ async def test_only_a_nodes_unsent_responses_delay_the_large_pops_of_every_user(
         memory.unsent.release(reader)
 
 
+async def test_unauthenticated_readers_and_one_user_cannot_fill_the_pool_for_the_others(tmp_path: Path) -> None:
+    async with secured(tmp_path, group=LOG) as rig:
+        memory, now = rig.broker().pops.memory, rig.cluster.env.clock.monotonic()
+        readers = [Mock(turn=turn) for turn in ("consumer", " ", " 10.0.0.1")]
+        for reader in readers:
+            memory.unsent.hold(reader, UNSENT_BYTES // 3, now, made_progress=True)
+        assert memory.admits("other", (H, U, -1), 2 * LARGE_POP_BYTES)
+        assert memory.admits("consumer", (H, T, -1), 100, through_follower=True), "a small pop waits for no client"
+        assert not memory.admits("consumer", (H, T, -1), 2 * LARGE_POP_BYTES)
+        for reader in readers:
+            memory.unsent.release(reader)
+
+
 async def test_a_full_connection_to_a_follower_delays_only_its_own_small_pops(tmp_path: Path) -> None:
     async with secured(tmp_path, group=LOG) as rig:
         for _ in range(2):

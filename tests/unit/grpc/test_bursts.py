@@ -12,11 +12,13 @@ import trio
 
 from broker.grpc.ack import AckHandlers
 from broker.grpc.front import Front
+from broker.grpc.other_groups import CONNECT_S
 from namesrv.access_point import AccessPoint
 from namesrv.relay import Relay
 from quorate._limits import GRPC_METADATA_BYTES
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl
+from quorate.access.nodes import NodeProofs
 from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import arrivals
 from quorate.grpc import messages as pb
@@ -228,6 +230,48 @@ async def test_a_user_whose_relayed_responses_are_stuck_holds_up_nobody_else(
         with trio.fail_after(1):
             other = await rig.connect(place, headers_of("root"))
             assert messages_in(await other.call("ReceiveMessage", receive_request(group=H, batch_size=1)))
+
+
+async def test_a_users_receives_leave_a_silent_member_of_another_raft_group(tmp_path: Path, monkeypatch: Any) -> None:
+    """Only another user's send notices the silence."""
+    async with grpc_rig(tmp_path, 3, groups=2, mode=AccessMode.ENFORCE) as rig:
+        place, silent = "broker-b/n0", await rig.front()
+        client, relayed = await rig.connect(place, headers_of("consumer")), Relayed(monkeypatch)
+        await client.call("ReceiveMessage", receive_request(wait_s=0))
+        silent.serve_relayed = lambda _call, _source: None
+        poll = client.start("ReceiveMessage", receive_request(wait_s=20))
+        for _ in range(8):  # some of them belong to the silent member's Raft group
+            await rig.ok("SendMessage", send_request(), place, "producer")
+        with trio.fail_after(1):
+            assert messages_in(await poll.responses())
+        assert relayed.links[0].is_closed
+
+
+async def test_a_slow_dial_for_a_users_receives_completes_and_delays_no_send(tmp_path: Path, monkeypatch: Any) -> None:
+    async def slowly(proofs: NodeProofs, *arguments: Any) -> bool:
+        await trio.sleep(4 * CONNECT_S)
+        return await prove(proofs, *arguments)
+
+    async with grpc_rig(tmp_path, groups=2, mode=AccessMode.ENFORCE) as rig:
+        place, prove = "broker-b/n0", NodeProofs.prove
+        await rig.receive(place, "root", wait_s=0)
+        monkeypatch.setattr(NodeProofs, "prove", slowly)
+        poll = (await rig.connect(place, headers_of("consumer"))).start("ReceiveMessage", receive_request())
+        with trio.fail_after(CONNECT_S):
+            for _ in range(8):
+                await rig.ok("SendMessage", send_request(), place, "producer")
+        assert status_in(await poll.responses()).code in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND)
+
+
+async def test_a_name_server_cancels_a_receive_after_another_user_has_joined_its_connection(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        client, front = await rig.connect(NAME_SERVER), await rig.front()
+        poll = client.start("ReceiveMessage", receive_request(wait_s=20), headers=headers_of("consumer"))
+        await wait_until(lambda: front.relayed.open)
+        client.open("Telemetry", headers=headers_of("producer"))
+        await rig.ok("QueryRoute", pb.QueryRouteRequest(topic={"name": T}), NAME_SERVER, "producer")
+        poll.cancel()
+        await wait_until(lambda: not front.relayed.open, limit=1)
 
 
 async def test_unsigned_calls_at_a_name_server_do_not_get_the_turns_of_a_node(tmp_path: Path, monkeypatch: Any) -> None:
