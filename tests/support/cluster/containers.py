@@ -20,9 +20,11 @@ from contextlib import contextmanager, suppress
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 from itertools import count
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from attrs import define
+from trio._core import _thread_cache
 
 from quorate.runtime.faults import namespaces
 from tests.support.env import HANG_S
@@ -48,7 +50,8 @@ def private_network(address: str) -> Iterator[None]:
     """Run the block, and every thread and process that it starts, in a network namespace that has only `address`."""
     namespace = namespaces.Namespace(address, "255.255.255.255")
     try:
-        with namespace.entered():
+        # A thread keeps its namespace, so trio must reuse no idle thread across this boundary.
+        with namespace.entered(), patch.object(_thread_cache, "THREAD_CACHE", _thread_cache.ThreadCache()):
             yield
     finally:
         namespace.close()
