@@ -103,12 +103,12 @@ class Relay:
                 if user and connection is not former:  # thousands of calls may have waited for the dial
                     await self._slices.wait(user)
                 if connection.is_behind:
-                    with self._clock.move_on_at(deadline):
+                    with self._clock.move_on_after(share_s if is_repeatable else left_s):
                         await connection.wait_writable()
                 timeout_s = min(share_s if is_repeatable else left_s, deadline - self._clock.monotonic())
                 if timeout_s <= 0 or connection.is_behind:
                     problem = f"the call timed out before it reached the broker at {address}"
-                    break
+                    continue
                 request = relay_request(replace(call, timeout_s=timeout_s), user)
                 if place is not None:
                     place.writes_to(address)

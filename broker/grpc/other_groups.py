@@ -4,8 +4,8 @@ A message group's queue, or the message behind a handle, may belong to another R
 calls for one Raft group use one connection, which keeps them in order. If that connection fails, the calls that may be
 retried go to the group's next member, which forwards them to its leader.
 
-Receives have no window, and their responses are large. So under access control, each user's receives have a connection
-of their own, to the same member.
+Receives and routes have responses that no window bounds. So under access control, they have a connection for each user,
+to the same member.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ STALLED_S: Final = 2.5
 PROBE_S: Final = 10.0
 """An unavailable Raft group is offered one send at this interval, to find out whether it has recovered."""
 _SEND: Final = "SendMessage"
+_ON_OWN_CONNECTION: Final = (*RECEIVING, "QueryRoute", "QueryAssignment")
 
 
 class _SendHealth:
@@ -92,8 +93,8 @@ class _Link:
         self._asked: dict[int, Asked] = {}
         self._count = 0
         self._connection: Connection | None = None
-        self._receiving: dict[str, tuple[Connection, str]] = {}
-        """The connection for each user's receives, with its address."""
+        self._by_user: dict[str, tuple[Connection, str]] = {}
+        """Each user's own connection, with its address."""
         self._dialling: set[tuple[str, str]] = set()
         self._nursery: trio.Nursery
         self._addresses: list[str] = []
@@ -149,10 +150,10 @@ class _Link:
                 self._collect()
 
     def _leave_former_members(self) -> None:
-        for user, (connection, address) in list(self._receiving.items()):
+        for user, (connection, address) in list(self._by_user.items()):
             if connection.is_closed or address != self._addresses[0]:
                 connection.close("another member is preferred")
-                del self._receiving[user]
+                del self._by_user[user]
 
     def _deliver(self, pending: Pending, response: Command) -> None:
         rpc = self.backlog.remove(pending)
@@ -175,20 +176,20 @@ class _Link:
         for pending in self.backlog.in_order():
             if shared is None or shared.is_closed or shared.outbox_bytes > UNSENT_BYTES_MAX:
                 return
-            user = pending.user if pending.rpc.method in RECEIVING else ""
+            user = pending.user if pending.rpc.method in _ON_OWN_CONNECTION else ""
             if (connection := self._connection_of(user) if user else shared) is None:
                 continue
             self._count += 1
             request = relay_request(pending.rpc.relayed(now, self.backlog.via), user)
             self._asked[self._count] = connection.ask(request, self.wake)
             self.backlog.sent(pending, self._count)
-            if not user and pending.rpc.method != RECEIVE:
+            if pending.rpc.method != RECEIVE:
                 self._unanswered_since = min(self._unanswered_since, now)
 
     def _connection_of(self, user: str) -> Connection | None:
-        """Return the connection for a user's receives if it can take one now. Begin to open it if there is none."""
-        if user in self._receiving:
-            connection, _address = self._receiving[user]
+        """Return a user's own connection if it can take a call now. Begin to open it if there is none."""
+        if user in self._by_user:
+            connection, _address = self._by_user[user]
             return None if connection.is_closed or connection.outbox_bytes > UNSENT_BYTES_MAX else connection
         if (dial := (user, self._addresses[0])) not in self._dialling:
             self._dialling.add(dial)
@@ -199,10 +200,12 @@ class _Link:
         try:
             connection = await self._registration.connect(address, USER_CONNECT_S, user)
             if address == self._addresses[0]:
-                self._receiving[user] = connection, address
+                self._by_user[user] = connection, address
                 self.wake.set()
         except RemotingError as error:
             self._problem = str(error)
+            if address == self._addresses[0]:
+                self._unanswered_since = -math.inf
         finally:
             self._dialling.remove((user, address))
 
@@ -218,13 +221,13 @@ class _Link:
 
     async def _connect(self) -> None:
         """Connect to the first member that is reachable. If none is, ask the name servers for the members again."""
-        for at, address in enumerate(self._addresses):
+        for address in list(self._addresses):
             try:
                 self._connection = await self._registration.connect(address, CONNECT_S)
             except RemotingError as error:
                 self._problem = str(error)
             else:
-                self._addresses.insert(0, self._addresses.pop(at))
+                self._addresses.sort(key=address.__ne__)
                 self.wake.set()
                 return
         try:

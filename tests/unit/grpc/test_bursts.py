@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -27,10 +28,11 @@ from quorate.grpc.signature import AUTHORIZATION, DATE, identify
 from quorate.grpc.wire import field
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.connection import Connection, Limits
+from quorate.remoting.signature import sign
 from quorate.remoting.time_slices import SOFT_LIMIT_S, USER_WAKEUPS_MAX
 from quorate.runtime.env import Env
 from tests.support.broker.passes import at_most_per_pass
-from tests.support.broker.secured import NO_KEY, G, H, T, send, user
+from tests.support.broker.secured import NO_KEY, G, H, T, U, send, user
 from tests.support.env import wait_until
 from tests.support.grpc.client import ClientStream, GrpcClient, connect, framed
 from tests.support.grpc.echo import echo_server
@@ -245,6 +247,31 @@ async def test_a_users_receives_leave_a_silent_member_of_another_raft_group(tmp_
         with trio.fail_after(1):
             assert messages_in(await poll.responses())
         assert relayed.links[0].is_closed
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_route_from_another_raft_group_takes_its_users_connection(
+    tmp_path: Path, monkeypatch: Any, is_silent: bool
+) -> None:
+    """If that connection cannot be opened, the next member is tried."""
+
+    async def prove_except_to_the_leader(proofs: NodeProofs, connection: Connection, kind: Any) -> bool:
+        await trio.sleep(math.inf if connection.peer == rig.broker().config.listen else 0)
+        return await prove(proofs, connection, kind)
+
+    async with grpc_rig(tmp_path, 3, groups=2, mode=AccessMode.ENFORCE) as rig:
+        place, prove = "broker-b/n0", NodeProofs.prove
+        await rig.receive(place, "consumer", wait_s=0)
+        create = rig.remoting.request(
+            RequestCode.UPDATE_AND_CREATE_TOPIC, {"topic": U, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+        )
+        sign(create, "admin", "admin-secret")
+        await rig.remoting.invoke(rig.cluster.address(rig.leader), create, 10)
+        relayed = Relayed(monkeypatch)
+        if is_silent:
+            monkeypatch.setattr(NodeProofs, "prove", prove_except_to_the_leader)
+        await rig.ok("QueryAssignment", pb.QueryAssignmentRequest(topic={"name": U}, group={"name": G}), place, "root")
+        assert [link.turn for link in relayed.links] == ["root"]
 
 
 async def test_a_slow_dial_for_a_users_receives_completes_and_delays_no_send(tmp_path: Path, monkeypatch: Any) -> None:
