@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import queue
 import subprocess
@@ -133,7 +134,8 @@ def test_a_message_that_the_test_holds_does_not_stop_a_skip(quorate_memory_clust
             message.ack()
 
 
-def test_one_celery_application_retries_in_two_clusters_and_its_clock_is_restored():
+def test_one_celery_application_retries_in_two_clusters_and_its_clock_is_restored(caplog):
+    caplog.set_level(logging.WARNING)  # restores the root logger's level, which the worker raises
     now, attempts = Celery.now, queue.Queue()
     app = Celery("retries", broker=f"quorate://{MemoryCluster.namesrv}", set_as_current=False)
     app.conf.worker_hijack_root_logger = False

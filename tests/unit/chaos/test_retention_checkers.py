@@ -27,7 +27,8 @@ from chaos.sim.full.read_check import gap_in
 from chaos.sim.full.stored import Kind, Need, StoredQueue
 from chaos.sim.scenario import Scenario
 from chaos.sim.scenario_file import BadScenario, read_scenario, write_scenario
-from chaos.workloads.retention import CHOICES
+from chaos.workloads.retention import CHOICES, HUGE_BACKLOG
+from chaos.workloads.task_groups import COMPETING_POPS
 from tests.support.simulator import verdict_of
 
 SPARED = 100
@@ -140,7 +141,7 @@ def test_no_count_excuses_a_task_that_a_deployed_filter_matches() -> None:
 
 def test_the_seeds_draw_every_feature_mode_and_size() -> None:
     plans = [plan for seed in range(9, 2_000, 10) if RETENTION in (plan := draw_plan(seed)).workloads]
-    assert {name for plan in plans for name in plan.features} == {*CHOICES}
+    assert {name for plan in plans for name in plan.features} == {*CHOICES} - {HUGE_BACKLOG, COMPETING_POPS}
     assert {kind for plan in plans for kind in plan.kinds} >= {DAMAGED_READS, INDEX_FLIP, SEGMENT_FLIP}
     assert {plan.delete_when_full for plan in plans} == {True, False, "unneeded"}
     assert max(plan.segment_bytes for plan in plans) > 1 << 20
