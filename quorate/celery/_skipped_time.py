@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from celery import Celery
 from celery.worker import state, strategy
+from kombu.asynchronous import set_event_loop
 
 from quorate.celery import _session
 
@@ -23,3 +24,4 @@ def following_skips(skipped_s: Callable[[], float]) -> Iterator[Callable[[], set
         patch.object(_session, "NEAR_MS", 0),  # a skip cannot shorten a wait in the worker's own timer
     ):
         yield lambda: set(state.requests.copy())
+    set_event_loop(None)  # before kombu 5.6.1, the next worker would reuse this loop, and never run a task with an ETA
