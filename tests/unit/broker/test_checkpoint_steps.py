@@ -100,14 +100,14 @@ async def test_the_first_step_of_a_checkpoint_builds_no_rows(tmp_path: Path, tab
 
 @pytest.mark.parametrize(("fill", "table"), [("pop_leases", "pop"), ("request_modes", "request_modes")])
 async def test_pops_and_modes_are_saved_and_deleted_without_a_copy(tmp_path: Path, fill: str, table: str) -> None:
-    tables = make_node(tmp_path).state.tables
-    apply(tables, [op for n in range(ROWS) for op in FILLS[fill](n)])
+    tables, rows = make_node(tmp_path).state.tables, 3 * ROWS  # a deletion takes up to 4 KB whatever the size
+    apply(tables, [op for n in range(rows) for op in FILLS[fill](n)])
     saved = getattr(tables, table)
     before, begun = list(saved.snapshot()), []
     tables.pop.for_each = lambda *_: None
-    assert allocated_by(lambda: begun.append(saved.snapshot())) < ROWS
+    assert allocated_by(lambda: begun.append(saved.snapshot())) < rows
     delete, run = saved.operations()["topic_del"], [(topic, 0) for topic in ("other", "orders", "T")]
-    assert allocated_by(lambda: (delete.apply_run(1, run), [delete.apply(1, *each) for each in run])) < 2 * ROWS
+    assert allocated_by(lambda: (delete.apply_run(1, run), [delete.apply(1, *each) for each in run])) < 2 * rows
     assert not saved.shares.total and not list(saved.snapshot()) and list(begun[0]) == before
 
 
