@@ -175,9 +175,8 @@ async def test_a_name_server_writes_no_further_call_for_a_broker_that_is_behind(
         request, unsent = send_request(body=bytes(3_000_000)), []
         stop_reading(monkeypatch, connection)
         for _ in range(3):
-            for _ in range(3):
-                client.start("SendMessage", request, timeout=1)
-            await trio.sleep(2)
+            calls = [client.start("SendMessage", request, timeout=1) for _ in range(3)]
+            await wait_until(lambda calls=calls: all(call.status for call in calls), what="the deadlines")
             unsent.append(connection.outbox_bytes)
         assert 0 < max(unsent) < Limits().outbox_bytes + 2 * request.ByteSize()
 
@@ -287,7 +286,7 @@ async def test_a_slow_dial_for_a_users_receives_completes_and_delays_no_send(tmp
         with trio.fail_after(CONNECT_S):
             for _ in range(8):
                 await rig.ok("SendMessage", send_request(), place, "producer")
-        assert status_in(await poll.responses()).code in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND)
+        assert messages_in(await poll.responses())
 
 
 async def test_a_name_server_cancels_a_receive_after_another_user_has_joined_its_connection(tmp_path: Path) -> None:
