@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -42,6 +43,16 @@ KINDS = ("timer", "transaction", "expired", "nak")
 """The messages that POP workers get. An `expired` one is first popped by a worker that never answers."""
 PER_LEADER = 3
 """How many more messages of each kind must be handled under each leader."""
+
+
+async def restart_under_load(
+    mq: quorate.Client, running: harness.Cluster, name: str, progress: Callable[[], Awaitable[None]]
+) -> None:
+    """Restart a broker. Then await `progress` under its leadership, and under that of the next one, which is older."""
+    await real_env().run_in_thread(running.restart, name)
+    for leader in BROKERS[BROKERS.index(name) :][:2]:
+        await leads(mq, running, leader)
+        await progress()
 
 
 class Jobs:
@@ -126,25 +137,24 @@ async def test_a_rolling_upgrade_under_load_loses_nothing(tmp_path: Path) -> Non
                 async with mq.subscribe(topic, group=group, start="first", pop=True, invisible_time=6) as inbox:
                     await inbox.run_handler(jobs.handle)
 
-            async def serve_from(*names: str) -> None:
-                for name in names:
-                    await leads(mq, running, name)
-                    await jobs.wait_more()
-                    await receipts.wait_more(20)
+            async def progress() -> None:
+                await jobs.wait_more()
+                await receipts.wait_more(20)
 
             workers.start_soon(work, "jobs", "workers")
             async with producing(mq, "ledger", receipts, producers=2, pause_s=0.02), trio.open_nursery() as load:
                 load.start_soon(jobs.send)
                 load.start_soon(jobs.abandon)
-                await serve_from("n0")
+                await leads(mq, running, "n0")
+                await progress()
                 installed.upgrade()
                 for count, name in enumerate(BROKERS):
                     assert upgraded() == list(BROKERS[:count])
-                    await env.run_in_thread(running.restart, name)
-                    await serve_from(name, *BROKERS[count + 1 : count + 2])
+                    await restart_under_load(mq, running, name, progress)
                 assert upgraded() == list(BROKERS)
                 await env.run_in_thread(running.restart, "ns0")
-                await serve_from("n0")
+                await leads(mq, running, "n0")
+                await progress()
                 jobs.is_sending = False
             # Only what this worker gets counts, because the other one acknowledged nothing.
             jobs.handled["expired"].clear()
@@ -183,18 +193,17 @@ async def test_a_rolling_upgrade_under_changing_consumers_strands_nothing(tmp_pa
         workload.is_busy = True
         async with quorate.connect(running.namesrv) as mq, trio.open_nursery() as nursery:
 
-            async def serve_from(*names: str) -> None:
-                for name in names:
-                    await leads(mq, running, name)
-                    wanted = len(received) + 300
-                    await wait_until(lambda wanted=wanted: len(received) >= wanted, limit=WITHIN_S, what="deliveries")
+            async def progress() -> None:
+                wanted = len(received) + 300
+                await wait_until(lambda: len(received) >= wanted, limit=WITHIN_S, what="deliveries")
 
             nursery.start_soon(workload.run)
-            await serve_from(*BROKERS)
+            for name in BROKERS:
+                await leads(mq, running, name)
+                await progress()
             installed.upgrade()
-            for count, name in enumerate(BROKERS):
-                await env.run_in_thread(running.restart, name)
-                await serve_from(name, *BROKERS[count + 1 : count + 2])
+            for name in BROKERS:
+                await restart_under_load(mq, running, name, progress)
             await env.run_in_thread(running.restart, "ns0")
             workload.is_busy = False
             with suppress(TimeoutError):
@@ -270,12 +279,9 @@ async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_noth
                 await wait_until(lambda: tasks.long, limit=WITHIN_S, what="the long task")
                 async with producing(mq, "ledger", receipts, producers=2, pause_s=0.02):
                     installed.upgrade()
-                    for count, name in enumerate(BROKERS):
+                    for name in BROKERS:
                         assert compacted() == []
-                        await env.run_in_thread(running.restart, name)
-                        for leader in (name, *BROKERS[count + 1 : count + 2]):
-                            await leads(mq, running, leader)
-                            await tasks.wait_more(20)
+                        await restart_under_load(mq, running, name, partial(tasks.wait_more, 20))
                     await wait_until(lambda: compacted() == list(BROKERS), limit=WITHIN_S, what="compaction", every=0.1)
                     saved = str(tmp_path / "saved")
                     refused = await backup(saved, "-n", running.namesrv)
@@ -320,11 +326,8 @@ async def test_a_rolling_upgrade_from_the_last_release_loses_and_repeats_nothing
                 load.start_soon(tasks.send)
                 await tasks.wait_more(40)
                 installed.upgrade()
-                for count, name in enumerate(BROKERS):
-                    await env.run_in_thread(running.restart, name)
-                    for leader in (name, *BROKERS[count + 1 : count + 2]):
-                        await leads(mq, running, leader)
-                        await tasks.wait_more(20)
+                for name in BROKERS:
+                    await restart_under_load(mq, running, name, partial(tasks.wait_more, 20))
                 await env.run_in_thread(running.restart, "ns0")
                 await tasks.wait_more(40)
                 tasks.is_sending = False
