@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
 from broker.cluster.forwarding import RETRY_INTERVAL_S
 from broker.grpc.backlog import Backlog, Pending, Withdrawn
@@ -127,7 +128,9 @@ class _Link:
     def _collect(self) -> None:
         for number, asked in list(self._asked.items()):
             pending = self.backlog.in_flight.get(number)
-            if pending is not None and asked.response is None and asked.lost is None:
+            # The response to an abandoned call still shows that the broker is not silent.
+            is_awaited = pending is not None or self._unanswered_since < math.inf
+            if is_awaited and asked.response is None and asked.lost is None:
                 asked.event = self.wake
                 continue
             del self._asked[number]
@@ -180,11 +183,13 @@ class _Link:
             if (connection := self._connection_of(user) if user else shared) is None:
                 continue
             self._count += 1
-            request = relay_request(pending.rpc.relayed(now, self.backlog.via), user)
-            self._asked[self._count] = connection.ask(request, self.wake)
-            self.backlog.sent(pending, self._count)
-            if pending.rpc.method != RECEIVE:
+            call = pending.rpc.relayed(now, self.backlog.via)
+            if call.method == RECEIVE:  # with an id, it ends with its connection, and pops no message for nobody
+                call = replace(call, call_id=self._count)
+            else:
                 self._unanswered_since = min(self._unanswered_since, now)
+            self._asked[self._count] = connection.ask(relay_request(call, user), self.wake)
+            self.backlog.sent(pending, self._count)
 
     def _connection_of(self, user: str) -> Connection | None:
         """Return a user's own connection if it can take a call now. Begin to open it if there is none."""

@@ -1,4 +1,4 @@
-"""Keeps the long polls and Telemetry streams that name servers relay, so that they end when their client has gone."""
+"""Keeps the long polls and Telemetry streams that other nodes relay, so that they end when their client has gone."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class RelayedCalls:
         self._front = front
         self._admit = admit
         self.open: dict[tuple[Caller, int], Rpc] = {}
-        """The calls that have an id, by the name server's connection and that id. Some may have just ended."""
+        """The calls that have an id, by their connection and that id. Some may have just ended."""
         self._shares = Shares()
         self._work = trio.Event()
 
@@ -81,7 +81,7 @@ class RelayedCalls:
         return rpc
 
     async def run(self) -> None:
-        """End the calls that have expired or lost their name server, until cancelled."""
+        """End the calls that have expired or lost their connection, until cancelled."""
         while True:
             if not self.open:
                 self._work = trio.Event()

@@ -56,7 +56,7 @@ class GroupReporter:
         self.ages = MessageAges(broker)
         self._usage = RetentionUsage(broker.state, broker.topic_retention.sizes)
         self._oldest: list[tuple[TopicReport | QueueReport, int | None]] = []
-        """The log position of the oldest unfinished message of each report that gets an age."""
+        """The log position of the oldest unfinished message of each report whose age `finish` fills in."""
 
     def add_lags(self, query: LagQuery) -> Iterator[None]:
         """Add a report without members and queues for each group that `query` selects."""
@@ -218,8 +218,10 @@ class GroupReporter:
             if queue.lag:
                 lagging.append(queue)
             if with_queues:
-                report.queues.append(self._queue_report(group, topic, queue, first, window_s))
-                self._oldest.append((report.queues[-1], self.ages.oldest_of(positions[-1:])))
+                report.queues.append(row := self._queue_report(group, topic, queue, first, window_s))
+                row.age_ms = self.ages.age_ms(position := self.ages.oldest_of(positions[-1:]))
+                if row.age_ms is None and position is not None:  # the rest need not wait for the one step of `finish`
+                    self._oldest.append((row, position))
             yield
         config = self._state.topics.get(topic)
         report.is_stranded = config is not None and any(each.queue_id >= config.read_queue_nums for each in lagging)

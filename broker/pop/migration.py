@@ -10,10 +10,10 @@ neither loses nor duplicates a message.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
-from broker.steps import by_weight
+from broker.steps import PART_CALLS, Pacer, by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.config import AccessMode
@@ -55,12 +55,23 @@ MESSAGES_PER_ENTRY: Final = 256
 BYTES_PER_ENTRY: Final = 256 * 1024
 ENTRIES_PER_SCAN: Final = 16
 """Maximum number of log entries that one scan of `RetryMigration` writes to move the retries of one queue."""
-_TOPICS_AT_ONCE: Final = 16
+_ROWS_AT_ONCE: Final = 16
+"""A scan may pause after this many topics or queues."""
 
 
 def bytes_per_entry(state: BrokerState) -> int:
     """Return how many bytes of messages to copy in one log entry. A copy can be longer than its original."""
     return min(BYTES_PER_ENTRY, state.config.group.entry_bytes_max // 2)
+
+
+class _Unread(NamedTuple):
+    """A retry queue with messages that no consumer may be reading."""
+
+    queue: QueueKey
+    stalled_s: float = 0.0
+    """How long the group's offset must stay unchanged before the messages move."""
+    is_left: bool = False
+    """Whether the group has been deleted."""
 
 
 class RetryMigration:
@@ -75,43 +86,66 @@ class RetryMigration:
         self._batcher = batcher
         self._pops = pops
         self._clients = clients
-        self._stalled: dict[QueueKey, tuple[int, float]] = {}
-        """For each retry queue with unread messages: (the group's offset, the time since which it has not moved)."""
+        self._stalled: dict[str, dict[QueueKey, tuple[int, float]]] = {}
+        """By user, for each retry queue with unread messages: the group's offset, and since when it has not moved."""
+        self._busy: set[str] = set()
+        """The users whose queues from an earlier scan are still being moved."""
+        self._moving = trio.Lock()
+        """Lets the users take turns, with one log entry each."""
 
     async def run(self) -> None:
         """Periodically move the retries that no consumer reads where they are. Runs until cancelled."""
         clock = self._state.env.clock
-        while True:
-            await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
-            before, self._stalled = self._stalled, {}
-            popping = self._pops.groups_since(clock.monotonic() - POPPING_S)
-            unread = await self._collect(chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping)))
-            left = await self._collect(self._left())
-            if not self._state.is_ready_leader:
-                continue
-            now, groups = clock.monotonic(), self._state.groups
-            unread = [each for each in unread if groups.get(each[0][0])]
-            unread += (each for each in left if groups.get_pending(each[0][0]) is None)
-            for queue, stalled_s in unread:
+        async with trio.open_nursery() as nursery:
+            while True:
+                await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
+                by_user = await self._scan()
+                self._stalled = {user: self._stalled.get(user, {}) for user in (*by_user, *self._busy)}
+                for user, unread in by_user.items():
+                    if user not in self._busy:
+                        self._busy.add(user)
+                        nursery.start_soon(self._move_stalled, user, unread)
+                        await trio.lowlevel.checkpoint()
+
+    async def _scan(self) -> dict[str, list[_Unread]]:
+        """Return each user's retry queues whose messages may have to move."""
+        state = self._state
+        popping = self._pops.groups_since(state.env.clock.monotonic() - POPPING_S)
+        found = chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping), self._left())
+        by_user: dict[str, list[_Unread]] = {}
+        while state.is_ready_leader and (part := list(state.steps.one_step(found))):
+            for unread in filter(None, part):
+                by_user.setdefault(state.tables.turn_of(unread.queue[0]), []).append(unread)
+            await trio.lowlevel.checkpoint()
+        return by_user if state.is_ready_leader else {}
+
+    async def _move_stalled(self, user: str, queues: list[_Unread]) -> None:
+        """Move the retries of those of a user's queues that have stalled for long enough."""
+        state, pacer = self._state, Pacer(PART_CALLS)
+        now, before, stalled = state.env.clock.monotonic(), self._stalled[user], {}
+        try:
+            for queue, stalled_s, is_left in queues:
+                await pacer.add()
+                if not state.is_ready_leader:
+                    break
+                group = state.groups.get_pending(queue[0]) if is_left else state.groups.get(queue[0])
+                if is_left != (group is None):  # it has been created or deleted since the scan
+                    continue
                 offset, since = before.get(queue, (None, now))
                 if offset != self._next_offset(queue):
                     since = now
                 if now >= since + stalled_s:
-                    with self._state.failures.item("move of retries", queue):
+                    with state.failures.item("move of retries", queue):
                         for _ in range(ENTRIES_PER_SCAN):
-                            if not await self._move(queue):
-                                break
-                self._stalled[queue] = self._next_offset(queue), since
+                            async with self._moving:
+                                if not await self._move(queue):
+                                    break
+                stalled[queue] = self._next_offset(queue), since
+            self._stalled[user] = stalled
+        finally:
+            self._busy.remove(user)
 
-    async def _collect(self, scan: Iterator[tuple[QueueKey, float] | None]) -> list[tuple[QueueKey, float]]:
-        """Run a scan in steps, for as long as this node leads."""
-        unread: list[tuple[QueueKey, float]] = []
-        while self._state.is_ready_leader and (found := list(self._state.steps.one_step(scan))):
-            unread += filter(None, found)
-            await trio.lowlevel.checkpoint()
-        return unread
-
-    def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float] | None]:
+    def _unread_by_pull_consumers(self) -> Iterator[_Unread | None]:
         """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop.
 
         Yields None wherever the scan may pause.
@@ -121,20 +155,22 @@ class RetryMigration:
             yield None
             if retry_topic(group.name) not in group.subscriptions:
                 continue
-            for topic, pause in by_weight(list(group.subscriptions), lambda _topic: 1, _TOPICS_AT_ONCE):
+            for topic, pause in by_weight(list(group.subscriptions), lambda _topic: 1, _ROWS_AT_ONCE):
                 yield from pause
                 # Java consumers subscribe to the V1 topic themselves when the broker assigns them pull queues.
                 names = [
                     name for name in retry_topics_of(state.tables, group.name, topic) if name not in group.subscriptions
                 ]
-                queues = [queue for name in names for queue in self._backlogs(group.name, name)]
+                queues: list[QueueKey] = []
+                for name in names:
+                    queues += yield from self._backlogs(group.name, name)
                 if queues and group.has_subscriber(topic, retry_topic(group.name)):
                     is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
-                    yield from ((queue, STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S) for queue in queues)
+                    yield from (_Unread(queue, STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S) for queue in queues)
                 elif queues:
                     yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: list[str]) -> Iterator[tuple[QueueKey, float] | None]:
+    def _unread_by_pops(self, popping: list[str]) -> Iterator[_Unread | None]:
         """Yield each pull retry queue with messages whose group only pops."""
         for name in popping:
             yield None
@@ -143,23 +179,27 @@ class RetryMigration:
                 continue
             # A remoting consumer that does not subscribe to its retry topic has chosen to get none, unless it is held.
             has_grpc = group is None or any(member.is_grpc for member in group.members.values())
-            queues = self._backlogs(name, retry_topic(name))
+            queues = yield from self._backlogs(name, retry_topic(name))
             if queues and (has_grpc or self._state.holds.is_holder(name)):
-                yield from ((queue, 0.0) for queue in queues)
+                yield from map(_Unread, queues)
 
-    def _left(self) -> Iterator[tuple[QueueKey, float] | None]:
+    def _left(self) -> Iterator[_Unread | None]:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
         for topic in list(self._state.tables.departures.groups):
             yield None
             for group, name in self._state.holds.departed_retries(topic):
                 yield None
                 if self._state.groups.get_pending(group) is None:
-                    yield from ((queue, 0.0) for queue in self._backlogs(group, name))
+                    queues = yield from self._backlogs(group, name)
+                    yield from (_Unread(queue, is_left=True) for queue in queues)
 
-    def _backlogs(self, group: str, topic: str) -> list[QueueKey]:
-        queues = self._state.queues
-        keys = [(group, topic, queue_id) for queue_id in queues.queues_of(topic)]
-        return [key for key in keys if self._next_offset(key) < queues.max_offset(topic, key[2])]
+    def _backlogs(self, group: str, topic: str) -> Generator[None, None, list[QueueKey]]:
+        queues, found = self._state.queues, []
+        for queue_id, pause in by_weight(queues.queues_of(topic), lambda _queue_id: 1, _ROWS_AT_ONCE):
+            yield from pause
+            if self._next_offset(key := (group, topic, queue_id)) < queues.max_offset(topic, queue_id):
+                found.append(key)
+        return found
 
     def _next_offset(self, queue: QueueKey) -> int:
         return max(self._batcher.next_offset(*queue) or 0, self._state.queues.min_offset(*queue[1:]))

@@ -99,8 +99,7 @@ class PopReviver:
             while now >= self._paused_until and state.is_ready_leader:
                 keys = table.take_due(now, PART_ROWS)
                 for key in keys:
-                    user = table.shares.user_of(key.group) or state.tables.pop_users.get(key.group)
-                    due.setdefault(user or key.group, deque()).append(key)
+                    due.setdefault(state.tables.turn_of(key.group), deque()).append(key)
                 if not due:
                     return
                 await trio.lowlevel.checkpoint()

@@ -169,6 +169,10 @@ class ReplicatedTables:
                 self._timestamped.add(kind)
         return table
 
+    def turn_of(self, group: str) -> str:
+        """Return whose turn the background work for a consumer group takes: its user's if known, or else its own."""
+        return self.pop.shares.user_of(group) or self.pop_users.get(group) or group
+
     def is_dropped(self, topic: bytes, record: Record) -> bool:
         """Return whether a message in `topic`, or on its way there, precedes a deletion or a purge."""
         return self.is_deleted(topic, record.properties, record.physical_offset) or self.is_purged(topic, record)

@@ -80,7 +80,7 @@ class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     via: str = ""
     """Changes for a client's later calls if a node on the way may have lost a response."""
     call_id: int = 0
-    """Identifies a long poll or a stream among those of one name server. It is 0 for any other call."""
+    """Identifies a long poll or a stream among those of one connection. It is 0 for any other call."""
 
     @property
     def nbytes(self) -> int:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from broker.access.catalog import CREATION_S
 from broker.access.topic_sizes import QUEUES_MIN
 from broker.consume.subscriptions import AnyFilter
+from broker.monitoring.group_reports import GroupReporter
 from broker.pop import migration
 from broker.service import ignore_result
 from broker.state.deletions import delete_group, delete_topic
@@ -20,6 +21,7 @@ from broker.state.floors import floor_operation
 from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.locks import QueueLocks
 from broker.state.offsets import BEGUN, LATEST_START
+from broker.state.pop_batches import QueueKey
 from broker.state.pop_order import Window
 from broker.state.timers import TimerTable
 from broker.steps import PART_CALLS
@@ -28,7 +30,8 @@ from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageQueue
-from tests.support.broker.passes import at_most_per_pass, lines_per_pass
+from quorate.remoting.paging import Page
+from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.secured import (
     G,
@@ -519,6 +522,39 @@ async def test_the_retries_of_many_deleted_groups_are_found_in_steps(tmp_path: P
         rig.env.clock.move_on_after(2 * migration.SCAN_INTERVAL_S),
     ):
         await rig.broker.retry_migration.run()
+
+
+async def test_users_take_turns_to_move_their_retries_and_wide_topics_are_scanned_in_steps(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["%RETRY%wide"], 3 * PART_CALLS)
+    rig.create_topic("%RETRY%narrow")
+    rig.send("%RETRY%narrow", b"m")
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=each)) for each in ("wide", "narrow")])
+    set_step_clock(rig.broker, slow_clock().monotonic)
+    mover = rig.broker.retry_migration
+
+    async def move(_queue: QueueKey) -> bool:
+        await trio.lowlevel.checkpoint()
+        return False
+
+    with (
+        patch.object(mover, "_pops", Mock(groups_since=lambda _time: ["wide", "narrow"])),
+        patch.object(mover, "_move", side_effect=move) as moved,
+        at_most_per_pass(PART_CALLS, mover, "_next_offset"),
+        rig.env.clock.move_on_after(1.5 * migration.SCAN_INTERVAL_S),
+    ):
+        await mover.run()
+    groups = [call.args[0][0] for call in moved.call_args_list]
+    assert groups.count("wide") >= 3 * PART_CALLS and "narrow" in groups[:4]
+
+
+async def test_the_ages_of_a_wide_topics_queues_are_reported_in_steps(tmp_path: Path) -> None:
+    rig = with_messages(tmp_path, ["T"], count := 100)
+    log(rig, ("group_put", SubscriptionGroupConfig(group_name="g")), ("offsets", [["g", "T", 0, 0]]))
+    reporter = GroupReporter(rig.broker, Page(None))
+    list(reporter.add_details("g", (), 0, lambda _topic: True))
+    with at_most_per_pass(1, reporter.ages, "age_ms"):
+        (report,) = reporter.finish()
+    assert sum(queue.age_ms is not None for queue in report.topics[0].queues) == count
 
 
 async def test_delivered_timer_messages_are_passed_once_and_in_parts() -> None:

@@ -11,9 +11,10 @@ from unittest.mock import Mock, patch
 import pytest
 import trio
 
+from broker.grpc import relayed as relayed_calls
 from broker.grpc.ack import AckHandlers
 from broker.grpc.front import Front
-from broker.grpc.other_groups import CONNECT_S
+from broker.grpc.other_groups import CONNECT_S, SILENT_S, WATCH_INTERVAL_S
 from namesrv.access_point import AccessPoint
 from namesrv.relay import Relay
 from quorate._limits import GRPC_METADATA_BYTES
@@ -287,6 +288,43 @@ async def test_a_slow_dial_for_a_users_receives_completes_and_delays_no_send(tmp
             for _ in range(8):
                 await rig.ok("SendMessage", send_request(), place, "producer")
         assert messages_in(await poll.responses())
+
+
+async def test_a_cancelled_send_does_not_make_another_raft_group_look_silent(tmp_path: Path, monkeypatch: Any) -> None:
+    def cancelled_meanwhile(front: Front, call: RelayedCall, source: Any) -> None:
+        async def later() -> None:
+            sending.cancel()
+            await trio.sleep(2 * WATCH_INTERVAL_S)
+            serve(front, call, source)
+
+        rig.nursery.start_soon(later)
+
+    async with grpc_rig(tmp_path, 3, groups=2, mode=AccessMode.ENFORCE) as rig:
+        place, relayed = "broker-b/n0", Relayed(monkeypatch)
+        await rig.ok("SendMessage", send_request(message_group="a"), place, "producer")
+        await rig.create_topic(U)
+        client = await rig.connect(place, headers_of("root"))
+        open_telemetry(client, U, G)
+        poll = client.start("ReceiveMessage", receive_request(U, wait_s=20, auto_renew=True), timeout=30)
+        await wait_until(lambda: relayed.count("ReceiveMessage"))
+        serve = Front.serve_relayed
+        monkeypatch.setattr(Front, "serve_relayed", cancelled_meanwhile)
+        sending = client.start("SendMessage", send_request(message_group="a"))
+        await trio.sleep(2 * SILENT_S)
+        assert poll.status is None and relayed.count("SendMessage") == 2
+        assert not any(link.is_closed for link in relayed.links)
+
+
+async def test_a_receive_from_another_raft_group_ends_with_its_connection(tmp_path: Path, monkeypatch: Any) -> None:
+    async with grpc_rig(tmp_path, groups=2, mode=AccessMode.ENFORCE) as rig:
+        relayed, client = Relayed(monkeypatch), await rig.connect("broker-b/n0", headers_of("consumer"))
+        poll = client.start("ReceiveMessage", receive_request(wait_s=20))
+        await wait_until(lambda: relayed.links)
+        relayed.links[0].close("test")
+        await wait_until(lambda: len(relayed.links) == 2)
+        await trio.sleep(2 * relayed_calls.WATCH_INTERVAL_S)
+        await rig.ok("SendMessage", send_request(message_group="a"), who="producer")
+        assert [each.system_properties.delivery_attempt for each in messages_in(await poll.responses())] == [1]
 
 
 async def test_a_name_server_cancels_a_receive_after_another_user_has_joined_its_connection(tmp_path: Path) -> None:
