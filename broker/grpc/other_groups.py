@@ -127,20 +127,20 @@ class _Link:
 
     def _collect(self) -> None:
         for number, asked in list(self._asked.items()):
-            pending = self.backlog.in_flight.get(number)
-            # The response to an abandoned call still shows that the broker is not silent.
-            is_awaited = pending is not None or self._unanswered_since < math.inf
-            if is_awaited and asked.response is None and asked.lost is None:
+            if asked.response is None and asked.lost is None:
                 asked.event = self.wake
                 continue
-            del self._asked[number]
-            asked.drop()
-            if asked.response is not None or asked.lost is not None:
-                self._unanswered_since = math.inf
+            self._asked.pop(number).drop()
+            self._unanswered_since = math.inf
+            pending = self.backlog.in_flight.get(number)
             if pending is not None and asked.response is not None:
                 self._deliver(pending, asked.response)
             elif pending is not None:
                 self.backlog.lost(pending)
+        # While a response is due, that to an abandoned call also shows that the broker is not silent.
+        if self._unanswered_since == math.inf:
+            for number in self._asked.keys() - self.backlog.in_flight.keys():
+                self._asked.pop(number).drop()
 
     def _leave_if_silent(self) -> None:
         """Close the connection to a broker that does not respond, and prefer the group's other members from now on."""
@@ -150,7 +150,7 @@ class _Link:
                 self._addresses.append(self._addresses.pop(0))
                 self._connection.close(f"no response for {SILENT_S} s")
                 self._leave_former_members()
-                self._collect()
+            self._collect()
 
     def _leave_former_members(self) -> None:
         for user, (connection, address) in list(self._by_user.items()):

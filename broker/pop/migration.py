@@ -28,7 +28,7 @@ from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
-from broker.steps import PART_CALLS, Pacer, by_weight
+from broker.steps import by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.config import AccessMode
@@ -74,6 +74,13 @@ class _Unread(NamedTuple):
     """Whether the group has been deleted."""
 
 
+class _Stall(NamedTuple):
+    """A group's offset in a retry queue, and the time since which no consumer has moved it."""
+
+    offset: int
+    since: float
+
+
 class RetryMigration:
     """Moves unread retries between a group's pull retry topic and its POP retry topics.
 
@@ -86,8 +93,7 @@ class RetryMigration:
         self._batcher = batcher
         self._pops = pops
         self._clients = clients
-        self._stalled: dict[str, dict[QueueKey, tuple[int, float]]] = {}
-        """By user, for each retry queue with unread messages: the group's offset, and since when it has not moved."""
+        self._stalled: dict[QueueKey, _Stall] = {}
         self._busy: set[str] = set()
         """The users whose queues from an earlier scan are still being moved."""
         self._moving = trio.Lock()
@@ -99,49 +105,46 @@ class RetryMigration:
         async with trio.open_nursery() as nursery:
             while True:
                 await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
-                by_user = await self._scan()
-                self._stalled = {user: self._stalled.get(user, {}) for user in (*by_user, *self._busy)}
-                for user, unread in by_user.items():
+                for user, due in (await self._scan()).items():
                     if user not in self._busy:
                         self._busy.add(user)
-                        nursery.start_soon(self._move_stalled, user, unread)
+                        nursery.start_soon(self._move_all, user, due)
                         await trio.lowlevel.checkpoint()
 
-    async def _scan(self) -> dict[str, list[_Unread]]:
-        """Return each user's retry queues whose messages may have to move."""
-        state = self._state
-        popping = self._pops.groups_since(state.env.clock.monotonic() - POPPING_S)
+    async def _scan(self) -> dict[str, list[tuple[_Unread, _Stall]]]:
+        """Return each user's retry queues that have stalled for long enough."""
+        state, now = self._state, self._state.env.clock.monotonic()
+        before, self._stalled = self._stalled, {}
+        popping = self._pops.groups_since(now - POPPING_S)
         found = chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping), self._left())
-        by_user: dict[str, list[_Unread]] = {}
+        due: dict[str, list[tuple[_Unread, _Stall]]] = {}
         while state.is_ready_leader and (part := list(state.steps.one_step(found))):
             for unread in filter(None, part):
-                by_user.setdefault(state.tables.turn_of(unread.queue[0]), []).append(unread)
+                queue, offset = unread.queue, self._next_offset(unread.queue)
+                stall = self._stalled.get(queue) or before.get(queue)  # a move may have updated it during this scan
+                stall = self._stalled[queue] = stall if stall and stall.offset == offset else _Stall(offset, now)
+                if now >= stall.since + unread.stalled_s:
+                    due.setdefault(state.tables.turn_of(queue[0]), []).append((unread, stall))
             await trio.lowlevel.checkpoint()
-        return by_user if state.is_ready_leader else {}
+        return due
 
-    async def _move_stalled(self, user: str, queues: list[_Unread]) -> None:
-        """Move the retries of those of a user's queues that have stalled for long enough."""
-        state, pacer = self._state, Pacer(PART_CALLS)
-        now, before, stalled = state.env.clock.monotonic(), self._stalled[user], {}
+    async def _move_all(self, user: str, due: list[tuple[_Unread, _Stall]]) -> None:
+        """Move the retries of one user's queues, unless a queue or its group has changed since the scan."""
+        state = self._state
         try:
-            for queue, stalled_s, is_left in queues:
-                await pacer.add()
+            for (queue, _stalled_s, is_left), stall in due:
+                await trio.lowlevel.checkpoint()
                 if not state.is_ready_leader:
-                    break
+                    return
                 group = state.groups.get_pending(queue[0]) if is_left else state.groups.get(queue[0])
-                if is_left != (group is None):  # it has been created or deleted since the scan
+                if is_left != (group is None) or self._next_offset(queue) != stall.offset:
                     continue
-                offset, since = before.get(queue, (None, now))
-                if offset != self._next_offset(queue):
-                    since = now
-                if now >= since + stalled_s:
-                    with state.failures.item("move of retries", queue):
-                        for _ in range(ENTRIES_PER_SCAN):
-                            async with self._moving:
-                                if not await self._move(queue):
-                                    break
-                stalled[queue] = self._next_offset(queue), since
-            self._stalled[user] = stalled
+                with state.failures.item("move of retries", queue):
+                    for _ in range(ENTRIES_PER_SCAN):
+                        async with self._moving:
+                            if not await self._move(queue):
+                                break
+                        self._stalled[queue] = _Stall(self._next_offset(queue), stall.since)
         finally:
             self._busy.remove(user)
 
@@ -206,7 +209,6 @@ class RetryMigration:
 
     async def _move(self, queue: QueueKey) -> bool:
         """Move some messages out of a retry queue. Return False if no message can be moved now."""
-        await trio.lowlevel.checkpoint()
         state = self._state
         group, topic, queue_id = queue
         config = state.topics.get(topic)

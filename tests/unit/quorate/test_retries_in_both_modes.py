@@ -155,6 +155,8 @@ async def test_a_group_in_pop_mode_has_longer_to_pop_its_retries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker.pop.migration.STALLED_IN_POP_MODE_S", 7.0)
+    # The wait must not start again when the group's user changes, as it does after the rotation of a key.
+    monkeypatch.setattr("broker.state.replicated.ReplicatedTables.turn_of", lambda *_: str(trio.current_time()))
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await fill(mq, 1)
         await expire(mq, cluster, "g", 1)
