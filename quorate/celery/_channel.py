@@ -25,6 +25,7 @@ from celery.backends.rpc import RPCBackend
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.transport.virtual.exchange import TopicExchange
 from kombu.utils.encoding import safe_str
 from kombu.utils.json import dumps, loads
 
@@ -91,11 +92,24 @@ class Connection(Protocol):
     def _deliver(self, message: Any, queue: str) -> None: ...
 
 
+class _TopicExchange(TopicExchange):
+    """Lets `#` match no word too, as in AMQP. For that, each word is matched together with the dot before it."""
+
+    def key_to_pattern(self, rkey: str) -> str:
+        pattern_of = super().key_to_pattern
+        words = (r"(?:\..*)?" if word == "#" else r"\." + pattern_of(word)[1:-1] for word in rkey.split("."))
+        return f"^{''.join(words)}$"
+
+    def lookup(self, table: Any, exchange: str, routing_key: str, default: Any) -> Any:
+        return super().lookup(table, exchange, "." + routing_key, default)
+
+
 class Channel(virtual.Channel):
     """Publishes and consumes messages. Topics are created on first use, and not by a declaration."""
 
     connection: Connection
     do_restore = False
+    exchange_types = virtual.Channel.exchange_types | {"topic": _TopicExchange}
     supports_fanout = True
     from_transport_options = ("deadletter_queue",)  # bodies are always in Base64
     prepare_queue_arguments = staticmethod(to_rabbitmq_queue_arguments)

@@ -385,6 +385,27 @@ def application(url, *queues):
     return app
 
 
+def test_a_hash_in_a_binding_matches_any_number_of_words(connection):
+    keys = {"all": "#", "after": "order.#", "before": "#.order", "between": "order.#.eu", "one": "order.*"}
+    expected = {
+        "order": {"all", "after", "before"},
+        "order.eu": {"all", "after", "between", "one"},
+        "order.a.b.eu": {"all", "after", "between"},
+        "new.order": {"all", "before"},
+        "orders": {"all"},
+        "reorder": {"all"},
+    }
+    news = Exchange("news", "topic")
+    queues = [Queue(name, news, key)(connection) for name, key in keys.items()]
+    for queue in queues:
+        queue.declare()
+    receive = consume(connection, Queue("own", news, "order.#", durable=False, auto_delete=True), no_ack=True)
+    for key, names in expected.items():
+        Producer(connection, news).publish(key, routing_key=key)
+        assert {queue.name for queue in queues if queue.purge()} == names, key
+    assert [receive().payload for _ in range(3)] == ["order", "order.eu", "order.a.b.eu"]
+
+
 def test_a_task_from_another_thread_reaches_all_queues_that_its_application_binds(connection, url, quorate_cluster):
     elsewhere = url_of(quorate_cluster.namesrv, "elsewhere")
     with application(url, "a", "b") as app, application(elsewhere, "c") as other, ThreadPoolExecutor() as threads:
