@@ -52,6 +52,7 @@ def settings(namesrv):
 @pytest.mark.skipif(shutil.which("jq") is None, reason="install jq")
 def test_the_settings_of_topics_and_groups_are_copied(apache, old_mqadmin, tmp_path):
     script = section(PAGE, "Running both clusters").block("").replace("OLD:9876", apache.namesrv)
+    script = script.replace("MASTER:10911", apache.wait_until_healthy().address)
     with cluster(tmp_path / "data") as new, open_shell(tmp_path) as shell:
         printed = shell.run(old_mqadmin.shell_function + script.replace("NEW:9876", new.namesrv))
         assert settings(new.namesrv) == (6, 5), printed
