@@ -95,6 +95,8 @@ class Connection(Protocol):
 class _TopicExchange(TopicExchange):
     """Lets `#` match no word too, as in AMQP. For that, each word is matched together with the dot before it."""
 
+    wildcards = TopicExchange.wildcards | {"*": r"[^\.]+"}  # that of kombu 5.5 also matches several words
+
     def key_to_pattern(self, rkey: str) -> str:
         pattern_of = super().key_to_pattern
         words = (r"(?:\..*)?" if word == "#" else r"\." + pattern_of(word)[1:-1] for word in rkey.split("."))
