@@ -10,7 +10,7 @@ neither loses nor duplicates a message.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -124,7 +124,9 @@ class RetryMigration:
                 stall = self._stalled.get(queue) or before.get(queue)  # a move may have updated it during this scan
                 stall = self._stalled[queue] = stall if stall and stall.offset == offset else _Stall(offset, now)
                 if now >= stall.since + unread.stalled_s:
-                    due.setdefault(state.tables.turn_of(queue[0]), []).append((unread, stall))
+                    # Deleted groups have no user, and share one turn.
+                    turn = "" if unread.is_left else popping.get(queue[0]) or state.tables.turn_of(queue[0])
+                    due.setdefault(turn, []).append((unread, stall))
             await trio.lowlevel.checkpoint()
         return due
 
@@ -173,7 +175,7 @@ class RetryMigration:
                 elif queues:
                     yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: list[str]) -> Iterator[_Unread | None]:
+    def _unread_by_pops(self, popping: Iterable[str]) -> Iterator[_Unread | None]:
         """Yield each pull retry queue with messages whose group only pops."""
         for name in popping:
             yield None

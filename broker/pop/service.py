@@ -216,8 +216,8 @@ class PopService:
         self._ordered = OrderedSelector(state, batcher, offsets.resets, waits, self._selector)
         self._clock = state.env.clock
         self._rng = state.env.rng("broker.pop")
-        self._popped_at: dict[str, float] = {}
-        """The monotonic time of each group's last pop."""
+        self._popped_at: dict[str, tuple[float, str]] = {}
+        """The monotonic time and the user of each group's last pop."""
         self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
         """By (group, work queue), when each filter was last used, oldest first."""
         self._unused_filters: dict[tuple[str, str], set[tuple[str, ...]]] = {}
@@ -228,14 +228,14 @@ class PopService:
         self.early_pops = 0
         """How many pops were logged before all of their messages were committed."""
 
-    def groups_since(self, moment: float) -> list[str]:
-        """Return the groups that have popped since the monotonic time `moment`, and forget the others."""
-        self._popped_at = {group: at for group, at in self._popped_at.items() if at >= moment}
+    def groups_since(self, moment: float) -> dict[str, str]:
+        """Return the user of each group that has popped since the monotonic time `moment`, and forget the others."""
+        self._popped_at = {group: last for group, last in self._popped_at.items() if last[0] >= moment}
         recent = ((key, {each: at for each, at in row.items() if at >= moment}) for key, row in self._filters.items())
         self._filters = {key: row for key, row in recent if row}
         logged = self._state.tables.task_readers.filter_of
         self._unused_filters = {key: row for key, row in self._unused_filters.items() if logged(*key)}
-        return list(self._popped_at)
+        return {group: user for group, (_at, user) in self._popped_at.items()}
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
         """Pop messages, waiting up to `request.wait_ms`. A waiting pop is dropped if its caller disconnects."""
@@ -244,7 +244,7 @@ class PopService:
             done(pop)
             return
         if not request.topic.startswith(RETRY_TOPIC_PREFIX):
-            self._popped_at[request.group] = self._clock.monotonic()
+            self._popped_at[request.group] = self._clock.monotonic(), pop.user
         if request.messages_max <= 0:
             done(Popped(self._clock.wall_ms(), self._remaining(request)))
         elif not self._state.offsets.has_offsets(request.group, request.topic):

@@ -537,7 +537,7 @@ async def test_users_take_turns_to_move_their_retries_and_wide_topics_are_scanne
         return False
 
     with (
-        patch.object(mover, "_pops", Mock(groups_since=lambda _time: ["wide", "narrow"])),
+        patch.object(mover, "_pops", Mock(groups_since=lambda _time: {"wide": "", "narrow": ""})),
         patch.object(mover, "_move", side_effect=move) as moved,
         at_most_per_pass(PART_CALLS, mover, "_next_offset"),
         rig.env.clock.move_on_after(1.5 * migration.SCAN_INTERVAL_S),
@@ -545,6 +545,26 @@ async def test_users_take_turns_to_move_their_retries_and_wide_topics_are_scanne
         await mover.run()
     groups = [call.args[0][0] for call in moved.call_args_list]
     assert groups.count("wide") >= 3 * PART_CALLS and "narrow" in groups[:4]
+
+
+async def test_groups_that_have_only_polled_take_the_turn_of_their_user(tmp_path: Path) -> None:
+    polls = [*(("tenant", T, f"{G}-{number}") for number in range(LIMIT)), ("other", U, H)]
+
+    async def move(_queue: QueueKey) -> bool:
+        await trio.sleep(0.01)
+        return False
+
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        with patch.object(rig.broker().retry_migration, "_move", side_effect=move) as moved:
+            for who, topic, group in polls:
+                await rig.ok("root", create_group(group))
+                await rig.ok("root", create_topic(f"%RETRY%{group}"))
+                assert not (await rig.ask(who, pop(topic, group, expType="TAG", exp="no-such-tag"))).body
+                await rig.ok("root", send(f"%RETRY%{group}", e=0))
+            moved.reset_mock()
+            await wait_until(lambda: moved.call_count >= len(polls))
+        assert H in [call.args[0][0] for call in moved.call_args_list[:3]]
 
 
 async def test_the_ages_of_a_wide_topics_queues_are_reported_in_steps(tmp_path: Path) -> None:
