@@ -100,7 +100,7 @@ class InstallSpace:
         if len(set(keeping).intersection(voters).difference(lagging)) <= len(voters) // 2:
             return
         room = own - driver.disk.usage.excess(self._config.disk_watermarks[1])
-        if driver.disk.is_under_pressure and offer.nbytes + offer.segment_bytes < own:
+        if driver.disk.is_under_pressure and offer.nbytes < own:  # `own` leaves out the two newest segments
             self._give_up_log(driver, "the disk is full, and a peer's log is smaller", True)
         elif driver.retention.lacks_messages and start < self._store.begin_position and offer.nbytes <= room:
             self._give_up_log(driver, "the disk has room again for what this node has deleted on its own", True)

@@ -2,7 +2,7 @@
 
 import random
 from contextlib import suppress
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -11,8 +11,10 @@ from attrs import evolve
 import quorate
 from broker.state.proposer import Proposer
 from broker.storage.records import UNIT_BYTES
+from dledger.disk_health import Usage
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
+from dledger.install_space import InstallSpace
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import (
     DELETING,
@@ -84,6 +86,20 @@ async def test_a_follower_with_a_full_disk_adopts_the_leaders_smaller_log(tmp_pa
         assert node.state.queues.offsets_of("jobs", 0) == (0, 1)
         await trio.sleep(10)
         await mq.send("jobs", "new")
+
+
+@pytest.mark.parametrize(("peer_segments", "adopts"), [(15, True), (19.7, True), (20.3, False)])
+def test_a_full_follower_adopts_any_log_that_fits_into_what_it_can_delete(peer_segments, adopts):
+    end, give_up_log, driver = 35 * SEGMENT_BYTES, Mock(), Mock()
+    own = Mock(position_end=end, retained=Mock(nbytes=19 * SEGMENT_BYTES), closed_segments=lambda: ["old", "kept"])
+    offer = Mock(nbytes=int(peer_segments * SEGMENT_BYTES), segment_bytes=SEGMENT_BYTES, retained_range=(0, end))
+    offer.segments = [Mock(end_position=end)]
+    driver.roster.members.voters = ["n0", "n1", "n2"]
+    driver.retention = Mock(follow_trim=lambda _start: False, lacks_messages=False)
+    driver.disk = Mock(is_under_pressure=True, usage=Usage(0, DISK_BYTES))
+    config = Mock(node_id="n0", disk_watermarks=(0.75, 0.85, 0.9))
+    InstallSpace(Mock(), config, own, SEGMENT_BYTES, Mock(), give_up_log).adopt(driver, {"n1": offer, "n2": offer})
+    assert give_up_log.called == adopts
 
 
 async def test_a_member_with_too_small_a_disk_for_the_install_makes_ordinary_messages_expire(tmp_path, foreign):
