@@ -91,7 +91,7 @@ class InstallSpace:
         if driver.retention.follow_trim(start) or self._give_up_log is None:
             return
         # A majority must serve and keep its logs. Of the members that may do the same, the lowest name goes first.
-        small = offer.nbytes + (KEPT_CLOSED + 1) * offer.segment_bytes
+        small = offer.nbytes + KEPT_CLOSED * offer.segment_bytes
         keeping = [
             name for name, each in offers.items() if (each and each.nbytes <= small) or name > self._config.node_id
         ]
@@ -100,7 +100,8 @@ class InstallSpace:
         if len(set(keeping).intersection(voters).difference(lagging)) <= len(voters) // 2:
             return
         room = own - driver.disk.usage.excess(self._config.disk_watermarks[1])
-        if driver.disk.is_under_pressure and offer.nbytes < own:  # `own` leaves out the two newest segments
+        margin = max(0, offer.segment_bytes - driver.disk.usage.free)  # the peer may begin another segment meanwhile
+        if driver.disk.is_under_pressure and offer.nbytes + margin < own:
             self._give_up_log(driver, "the disk is full, and a peer's log is smaller", True)
         elif driver.retention.lacks_messages and start < self._store.begin_position and offer.nbytes <= room:
             self._give_up_log(driver, "the disk has room again for what this node has deleted on its own", True)

@@ -88,17 +88,30 @@ async def test_a_follower_with_a_full_disk_adopts_the_leaders_smaller_log(tmp_pa
         await mq.send("jobs", "new")
 
 
-@pytest.mark.parametrize(("peer_segments", "adopts"), [(15, True), (19.7, True), (20.3, False)])
-def test_a_full_follower_adopts_any_log_that_fits_into_what_it_can_delete(peer_segments, adopts):
+@pytest.mark.parametrize(
+    ("smallest", "other", "free", "adopts"),
+    [
+        pytest.param(15, 15, 0, True, id="much smaller"),
+        pytest.param(19.7, 19.7, 1.25, True, id="the free space is the margin"),
+        pytest.param(19.7, 19.7, 0, False, id="no margin"),
+        pytest.param(20.3, 20.3, 1.25, False, id="hardly smaller"),
+        pytest.param(19.7, 22, 1.25, False, id="the other follower may adopt it too"),
+    ],
+)
+def test_a_full_follower_adopts_a_log_that_fits_while_a_majority_keeps_theirs(smallest, other, free, adopts):
     end, give_up_log, driver = 35 * SEGMENT_BYTES, Mock(), Mock()
+
+    def offer(segments):
+        nbytes, last = int(segments * SEGMENT_BYTES), Mock(end_position=end)
+        return Mock(nbytes=nbytes, segment_bytes=SEGMENT_BYTES, retained_range=(0, end), segments=[last])
+
     own = Mock(position_end=end, retained=Mock(nbytes=19 * SEGMENT_BYTES), closed_segments=lambda: ["old", "kept"])
-    offer = Mock(nbytes=int(peer_segments * SEGMENT_BYTES), segment_bytes=SEGMENT_BYTES, retained_range=(0, end))
-    offer.segments = [Mock(end_position=end)]
     driver.roster.members.voters = ["n0", "n1", "n2"]
     driver.retention = Mock(follow_trim=lambda _start: False, lacks_messages=False)
-    driver.disk = Mock(is_under_pressure=True, usage=Usage(0, DISK_BYTES))
-    config = Mock(node_id="n0", disk_watermarks=(0.75, 0.85, 0.9))
-    InstallSpace(Mock(), config, own, SEGMENT_BYTES, Mock(), give_up_log).adopt(driver, {"n1": offer, "n2": offer})
+    driver.disk = Mock(is_under_pressure=True, usage=Usage(int(free * SEGMENT_BYTES), DISK_BYTES))
+    config = Mock(node_id="n2", disk_watermarks=(0.75, 0.85, 0.9))
+    space = InstallSpace(Mock(), config, own, SEGMENT_BYTES, Mock(), give_up_log)
+    space.adopt(driver, {"n0": offer(smallest), "n1": offer(other)})
     assert give_up_log.called == adopts
 
 
