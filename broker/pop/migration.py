@@ -124,8 +124,7 @@ class RetryMigration:
                 stall = self._stalled.get(queue) or before.get(queue)  # a move may have updated it during this scan
                 stall = self._stalled[queue] = stall if stall and stall.offset == offset else _Stall(offset, now)
                 if now >= stall.since + unread.stalled_s:
-                    # Deleted groups have no user, and share one turn.
-                    turn = "" if unread.is_left else popping.get(queue[0]) or state.tables.turn_of(queue[0])
+                    turn = popping.get(queue[0]) or state.tables.turn_of(queue[0])
                     due.setdefault(turn, []).append((unread, stall))
             await trio.lowlevel.checkpoint()
         return due
