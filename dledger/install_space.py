@@ -17,6 +17,7 @@ from dledger.driver.driver import Driver
 from dledger.errors import LogDamaged
 from dledger.limits import AHEAD, KEPT_CLOSED, Shortage
 from dledger.recovery.fetch import FetchClient
+from dledger.store.checkpoint import checkpoint_sizes, drop_older_checkpoint
 from dledger.store.incoming import INCOMING_FOLDER, staged_bytes
 from dledger.store.log_store import LogStore
 from dledger.store.manifest import Manifest
@@ -56,6 +57,7 @@ class InstallSpace:
             end = offer.segments[-1].base
         # The download may rely on the retained files, and the base record needs a little space.
         await self._env.run_in_thread(self._env.files.remove_tree, f"{self._config.data_dir}/{INCOMING_FOLDER}")
+        await self._env.run_in_thread(drop_older_checkpoint, self._env.files, self._config.data_dir)
         await store.replace(store.begin_position, min(end, store.first_position), None)
         with suppress(LogDamaged):
             await store.trim(start)
@@ -86,22 +88,33 @@ class InstallSpace:
 
     def adopt(self, driver: Driver, offers: dict[str, Manifest | None]) -> None:
         """Follow the peers' trims. Or else replace the log with a peer's, if that is smaller, or fits and has more."""
-        offer, voters = min(filter(None, offers.values()), key=lambda each: each.nbytes), driver.roster.members.voters
-        start, own = offer.retained_range[0], self._old_bytes
+        logs = {name: each for name, each in offers.items() if each}
+        committed_end = driver.applier.committed_position
+        lagging = {name for name, each in logs.items() if each.segments[-1].base + each.segment_bytes < committed_end}
+        offer = logs[min(logs, key=lambda name: (name in lagging, logs[name].nbytes))]
+        start, own, voters = offer.retained_range[0], self._old_bytes, driver.roster.members.voters
         if driver.retention.follow_trim(start) or self._give_up_log is None:
             return
-        # A majority must serve and keep its logs. Of the members that may do the same, the lowest name goes first.
-        small = offer.nbytes + KEPT_CLOSED * offer.segment_bytes
-        keeping = [
-            name for name, each in offers.items() if (each and each.nbytes <= small) or name > self._config.node_id
-        ]
-        recent = self._store.position_end - self._segment_bytes  # the exact check interrupts service
-        lagging = (name for name, each in offers.items() if each and each.segments[-1].end_position < recent)
-        if len(set(keeping).intersection(voters).difference(lagging)) <= len(voters) // 2:
+        # A majority must serve and keep its logs. Of the members that may do the same, one that lacks a segment goes
+        # first, and then the lowest name. Peers cannot see where a log ends that has been trimmed alone.
+        small = min(each.nbytes for each in logs.values()) + KEPT_CLOSED * offer.segment_bytes
+        keeping = {name for name, each in logs.items() if each.nbytes <= small}
+        keeping.update(name for name in offers if name > self._config.node_id)
+        if not driver.retention.lacks_messages:
+            keeping.update(name for name, each in logs.items() if each.segments[-1].base >= committed_end)
+        if len(keeping.intersection(voters) - lagging) <= len(voters) // 2:
             return
         room = own - driver.disk.usage.excess(self._config.disk_watermarks[1])
-        margin = max(0, offer.segment_bytes - driver.disk.usage.free)  # the peer may begin another segment meanwhile
-        if driver.disk.is_under_pressure and offer.nbytes + margin < own:
+        if driver.disk.is_under_pressure and offer.nbytes + max(0, self._margin() - driver.disk.usage.free) < own:
             self._give_up_log(driver, "the disk is full, and a peer's log is smaller", True)
         elif driver.retention.lacks_messages and start < self._store.begin_position and offer.nbytes <= room:
             self._give_up_log(driver, "the disk has room again for what this node has deleted on its own", True)
+
+    def _margin(self) -> int:
+        """Return the bytes that an install needs beyond the peer's log.
+
+        The peer may begin another segment meanwhile. Its checkpoint, which is about as large as the local one, is
+        stored twice, and only the older local one is deleted before.
+        """
+        sizes = checkpoint_sizes(self._env.files, self._config.data_dir)
+        return self._segment_bytes + 2 * max(sizes) - min(sizes)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import reduce
 from zlib import crc32
 
@@ -135,6 +135,22 @@ def write_checkpoint(
     parts = blob if isinstance(blob, list) else [blob]
     head = _pack_all_but_blob(Checkpoint(index, b"", config, config_index, trimmed_position), parts)
     replace_atomically(files, newest, head, *parts)
+
+
+def drop_older_checkpoint(files: Files, folder: str) -> None:
+    """Delete the fallback to free space, unless it is the only readable checkpoint. Blocks."""
+    newest, older = (f"{folder}/{name}" for name in CHECKPOINT_FILES)
+    if files.exists(older) and _is_intact(files, newest):
+        files.unlink(older)
+
+
+def checkpoint_sizes(files: Files, folder: str) -> list[int]:
+    """Return the size of each of the two checkpoint files, or 0 for one that cannot be opened."""
+    sizes = [0] * len(CHECKPOINT_FILES)
+    for number, name in enumerate(CHECKPOINT_FILES):
+        with suppress(OSError), closing(files.open(f"{folder}/{name}")) as file:
+            sizes[number] = file.size()
+    return sizes
 
 
 def _is_intact(files: Files, path: str) -> bool:

@@ -1,7 +1,10 @@
 """A full disk rejects sends instead of deleting needed messages, and its node recovers without an operator."""
 
+import errno
 import random
 from contextlib import suppress
+from itertools import permutations, product
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -15,6 +18,9 @@ from dledger.disk_health import Usage
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
 from dledger.install_space import InstallSpace
+from dledger.store.base import write_base
+from dledger.store.checkpoint import CHECKPOINT_FILES, drop_older_checkpoint, read_checkpoint, write_checkpoint
+from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import NO_WINDOW, after_scans
 from tests.support.broker.small_disks import (
     DELETING,
@@ -88,31 +94,99 @@ async def test_a_follower_with_a_full_disk_adopts_the_leaders_smaller_log(tmp_pa
         await mq.send("jobs", "new")
 
 
+def adopts(folder, peers, *, name="n2", last=34, free=0, is_trimmed_alone=False):
+    """Return whether a full follower with 20 old segments gives up its log. Sizes and positions are in segments.
+
+    `peers` maps each name to the size of its log and the base of its last segment, or to None after a lone trim.
+    """
+    give_up_log, driver = Mock(), Mock()
+
+    def offer(size, base):
+        segments = [Mock(base=base * SEGMENT_BYTES, end_position=(base + 1) * SEGMENT_BYTES - 1)]
+        return Mock(
+            nbytes=int(size * SEGMENT_BYTES), segment_bytes=SEGMENT_BYTES, retained_range=(0, 0), segments=segments
+        )
+
+    own = Mock(retained=Mock(nbytes=19 * SEGMENT_BYTES), closed_segments=lambda: ["old", "kept"], begin_position=0)
+    own.position_end = driver.applier.committed_position = last * SEGMENT_BYTES + 1
+    driver.roster.members.voters = [*peers, name]
+    driver.retention = Mock(follow_trim=lambda _start: False, lacks_messages=is_trimmed_alone)
+    driver.disk = Mock(is_under_pressure=True, usage=Usage(int(free * SEGMENT_BYTES), DISK_BYTES))
+    config = Mock(node_id=name, disk_watermarks=(0.75, 0.85, 0.9), data_dir=str(folder))
+    space = InstallSpace(Mock(files=RealFiles()), config, own, SEGMENT_BYTES, Mock(), give_up_log)
+    space.adopt(driver, {peer: each and offer(*each) for peer, each in peers.items()})
+    return give_up_log.called
+
+
 @pytest.mark.parametrize(
-    ("smallest", "other", "free", "adopts"),
+    ("smallest", "other", "free", "checkpoint", "expected"),
     [
-        pytest.param(15, 15, 0, True, id="much smaller"),
-        pytest.param(19.7, 19.7, 1.25, True, id="the free space is the margin"),
-        pytest.param(19.7, 19.7, 0, False, id="no margin"),
-        pytest.param(20.3, 20.3, 1.25, False, id="hardly smaller"),
-        pytest.param(19.7, 22, 1.25, False, id="the other follower may adopt it too"),
+        pytest.param(15, 15, 0, 0, True, id="much smaller"),
+        pytest.param(19.7, 19.7, 1.25, 0, True, id="the free space is the margin"),
+        pytest.param(19.7, 19.7, 0, 0, False, id="no margin"),
+        pytest.param(20.3, 20.3, 1.25, 0, False, id="hardly smaller"),
+        pytest.param(19.7, 22, 1.25, 0, False, id="the other follower may adopt it too"),
+        pytest.param(15, 15, 0, 3, True, id="room for a large checkpoint"),
+        pytest.param(17, 17, 0, 3, False, id="no room for a large checkpoint"),
     ],
 )
-def test_a_full_follower_adopts_a_log_that_fits_while_a_majority_keeps_theirs(smallest, other, free, adopts):
-    end, give_up_log, driver = 35 * SEGMENT_BYTES, Mock(), Mock()
+def test_a_full_follower_adopts_a_log_that_fits_while_a_majority_keeps_theirs(
+    tmp_path, smallest, other, free, checkpoint, expected
+):
+    for name in CHECKPOINT_FILES:
+        (tmp_path / name).write_bytes(bytes(checkpoint * SEGMENT_BYTES))
+    assert adopts(tmp_path, {"n0": (smallest, 34), "n1": (other, 34)}, free=free) == expected
 
-    def offer(segments):
-        nbytes, last = int(segments * SEGMENT_BYTES), Mock(end_position=end)
-        return Mock(nbytes=nbytes, segment_bytes=SEGMENT_BYTES, retained_range=(0, end), segments=[last])
 
-    own = Mock(position_end=end, retained=Mock(nbytes=19 * SEGMENT_BYTES), closed_segments=lambda: ["old", "kept"])
-    driver.roster.members.voters = ["n0", "n1", "n2"]
-    driver.retention = Mock(follow_trim=lambda _start: False, lacks_messages=False)
-    driver.disk = Mock(is_under_pressure=True, usage=Usage(int(free * SEGMENT_BYTES), DISK_BYTES))
-    config = Mock(node_id="n2", disk_watermarks=(0.75, 0.85, 0.9))
-    space = InstallSpace(Mock(), config, own, SEGMENT_BYTES, Mock(), give_up_log)
-    space.adopt(driver, {"n0": offer(smallest), "n1": offer(other)})
-    assert give_up_log.called == adopts
+@pytest.mark.parametrize("lasts", list(product((33, 34), repeat=2)))
+@pytest.mark.parametrize("trimmed_alone", [None, "n1", "n2"])
+def test_of_two_full_followers_one_adopts_a_log_and_it_is_the_one_that_lacks_a_segment(tmp_path, lasts, trimmed_alone):
+    last = dict(zip(("n1", "n2"), lasts, strict=True))
+    adopting = []
+    for name, other in permutations(last):
+        peers = {"n0": (9, 34), other: None if other == trimmed_alone else (22, last[other])}
+        adopting += [name] * adopts(tmp_path, peers, name=name, last=last[name], is_trimmed_alone=name == trimmed_alone)
+    assert len(adopting) <= 1
+    assert trimmed_alone or adopting == [min(last, key=last.get)]
+
+
+def test_a_lagging_members_short_log_is_no_reason_to_give_up_a_log(tmp_path):
+    peers = {"n0": (4, 5), "n2": (22, 34), "n3": (22, 34), "n4": (22, 34)}
+    assert not adopts(tmp_path, peers, name="n1")
+
+
+async def test_a_full_follower_that_can_store_no_base_record_deletes_its_older_checkpoint(
+    tmp_path, foreign, monkeypatch
+):
+    def write_base_if_it_fits(files, folder, base):
+        if foreign[folder] and all(Path(folder, name).exists() for name in CHECKPOINT_FILES):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_base(files, folder, base)
+
+    monkeypatch.setattr("dledger.store.log_store.write_base", write_base_if_it_fits)
+    async with whole_cluster(tmp_path, 3, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        leader, name = await leader_and_follower(cluster)
+        node = cluster.nodes[name]
+        await declare(mq, 1, HELD, "g")
+        await mq.admin.create_topic("garbage", queues=1, attributes=HELD)
+        await interleave(leader, 20, garbage=10)
+        fill_to(foreign, node, 1)
+        foreign[folder_of(node)] += 2 * SEGMENT_BYTES
+        await mq.admin.purge_topic("garbage")
+        await after_scans(lambda: node.group.counters["installs"] and node.group.is_serving, limit=120)
+
+
+@pytest.mark.parametrize("newest", [b"intact", b"damaged", None])
+def test_the_only_readable_checkpoint_is_not_deleted_for_space(tmp_path, newest):
+    files, folder, path = RealFiles(), str(tmp_path), tmp_path / CHECKPOINT_FILES[0]
+    for index in (1, 2):
+        write_checkpoint(files, folder, index, b"intact")
+    if newest is None:
+        path.unlink()
+    else:
+        path.write_bytes(path.read_bytes().replace(b"intact", newest))
+    drop_older_checkpoint(files, folder)
+    assert (read_checkpoint(files, folder, up_to=1) is None) == (newest == b"intact")
 
 
 async def test_a_member_with_too_small_a_disk_for_the_install_makes_ordinary_messages_expire(tmp_path, foreign):
