@@ -57,8 +57,12 @@ def test_other_nodes_can_be_killed_and_the_largest_message_fits(quorate_memory_c
 
 
 def test_a_kill_waits_for_a_follower_if_both_are_down(quorate_memory_cluster):
-    first, second, third = (quorate_memory_cluster.kill("follower") for _ in range(3))
+    async def kill_three():  # in one call, because a node could restart between two
+        return [await quorate_memory_cluster._kill("follower") for _ in range(3)]
+
+    first, second, third = quorate_memory_cluster._host.call(kill_three)
     assert first != second and third in ("n0", "n1", "n2")
+    assert quorate_memory_cluster._world.counts["crashes"] == 3
 
 
 @pytest.mark.parametrize("seconds", [20, 7 * 86_400])
