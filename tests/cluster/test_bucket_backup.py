@@ -103,7 +103,7 @@ def test_a_compacted_log_is_restored_from_a_bucket_with_its_retained_files(tmp_p
     assert sorted(json.loads(line)["body"] for line in lines) == bodies
 
 
-@pytest.mark.parametrize("release", ["v5", "v6", "v7"])
+@pytest.mark.parametrize("release", ["v5", "v6", "v7", "v8"])
 def test_the_backups_of_an_earlier_release_are_restored_and_continued(tmp_path, s3, variables, release):
     url, objects, data = f"{BUCKET}/{release}", tmp_path / "objects", tmp_path / "data"
     bucket = Bucket(url, variables)

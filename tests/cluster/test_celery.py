@@ -9,7 +9,7 @@ import tomllib
 import pytest
 import trio
 from celery import chain
-from kombu import pools
+from kombu import Exchange, Queue, pools
 
 from quorate import AccessDenied, CertificateError
 from quorate.blocking import connect
@@ -70,21 +70,27 @@ def test_a_worker_runs_tasks_obeys_commands_and_sends_events(running, tmp_path, 
     assert runs(tmp_path) == {"watched": 1}
 
 
-@pytest.mark.parametrize("release", ["v5", "v6", "v7"])
+def sender_of(mq, sample):
+    """Create the topics of a sample, and return a function that sends its messages by name."""
+
+    def send(*names):
+        for each in map(sample["messages"].get, names):
+            properties = dict(each["properties"])
+            tag, priority = properties.pop("TAGS", None), properties.pop(PROPERTY_PRIORITY, None)
+            options = {"tag": tag, "key": properties.pop("KEYS", None), "priority": priority and int(priority)}
+            mq.send(each["topic"], each["body"], properties=properties, **options)
+
+    for topic, config in sample["topics"].items():
+        mq.admin.create_group(topic)
+        mq.admin.create_topic(topic, **config)
+    return send
+
+
+@pytest.mark.parametrize("release", ["v5", "v6", "v7", "v8"])
 def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path, release):
     url, sample = url_of(running.namesrv), celery_sample(release)
     with connect(running.namesrv) as mq, make_app(url, tmp_path) as app:
-
-        def send(*names):
-            for each in map(sample["messages"].get, names):
-                properties = dict(each["properties"])
-                tag, priority = properties.pop("TAGS", None), properties.pop(PROPERTY_PRIORITY, None)
-                options = {"tag": tag, "key": properties.pop("KEYS", None), "priority": priority and int(priority)}
-                mq.send(each["topic"], each["body"], properties=properties, **options)
-
-        for topic, config in sample["topics"].items():
-            mq.admin.create_group(topic)
-            mq.admin.create_topic(topic, **config)
+        send = sender_of(mq, sample)
         delayed_before = len(trio.run(delayed_messages, running.namesrv))
         send("plain", "eta", "far-eta", "retry", "priority")
         with worker(url, tmp_path, "a", "-P", "solo"):
@@ -100,6 +106,26 @@ def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path,
         assert [each.topic for each in delayed[delayed_before:]] == ["celery-queue-celery"]
     assert next(iter(runs(tmp_path))) == "priority"
     assert runs(tmp_path) == dict.fromkeys(["priority", "plain", "eta", "exchange", "broadcast"], 1)
+
+
+def test_a_durable_fanout_queue_gets_one_of_the_two_copies_that_release_0_7_sent(running, tmp_path):
+    received, sample = [], celery_sample("v8")
+    copy = sample["messages"]["fanout-copy"]
+    # This copy is stored in another queue's topic, so it is delivered. It shows that the first one has been read.
+    body = copy["body"].replace('"fanout"', '"later"').replace('["feeds"]', '["other"]')
+    sample["messages"]["later"] = {**copy, "body": body}
+
+    def note(_body, message):
+        received.append(message.headers["id"])
+        message.ack()
+
+    with connect(running.namesrv) as mq, make_app(url_of(running.namesrv), tmp_path) as app:
+        send, queue = sender_of(mq, sample), Queue("feeds", Exchange("everyone", "fanout"))
+        with app.connection() as connection, connection.Consumer(queue, callbacks=[note]):
+            send("fanout", "fanout-copy", "later")
+            while not {"fanout", "later"} <= set(received):
+                connection.drain_events(timeout=WAIT_S)
+    assert sorted(received) == ["fanout", "later"]
 
 
 def test_a_new_worker_learns_which_tasks_are_revoked(running, tmp_path):

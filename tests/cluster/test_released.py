@@ -72,6 +72,6 @@ async def test_released_data_is_complete_under_every_leader_and_sends_continue(t
 @pytest.mark.smoke
 def test_commands_keep_their_json_fields_and_exit_codes(tmp_path: Path) -> None:
     """The commands of the last release include those of the one before."""
-    now = printed_fields(tmp_path, [command for command in promises_of("v7")["json"] if command != "up"])
-    for release in ("v4", "v5", "v6", "v7"):
+    now = printed_fields(tmp_path, [command for command in promises_of("v8")["json"] if command != "up"])
+    for release in ("v4", "v5", "v6", "v7", "v8"):
         assert missing(promises_of(release)["json"], now) == []

@@ -30,7 +30,7 @@ from quorate.runtime.real import real_env
 from tests.support.client.jobs import HELD, WORK
 from tests.support.cluster import harness, retrying_consumer
 from tests.support.cluster.harness import BROKERS, cluster, config_with
-from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, RELEASE_0_5, Installation
+from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, Installation
 from tests.support.cluster.leadership import leads
 from tests.support.cluster.workload import Receipts, check_stored, producing, queues_of, read_all, same_logs, word_of
 from tests.support.env import wait_until
@@ -302,9 +302,11 @@ async def test_a_rolling_upgrade_from_moves_to_compaction_loses_and_repeats_noth
     print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
 
 
-async def test_a_rolling_upgrade_from_the_last_release_loses_and_repeats_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [RELEASE_0_6, LAST_RELEASE])
+async def test_a_rolling_upgrade_from_a_recent_release_loses_and_repeats_nothing(tmp_path: Path, release: str) -> None:
+    """From 0.6.0, the group also changes to peer protocol 8, and begins to log its operations."""
     env, receipts = real_env(), Receipts()
-    installed = Installation(tmp_path / "venv", LAST_RELEASE)
+    installed = Installation(tmp_path / "venv", release)
     config = config_with(segment_bytes=5 << 20)
     with cluster(tmp_path / "data", "--no-console", config=config, python=installed.python) as running:
         async with quorate.connect(running.namesrv) as mq, trio.open_nursery() as workers:
@@ -343,7 +345,7 @@ async def test_a_rolling_upgrade_from_the_last_release_loses_and_repeats_nothing
     print(f"{len(tasks.sent)} tasks and {len(receipts.acknowledged)} plain messages were acknowledged")
 
 
-@pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, RELEASE_0_5, LAST_RELEASE])
+@pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, LAST_RELEASE])
 @pytest.mark.parametrize("old", ["client", "brokers"])
 def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str, release: str) -> None:
     released = Installation(tmp_path / "venv", release).python
@@ -359,7 +361,7 @@ def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path,
             return (lags["g-pull"], lags["g-pop"]) == (0, 0)
 
         harness.wait_for(has_no_lag, 30, "no lag in `group list`", harness.STATUS_EVERY_S)
-        if release in (RELEASE_0_5, LAST_RELEASE):
+        if release in (RELEASE_0_5, RELEASE_0_6, LAST_RELEASE):
             harness.quorate("backup", str(tmp_path / "saved"), "--namesrv", running.namesrv, python=client)
             harness.quorate("backup", "verify", str(tmp_path / "saved"), python=brokers)
 

@@ -96,7 +96,7 @@ def test_a_secured_cluster_of_two_groups_is_restored_with_its_users(tmp_path: Pa
         quorate("produce", "orders", "signed with the old key", *as_shop, environment={"QUORATE_SECRET_KEY": key})
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_a_backup_of_an_earlier_release_is_restored(tmp_path: Path, release: str) -> None:
     unpack(TESTS / "formats" / f"backup-{release}.tar.xz", tmp_path / "saved")
     quorate("restore", str(tmp_path / "saved"), "--data", str(tmp_path / "data"))

@@ -18,7 +18,7 @@ from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3600)]
 
-LAST_VERSION = "0.6.0"
+LAST_VERSION = "0.7.0"
 BROKERS = {f"mq-quorate-broker-a-{index}" for index in range(3)}
 
 

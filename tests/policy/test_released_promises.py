@@ -29,9 +29,9 @@ from quorate.telemetry import OpenTelemetryHooks
 from tests.support.public_api import members_of
 from tests.support.released import interfaces, missing, promises_of
 
-RELEASED = {release: promises_of(release) for release in ("v2", "v3", "v4", "v5", "v6", "v7")}
+RELEASED = {release: promises_of(release) for release in ("v2", "v3", "v4", "v5", "v6", "v7", "v8")}
 each_release = pytest.mark.parametrize("release", RELEASED)
-each_release_since_0_3 = pytest.mark.parametrize("release", ["v4", "v5", "v6", "v7"])
+each_release_since_0_3 = pytest.mark.parametrize("release", ["v4", "v5", "v6", "v7", "v8"])
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 
 

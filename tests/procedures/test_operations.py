@@ -50,7 +50,7 @@ def test_upgrade_from_the_previous_release(hosts: Hosts, load: Load) -> None:
     compileall.compile_dir(hosts.folder / "programs/release/code", quiet=2, rx=re.compile("/(tests|benchmarks)/"))
     for host in HOSTS:
         hosts.install(host, release.python)
-    assert "forget" not in hosts.run("quorate raft --help"), "this is a command of a later release"
+    assert "/release/code/" in hosts.run(f"{release.python} -P -c 'import quorate; print(quorate.__file__)'")
     configure_new_cluster(hosts)
     hosts.start()
     hosts.run("quorate health --wait --timeout 180; quorate topic create orders")

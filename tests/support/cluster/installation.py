@@ -13,8 +13,9 @@ from tests.support.trees import ROOT
 
 RELEASE_0_4 = "90afc59e"
 RELEASE_0_5 = "c1f3c71b"
-LAST_RELEASE = "2f2e67d1"
-"""The commit of release 0.6.0."""
+RELEASE_0_6 = "2f2e67d1"
+LAST_RELEASE = "203567db"
+"""The commit of release 0.7.0."""
 
 
 def check_out(commit: str, folder: Path) -> Path:

@@ -19,8 +19,9 @@ from quorate.remoting.message_codec import decode_stored
 from quorate.remoting.pool import Client
 from tests.support.broker.compaction import NO_WINDOW, compact, retained_files
 from tests.support.broker.node_rig import Cluster, cluster_of
+from tests.support.broker.state_kit import tables_of
 from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments
-from tests.support.client.jobs import out, receive
+from tests.support.client.jobs import expired, out, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 from tests.support.formats import unpack
@@ -41,10 +42,15 @@ HELD_TOTALS = {
     TASKS: (2, 0, 1),
 }
 """The lag, retries and dead letters that release 0.4.0 reported for the groups in its `held-*` directories."""
+RESET_TABLES = {
+    "purged_before": {"purged-0": 1767225306139, "purged-1": 1767225392223},
+    "unseen_resets": [["rewinding-0", "rewound-0", 0], ["rewinding-1", "rewound-1", 0]],
+}
+"""Tables that release 0.7.0 had when it wrote its `reset-*` directories."""
 each_folder = pytest.mark.parametrize("name", ["node-stopped", "node-killed"])
 each_held_folder = pytest.mark.parametrize("name", ["held-stopped", "held-killed"])
 each_form = pytest.mark.parametrize("is_compacted", [False, True], ids=["as recorded", "compacted"])
-each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5", "v6", "v7"])
+each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5", "v6", "v7", "v8"])
 
 
 async def sent(client: Client, address: str, number: int) -> int:
@@ -70,7 +76,7 @@ async def restart(cluster: Cluster) -> None:
 
 
 @each_folder
-@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6", "v7"])
+@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6", "v7", "v8"])
 async def test_everything_is_there_and_continues(tmp_path: Path, release: str, name: str) -> None:
     unpack(FORMATS / release / f"{name}.tar.xz", tmp_path)
     recorded = json.loads((FORMATS / release / f"{name}.json").read_text())
@@ -274,11 +280,52 @@ async def test_retained_files_pins_departures_and_windows_open(tmp_path: Path, n
         await consume(mq, "left", "next", ["left 1", "left 4"], pop=True)
 
 
+@pytest.mark.parametrize("is_rebuilt", [False, True], ids=["as recorded", "without indexes"])
+@pytest.mark.parametrize("name", ["reset-stopped", "reset-killed"])
+async def test_resets_epochs_purges_by_time_and_filters_open(tmp_path: Path, name: str, is_rebuilt: bool) -> None:
+    unpack(FORMATS / "v8" / f"{name}.tar.xz", tmp_path)
+    recorded = json.loads((FORMATS / "v8" / f"{name}.json").read_text())
+    if is_rebuilt:
+        shutil.rmtree(tmp_path / "n0" / "consumequeue")
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, cluster):
+        for _ in range(2):  # the second start reads a checkpoint of this version
+            node = cluster.nodes["n0"]
+            assert lost(recorded, await holdings(mq.remoting, cluster.address("n0"))) == []
+            assert retained_files(node)
+            tables = tables_of(node.state)
+            assert {name: tables[name] for name in RESET_TABLES} == RESET_TABLES
+            await node.state.checkpoint()
+            await restart(cluster)
+
+        await cluster.nodes["n0"].registration.routed.wait()
+        assert [each.body for each in await mq.admin.query_by_key("audit", "k7")] == [b"7" * 50]
+        await consume(mq, "audit", "absent", [str(number) * 50 for number in range(13)])
+        for part in (0, 1):
+            await consume(mq, f"rewound-{part}", f"rewinding-{part}", ["rewound 1", "rewound 2"])
+            await consume(mq, f"purged-{part}", "new", ["purged 1"])
+            await consume(mq, f"bounced-{part}", f"bouncing-{part}", ["bounced"])
+            await consume(mq, f"tagged-{part}", f"picking-{part}", ["waiting"], pop=True, filter="a")
+
+
+@pytest.mark.parametrize("name", ["reset-stopped", "reset-killed"])
+async def test_a_task_that_a_filter_skipped_in_release_0_7_is_counted_once(tmp_path: Path, name: str) -> None:
+    unpack(FORMATS / "v8" / f"{name}.tar.xz", tmp_path)
+    async with whole_cluster(tmp_path, group=SMALL, **NO_WINDOW) as (mq, _, _cluster):
+        counts = await expired(mq)
+        assert (counts["picking-0"], counts["picking-1"]) == (0, 1)  # the release has counted the first
+
+
 @pytest.mark.parametrize(
     ("release", "setting", "effective"),
-    [("v7", "auto", True), ("v7", "unneeded", "unneeded"), (None, "auto", "unneeded"), (None, True, True)],
+    [
+        ("v7", "auto", True),
+        ("v7", "unneeded", "unneeded"),
+        ("v8", "auto", "unneeded"),
+        (None, "auto", "unneeded"),
+        (None, True, True),
+    ],
 )
-async def test_only_a_new_raft_group_keeps_needed_messages_by_default(tmp_path: Path, release, setting, effective):
+async def test_only_a_raft_group_since_0_7_keeps_needed_messages_by_default(tmp_path, release, setting, effective):
     if release is not None:
         unpack(FORMATS / release / "node-stopped.tar.xz", tmp_path)
     async with whole_cluster(tmp_path, group={"delete_when_full": setting}) as (mq, _, cluster):
@@ -291,9 +338,10 @@ async def test_only_a_new_raft_group_keeps_needed_messages_by_default(tmp_path: 
         assert (node.raft.delete_when_full, is_advised) == (effective, setting == "auto" and effective is True)
 
 
-async def test_a_repeat_of_a_delayed_message_of_release_0_6_is_recognised(tmp_path: Path) -> None:
-    """Its deduplication key does not depend on the message's real topic."""
-    unpack(FORMATS / "v7" / "node-stopped.tar.xz", tmp_path)
+@pytest.mark.parametrize("release", ["v7", "v8"])
+async def test_a_repeat_of_a_delayed_message_of_a_release_is_recognised(tmp_path: Path, release: str) -> None:
+    """In 0.6.0, its deduplication key does not depend on the message's real topic."""
+    unpack(FORMATS / release / "node-stopped.tar.xz", tmp_path)
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         state = cluster.nodes["n0"].state
         first = decode_stored(await state.reader.read_queued(state.queues, TIMER_TOPIC, 0, 0))
@@ -304,7 +352,7 @@ async def test_a_repeat_of_a_delayed_message_of_release_0_6_is_recognised(tmp_pa
 async def test_http_routes_and_metrics_keep_their_names_types_and_labels(tmp_path: Path) -> None:
     unpack(FORMATS / "v5" / "node-stopped.tar.xz", tmp_path)
     now = await served_over_http(tmp_path)
-    for release in ("v4", "v5", "v6", "v7"):
+    for release in ("v4", "v5", "v6", "v7", "v8"):
         assert missing(promises_of(release)["http"], now) == []
     families = map(str.split, promises_of("v3")["broker_metrics"])
     assert missing({f"broker {name.removesuffix('_total')}": [kind] for name, kind in families}, now) == []

@@ -159,7 +159,7 @@ async def test_followers_and_restarted_nodes_write_the_same(tmp_path: Path) -> N
     assert {name: of_follower[name] for name in of_tables} == {name: of_leader[name] for name in of_tables}
 
 
-@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6", "v7"])
+@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6", "v7", "v8"])
 def test_log_and_checkpoint_of_a_released_version_are_read(tmp_path: Path, release: str) -> None:
     """Both lead to the same tables."""
     released = cbor2.loads((FORMATS / release / "tables.cbor").read_bytes())

@@ -1,4 +1,4 @@
-"""Released formats stay usable: data directories of format 1, and peers of protocols 1 to 7 (tests/formats)."""
+"""Released formats stay usable: data directories of format 1, and peers of protocols 1 to 8 (tests/formats)."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def said_again(received: Received, version: int) -> tuple[str, list[Buffer]]:
     return type(message).__name__, encode_raft(message, version)
 
 
-@pytest.mark.parametrize("version", [1, 2, 3, 4, 5, 6, 7])
+@pytest.mark.parametrize("version", [1, 2, 3, 4, 5, 6, 7, 8])
 def test_traces_of_earlier_protocols_are_understood_and_spoken_to_the_byte(version: int) -> None:
     secret, connections = trace(version)
     seen: Counter[str] = Counter()
