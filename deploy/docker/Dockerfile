@@ -1,5 +1,5 @@
 # Build from the root of the repository:
-#   docker build --file deploy/docker/Dockerfile --tag quorate:0.7.0 .
+#   docker build --file deploy/docker/Dockerfile --tag quorate:0.7.1 .
 
 # The full image has the C compiler that Quorate's extension needs.
 FROM python:3.13-bookworm AS build

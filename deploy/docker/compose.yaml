@@ -3,7 +3,7 @@
 name: quorate
 
 x-node: &node
-  image: quorate:0.7.0
+  image: quorate:0.7.1
   pull_policy: never
   environment:
     QUORATE_CLUSTER_SECRET: ${QUORATE_CLUSTER_SECRET:?set it to the output of openssl rand -hex 32}
