@@ -59,6 +59,7 @@ from broker.steps import PART_ROWS
 from quorate._limits import (
     ATTEMPT_ID_CHARS,
     GROUP_NAME_CHARS,
+    LARGE_POP_BYTES,
     OWNER_TOKEN_CHARS,
     REQUEST_MODES,
 )
@@ -131,6 +132,10 @@ class PopRequest:
     counts_remaining: bool = True
     """Whether the client is told `Popped.remaining`, which takes a pass over the queues."""
     through_follower: bool = False
+
+    @property
+    def wait_key(self) -> WaitKey:
+        return self.group, self.topic, self.queue_id
 
 
 class PoppedBatch(NamedTuple):
@@ -346,7 +351,7 @@ class PopService:
             pop.done(BUSY)
             return True
         if not (allowed := self._rates.allowance(group)):
-            key = group, pop.request.topic, pop.request.queue_id
+            key = pop.request.wait_key
             self._rates.wait(group, key, partial(self._waits.retry, key))
             return False
         capacity = self._batcher.capacity(group, pop.user)
@@ -498,6 +503,10 @@ class PopService:
             pop.is_at_limit |= not messages_max
         if not messages_max or self._is_kept_for_another(request, where):
             return None
+        # Selecting uses up a reset, so such a pop cannot wait afterwards. Its size is not known yet.
+        is_reset = self._offsets.resets.get(*where) is not None
+        if is_reset and not self.memory.admits(pop.user, request.wait_key, LARGE_POP_BYTES + 1):
+            return None
         return self._ordered.select(*where, wanted, messages_max, bytes_max, attempt_id=request.attempt_id)
 
     def _is_kept_for_another(self, request: PopRequest, queue: QueueKey) -> bool:
@@ -540,10 +549,10 @@ class PopService:
     def _take(self, pop: _Pop, selections: list[Selection]) -> bool:
         """Log the pop. Return False if it must wait for the memory of its response."""
         request, pop.nbytes = pop.request, sum([each.nbytes for each in selections])
-        key = request.group, request.topic, request.queue_id
-        # Only this selection knows that a reset discards the queue's previous ordered pop.
-        is_urgent = request.is_ordered and any(each.is_after_reset for each in selections)
-        if is_admitted := is_urgent or self.memory.admits(pop.user, key, pop.nbytes, request.through_follower):
+        # Only this selection knows that a reset discards the queue's previous ordered pop. It was admitted before.
+        is_reset = request.is_ordered and any(each.is_after_reset for each in selections)
+        is_admitted = is_reset or self.memory.admits(pop.user, request.wait_key, pop.nbytes, request.through_follower)
+        if is_admitted:
             self._log(pop, selections)
         return is_admitted
 
@@ -751,7 +760,7 @@ class PopService:
         wait_ms = min(request.wait_ms, SUSPEND_MAX_MS if self._settings.long_polling_enable else SHORT_POLLING_MS)
         if pop.caller.is_forwarded and request.deadline is None:
             wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
-        key = request.group, request.topic, request.queue_id
+        key = request.wait_key
         retry, expire = partial(self._retry, pop), partial(self._complete_empty, pop)
         if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, waiting_slots(request.expression)):
             pop.done(TOO_MANY_POLLS)

@@ -18,7 +18,7 @@ from quorate.remoting.command import encode_command
 from quorate.remoting.message import SYSFLAG_COMPRESSED
 from quorate.runtime.env import Stream
 from tests.support.broker.processor_rig import position_of
-from tests.support.broker.secured import H, Request, T, U, create_topic, pop, secured, send
+from tests.support.broker.secured import G, H, Request, T, U, create_topic, pop, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, messages_in, receive_request, send_request
 
@@ -122,6 +122,22 @@ async def test_a_full_connection_to_a_follower_delays_only_its_own_small_pops(tm
         request = pop(maxMsgNums=1, initMode=0)
         assert (await rig.ask("consumer", request, rig.follower)).code != ResponseCode.SUCCESS
         assert (await rig.ask("consumer", request)).code == ResponseCode.SUCCESS
+
+
+async def test_an_ordered_pop_after_a_reset_waits_for_memory_and_then_starts_over(tmp_path: Path) -> None:
+    async with secured(tmp_path, group=LOG) as rig:
+        broker, request = rig.broker(), pop("large", order=True, initMode=0, invisibleTime=100)
+        await rig.ok("root", send("large", body=BODY, e=0))
+        await rig.ok("root", request)
+        broker.offsets.resets.put(G, "large", 0, 0)
+        broker.raft.unsent_app_bytes = lambda _since: USER_POP_BYTES
+        responses = rig.in_background("root", Request(request.code, {**request.ext, "pollTime": 5_000}))
+        await rig.cluster.env.clock.sleep(1)
+        assert not responses
+        del broker.raft.unsent_app_bytes
+        await wait_until(lambda: responses)
+        assert len(responses[0].body) > len(BODY)
+        assert [each.times for each in broker.state.tables.pop_order.get((G, "large", 0)).messages] == [0]
 
 
 async def test_an_idle_connection_does_not_keep_its_last_response(tmp_path: Path) -> None:
