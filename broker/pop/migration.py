@@ -10,7 +10,7 @@ neither loses nor duplicates a message.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -23,6 +23,7 @@ from broker.produce.policy import priority_queue
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.produce.spent_properties import NOWHERE, RETURNS_TO
 from broker.service import ignore_result
+from broker.shares import user_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
@@ -68,6 +69,8 @@ class _Unread(NamedTuple):
     """A retry queue with messages that no consumer may be reading."""
 
     queue: QueueKey
+    user: str
+    """Whose turn the move takes."""
     stalled_s: float = 0.0
     """How long the group's offset must stay unchanged before the messages move."""
     is_left: bool = False
@@ -124,8 +127,7 @@ class RetryMigration:
                 stall = self._stalled.get(queue) or before.get(queue)  # a move may have updated it during this scan
                 stall = self._stalled[queue] = stall if stall and stall.offset == offset else _Stall(offset, now)
                 if now >= stall.since + unread.stalled_s:
-                    turn = popping.get(queue[0]) or state.tables.turn_of(queue[0])
-                    due.setdefault(turn, []).append((unread, stall))
+                    due.setdefault(unread.user or queue[0], []).append((unread, stall))
             await trio.lowlevel.checkpoint()
         return due
 
@@ -133,7 +135,7 @@ class RetryMigration:
         """Move the retries of one user's queues, unless a queue or its group has changed since the scan."""
         state = self._state
         try:
-            for (queue, _stalled_s, is_left), stall in due:
+            for (queue, _user, _stalled_s, is_left), stall in due:
                 await trio.lowlevel.checkpoint()
                 if not state.is_ready_leader:
                     return
@@ -170,13 +172,15 @@ class RetryMigration:
                     queues += yield from self._backlogs(group.name, name)
                 if queues and group.has_subscriber(topic, retry_topic(group.name)):
                     is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
-                    yield from (_Unread(queue, STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S) for queue in queues)
+                    user = user_of(next(iter(group.members.values())).principal)
+                    wait_s = STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S
+                    yield from (_Unread(queue, user, wait_s) for queue in queues)
                 elif queues:
                     yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: Iterable[str]) -> Iterator[_Unread | None]:
+    def _unread_by_pops(self, popping: Mapping[str, str]) -> Iterator[_Unread | None]:
         """Yield each pull retry queue with messages whose group only pops."""
-        for name in popping:
+        for name, user in popping.items():
             yield None
             group = self._clients.consumer_group(name)
             if group is not None and retry_topic(name) in group.subscriptions:
@@ -185,7 +189,7 @@ class RetryMigration:
             has_grpc = group is None or any(member.is_grpc for member in group.members.values())
             queues = yield from self._backlogs(name, retry_topic(name))
             if queues and (has_grpc or self._state.holds.is_holder(name)):
-                yield from map(_Unread, queues)
+                yield from (_Unread(queue, user) for queue in queues)
 
     def _left(self) -> Iterator[_Unread | None]:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
@@ -195,7 +199,7 @@ class RetryMigration:
                 yield None
                 if self._state.groups.get_pending(group) is None:
                     queues = yield from self._backlogs(group, name)
-                    yield from (_Unread(queue, is_left=True) for queue in queues)
+                    yield from (_Unread(queue, self._state.tables.turn_of(group), is_left=True) for queue in queues)
 
     def _backlogs(self, group: str, topic: str) -> Generator[None, None, list[QueueKey]]:
         queues, found = self._state.queues, []

@@ -29,6 +29,7 @@ from broker.remoting.responses import (
     respond_with,
 )
 from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
+from broker.shares import user_of
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
@@ -577,7 +578,8 @@ class AdminProcessor:
         if self._state.groups.get_pending(name) is None and not topics:
             return self._respond_unchanged(request, conn)
 
-        delete_group(self._state, name, respond_when_logged(self._broker.loop, request, conn), clean=clean)
+        done = respond_when_logged(self._broker.loop, request, conn)
+        delete_group(self._state, name, done, clean=clean, user=user_of(conn.principal))
         return None
 
     def all_group_configs(self, request: Command, conn: Client) -> bytes | None:

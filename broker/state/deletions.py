@@ -7,7 +7,14 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE, FLOORS_SINCE, TASK_READERS_SINCE, UNSEEN_RESETS_SINCE
+from broker.peer_versions import (
+    DEPARTURES_SINCE,
+    FENCES_SINCE,
+    FLOORS_SINCE,
+    POP_USERS_SINCE,
+    TASK_READERS_SINCE,
+    UNSEEN_RESETS_SINCE,
+)
 from broker.service import Done, Failure, failure_of, ignore_result
 from broker.state.floors import floor_operation
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
@@ -101,14 +108,15 @@ def _has_messages(state: BrokerState, topic: str) -> bool:
     )
 
 
-def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:
+def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool, user: str = "") -> None:
     """Propose the deletion of a consumer group. Repeating it changes nothing more.
 
     If `clean` is true, the group's offsets and retry topics are deleted too, except for those that record the
     unfinished messages of a work queue (`broker.state.departures`) or that it claims (`broker.state.claims`). Its
-    dead-letter topic is always kept.
+    dead-letter topic is always kept. Those messages return in the turn of the group's user, or else of `user`.
     """
-    work_queues, again = _work_queues_left(state, name), partial(delete_group, state, name, done, clean=clean)
+    work_queues = _work_queues_left(state, name)
+    again = partial(delete_group, state, name, done, clean=clean, user=user)
     held = list(filter(state.holds.keeps_finished, work_queues)) if clean else []
     if len(rewinds := list(islice(_rewinds(state, name, held), ROWS_PER_ENTRY + 1))) > ROWS_PER_ENTRY:
         due = (row for row in _rewinds(state, name, held) if (state.offsets.query(*row[:3]) or 0) > row[3])
@@ -119,6 +127,9 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
+    user = state.tables.pop_users.get_pending(name) or user
+    if work_queues and user and not state.raft.older_members(POP_USERS_SINCE):
+        ops.append(("pop_user", name, user))
     ops[:0] = [("offsets", rewinds)] if rewinds else []
     if not state.raft.older_members(TASK_READERS_SINCE):
         upgraded = filter(state.holds.is_work_queue, work_queues)
@@ -286,6 +297,8 @@ def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], 
     existing = [topic for topic in dict.fromkeys(topics) if state.topics.get_pending(topic) is not None]
     if not state.raft.older_members(UNSEEN_RESETS_SINCE):
         ops += [("topic_reset", topic) for topic in existing]
+    left = state.tables.departures.leaving_only(existing)
+    ops += [("pop_user", group, None) for group in left if state.tables.pop_users.get_pending(group)]
     ops += [("topic_del", topic) for topic in existing]
     if existing and not state.raft.older_members(FENCES_SINCE):
         try:

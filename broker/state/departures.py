@@ -44,6 +44,13 @@ class Departures:
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         self.groups.pop(topic, None)
 
+    def leaving_only(self, topics: Collection[str]) -> list[str]:
+        """Return the groups that have rows in some of these topics, and in no other."""
+        found = {group for topic in topics for group in self.groups.get(topic, ())}
+        for topic in self.groups.keys() - topics if found else ():
+            found.difference_update(self.groups[topic])
+        return sorted(found)
+
     def snapshot(self) -> dict[str, list[str]]:
         return {topic: groups.copy() for topic, groups in self.groups.items()}
 

@@ -49,7 +49,10 @@ class PopRetryLimits(_GroupValues[int]):
 
 
 class PopUsers(_GroupValues[str]):
-    """The first user that has popped for a group. Under a new leader, the group's redeliveries take its turns."""
+    """The first user that has popped for a group. Under a new leader, the group's redeliveries take its turns.
+
+    A deleted group keeps a user for as long as its retries may return to a work queue.
+    """
 
     __slots__ = ()
     _operation = "pop_user"

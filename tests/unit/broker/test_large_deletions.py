@@ -53,6 +53,7 @@ from tests.support.broker.secured import (
 from tests.support.env import wait_until
 
 LIMIT = 8
+WORK_QUEUE = "+work.queue=true"
 TENANT = user("tenant", f"All Topic:{T}*", f"All Group:{G}*")
 
 
@@ -565,6 +566,45 @@ async def test_groups_that_have_only_polled_take_the_turn_of_their_user(tmp_path
             moved.reset_mock()
             await wait_until(lambda: moved.call_count >= len(polls))
         assert H in [call.args[0][0] for call in moved.call_args_list[:3]]
+
+
+@pytest.mark.parametrize("deleter", ["tenant", "root"])
+async def test_deleted_groups_take_the_turn_of_their_user_until_their_queues_are_deleted(
+    tmp_path: Path, deleter: str
+) -> None:
+    groups, queues = [f"{G}-{number}" for number in range(LIMIT)], [f"{T}-a", f"{T}-b"]
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for topic in queues:
+            await rig.ok("root", Request(create_topic(T).code, {**create_topic(topic).ext, "attributes": WORK_QUEUE}))
+        for group in groups:
+            await rig.ok("root", create_group(group))
+            for topic in queues:  # a group that only pulls has no known user, and counts for whoever deletes it
+                await rig.ok("root", send(topic, e=0))
+                await rig.ok("tenant", commit(topic, group) if deleter == "tenant" else pop(topic, group, initMode=0))
+        for group in groups:
+            await rig.ok(deleter, Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group}))
+        await rig.settle()
+        tables = rig.broker(rig.follower).state.tables
+        for topic in queues:
+            assert {tables.turn_of(group) for group in groups} == {"tenant"}
+            await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}))
+            await rig.settle()
+        assert not tables.pop_users.snapshot()
+
+
+async def test_groups_that_only_pull_take_the_turn_of_their_members_user(tmp_path: Path) -> None:
+    groups = [f"{G}-{number}" for number in range(LIMIT)]
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        mover = rig.broker().retry_migration
+        await rig.ok("tenant", heartbeat("client", {group: [T, f"%RETRY%{group}"] for group in groups}))
+        for group in groups:
+            await rig.ok("root", create_topic(f"%RETRY%{group}_{T}"))
+            await rig.ok("root", send(f"%RETRY%{group}_{T}", e=0))
+        with patch.object(mover, "_move_all", AsyncMock()) as moved:
+            await wait_until(lambda: moved.call_count)
+        assert {call.args[0] for call in moved.call_args_list} == {"tenant"}
 
 
 async def test_the_ages_of_a_wide_topics_queues_are_reported_in_steps(tmp_path: Path) -> None:
