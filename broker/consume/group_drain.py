@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.consume.lag import add_consumed_topics, topic_lag
+from broker.consume.lag import add_consumed_topics, add_inherited, topic_lag
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import DRAIN_SINCE
 from broker.service import Done, ErrorCode, Failure
@@ -121,11 +121,13 @@ class GroupDrain:
             if readers and not state.holds.keeps_finished(name):  # a deleted group's tasks may wait for a successor
                 readers += state.holds.departed(name)
             retrying = yield from self._retry_readers(name)
+            inherited: dict[str, int] = {}
+            yield from add_inherited(state, name, inherited)
             for group in sorted({*readers, *known, *subscribers[name], *retrying}):
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
                 if topic.messages:
-                    self._count_lag(topic, group, queue_ids)
+                    self._count_lag(topic, group, queue_ids, inherited)
                 page.count(0, rows=1)
                 yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
             if readers and uncounted and not any(topic.lag.values()):  # all groups may have skipped these tasks
@@ -143,12 +145,12 @@ class GroupDrain:
                 readers.append(group)
         return readers
 
-    def _count_lag(self, topic: DrainTopic, group: str, queue_ids: list[int]) -> None:
+    def _count_lag(self, topic: DrainTopic, group: str, queue_ids: list[int], inherited: dict[str, int]) -> None:
         connected = self._clients.consumer_group(group)
         if connected is not None and connected.message_model == "BROADCASTING":
             topic.broadcast_groups.append(group)
         else:
-            topic.lag[group] = topic_lag(self._state, group, topic.name, queue_ids)
+            topic.lag[group] = topic_lag(self._state, group, topic.name, queue_ids, inherited)
 
     def _count_scheduled(self, status: DrainStatus) -> Iterator[None]:
         """Count the delayed messages and retries that are not delivered yet, and find when the last one is due."""

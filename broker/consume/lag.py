@@ -6,7 +6,7 @@ The admin statistics, the CLI, the preview of an offset reset and the metrics al
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.state.pop_batches import QueueKey, bit_of, offsets_of
@@ -49,15 +49,20 @@ def add_consumed_topics(state: BrokerState, clients: ClientTable, group: str, fo
         found.update(name for name in names if state.topics.get(name) is not None)
 
 
-def queue_lags(state: BrokerState, clients: ClientTable, group: str, topic: str) -> Iterator[QueueLag]:
-    """Yield the group's lag in each queue that is readable or still holds unfinished messages."""
+def queue_lags(
+    state: BrokerState, clients: ClientTable, group: str, topic: str, inherited: Mapping[str, int]
+) -> Iterator[QueueLag]:
+    """Yield the group's lag in each queue that is readable or still holds unfinished messages.
+
+    The caller must first call `add_inherited` for the topic.
+    """
     config = state.topics.get(topic)
     if config is None:
         return
     connected = clients.consumer_group(group)
     is_broadcast = connected is not None and connected.message_model == "BROADCASTING"
     in_flight = _in_flight(state, group, topic)
-    in_flight[0] += _inherited(state, group, topic)
+    in_flight[0] += 0 if state.holds.has_left(group, topic) else inherited[topic]
     closed = sorted(queue_id for queue_id in state.queues.queues_of(topic) if queue_id >= config.read_queue_nums)
     for queue_id in (*range(config.read_queue_nums), *closed):
         _low, resume, high = _bounds(state, group, topic, queue_id)
@@ -66,23 +71,36 @@ def queue_lags(state: BrokerState, clients: ClientTable, group: str, topic: str)
             yield QueueLag(queue_id, resume, None if is_broadcast else lag)
 
 
-def topic_lag(state: BrokerState, group: str, topic: str, queue_ids: Iterable[int]) -> int:
+def topic_lag(
+    state: BrokerState, group: str, topic: str, queue_ids: Iterable[int], inherited: Mapping[str, int]
+) -> int:
     """Return the sum of a clustering group's lags in the given queues, several times faster than `queue_lags`."""
+    return _own_lag(state, group, topic, queue_ids) + (0 if state.holds.has_left(group, topic) else inherited[topic])
+
+
+def _own_lag(state: BrokerState, group: str, topic: str, queue_ids: Iterable[int]) -> int:
     lag = _in_flight(state, group, topic).total() if state.tables.pop.shares.by_key.get(group) else 0
     for queue_id in queue_ids:
         _low, resume, high = _bounds(state, group, topic, queue_id)
         if resume < high:
             lag += high - resume - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
-    return lag + _inherited(state, group, topic)
+    return lag
 
 
-def _inherited(state: BrokerState, group: str, topic: str) -> int:
-    """Count the messages that deleted groups have left unfinished, and that have yet to return to their work queue."""
-    holds = state.holds
-    if not (departed := holds.departed(topic)) or group in departed:
-        return 0
-    retries = (topic_lag(state, *pair, state.queues.queues_of(pair[1])) for pair in holds.departed_retries(topic))
-    return sum(retries) + sum(_in_flight(state, each, topic).total() for each in departed)
+def add_inherited(state: BrokerState, topic: str, inherited: dict[str, int]) -> Iterator[None]:
+    """Count the messages that deleted groups have left unfinished, and that have yet to return to their work queue.
+
+    They add to the lag of each subscriber, so a report counts them once, and in steps. One that returns meanwhile may
+    count twice, but none is missed.
+    """
+    if topic not in inherited:
+        count = 0
+        for group in state.holds.departed(topic):
+            count += _in_flight(state, group, topic).total()
+            for name in state.holds.left_retries(group, topic):
+                count += _own_lag(state, group, name, state.queues.queues_of(name))
+            yield
+        inherited[topic] = count
 
 
 def _acknowledged_ahead(state: BrokerState, queue: QueueKey, resume: int, high: int) -> int:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.consume.clients import ConsumerGroup, Member
-from broker.consume.lag import NAMES_PER_STEP, QueueLag, add_consumed_topics, queue_lags, topic_lag
+from broker.consume.lag import NAMES_PER_STEP, QueueLag, add_consumed_topics, add_inherited, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.unfinished import unfinished_messages
@@ -53,6 +53,7 @@ class GroupReporter:
         self._monotonic = broker.env.clock.monotonic
         self._reports: list[GroupReport] = []
         self._first_joined: dict[str, float] = {}
+        self._inherited: dict[str, int] = {}
         self.ages = MessageAges(broker)
         self._usage = RetentionUsage(broker.state, broker.topic_retention.sizes)
         self._oldest: list[tuple[TopicReport | QueueReport, int | None]] = []
@@ -70,11 +71,12 @@ class GroupReporter:
             report = yield from self._group_report(group)
             topics = yield from self._topics_of(group, query.assumed.get(group, ()))
             for part in self._add_topics(report, [topic for topic in topics if only is None or topic in only]):
+                yield from add_inherited(self._state, part.topic, self._inherited)
                 queue_ids = self._state.queues.queues_of(part.topic)
                 if query.with_ages:
                     yield from self._examine_queues(group, part, with_queues=False)
                 elif not report.is_broadcast:
-                    part.lag = topic_lag(self._state, group, part.topic, queue_ids)
+                    part.lag = topic_lag(self._state, group, part.topic, queue_ids, self._inherited)
                 page.count(0, rows=len(queue_ids) // QUEUES_PER_STEP)
                 yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
             if only is None or report.topics:
@@ -207,11 +209,12 @@ class GroupReporter:
 
         `with_queues` also reports each queue.
         """
+        yield from add_inherited(self._state, report.topic, self._inherited)
         topic, window_s = report.topic, self._window_s(group) if with_queues else None
         first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
         positions: list[int | None] = []
         lagging = []
-        for queue in queue_lags(self._state, self._broker.clients, group, topic):
+        for queue in queue_lags(self._state, self._broker.clients, group, topic, self._inherited):
             report.lag = None if report.lag is None or queue.lag is None else report.lag + queue.lag
             first = min(queue.resume_offset, first_in_flight.get(queue.queue_id, queue.resume_offset))
             positions.append(self.ages.position(topic, queue.queue_id, first) if queue.lag else None)

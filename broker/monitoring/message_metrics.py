@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
 
-from broker.consume.lag import add_consumed_topics, queue_lags
+from broker.consume.lag import add_consumed_topics, add_inherited, queue_lags
 from broker.delay_levels import MAX_LEVEL
 from broker.monitoring.ages import MessageAges
 from broker.state.topics import HALF_TOPIC, is_system_topic
@@ -82,6 +82,7 @@ class MessageMetrics:
         self._oldest_message: int | None = None
         self._oldest_half: int | None = None
         self._ages = MessageAges(broker)
+        self._inherited: dict[str, int] = {}
 
     # ------------------------------------------------------------------------------------------------------- measuring
 
@@ -139,6 +140,7 @@ class MessageMetrics:
             yield from (1 for _ in add_consumed_topics(self._state, broker.clients, group, topics))
             yield len(topics) or 1
             for topic in sorted(topics):
+                yield from (1 for _ in add_inherited(self._state, topic, self._inherited))
                 if not broker.raft.is_ready_leader:
                     return
                 queues = []
@@ -172,7 +174,7 @@ class MessageMetrics:
         broker, state = self._broker, self._state
         # The messages that a departed consumer had pulled will be delivered again.
         pulled = broker.offsets.pulled if broker.clients.consumer_group(group) is not None else {}
-        for queue_id, resume, lag in queue_lags(broker.state, broker.clients, group, topic):
+        for queue_id, resume, lag in queue_lags(broker.state, broker.clients, group, topic, self._inherited):
             if lag is not None:
                 key, end = (group, topic, queue_id), state.queues.max_offset(topic, queue_id) if lag else resume
                 window = state.tables.pop_order.get(key)

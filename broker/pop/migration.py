@@ -119,7 +119,9 @@ class RetryMigration:
         state, now = self._state, self._state.env.clock.monotonic()
         before, self._stalled = self._stalled, {}
         popping = self._pops.groups_since(now - POPPING_S)
-        found = chain(self._unread_by_pull_consumers(), self._unread_by_pops(popping), self._left())
+        found = chain(
+            self._unread_by_pull_consumers(), self._unread_by_pops(popping), self._left(), self._forget_users()
+        )
         due: dict[str, list[tuple[_Unread, _Stall]]] = {}
         while state.is_ready_leader and (part := list(state.steps.one_step(found))):
             for unread in filter(None, part):
@@ -193,13 +195,24 @@ class RetryMigration:
 
     def _left(self) -> Iterator[_Unread | None]:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
-        for topic in list(self._state.tables.departures.groups):
+        state = self._state
+        for topic in list(state.tables.departures.groups):
             yield None
-            for group, name in self._state.holds.departed_retries(topic):
+            for group in state.holds.departed(topic):
                 yield None
-                if self._state.groups.get_pending(group) is None:
+                for name in state.holds.left_retries(group, topic) if state.groups.get_pending(group) is None else ():
                     queues = yield from self._backlogs(group, name)
-                    yield from (_Unread(queue, self._state.tables.turn_of(group), is_left=True) for queue in queues)
+                    yield from (_Unread(queue, state.tables.turn_of(group), is_left=True) for queue in queues)
+
+    def _forget_users(self) -> Iterator[None]:
+        """Remove the users of deleted groups whose work queues are gone too."""
+        state, users = self._state, self._state.tables.pop_users
+        for group, pause in by_weight(list(users.committed), lambda _group: 1, _ROWS_AT_ONCE):
+            yield from pause
+            if not (state.groups.get(group) or state.groups.is_pending(group) or users.is_pending(group)):
+                if not state.holds.has_left_any(group):
+                    state.proposer.propose_op(("pop_user", group, None), ignore_result)
+                yield
 
     def _backlogs(self, group: str, topic: str) -> Generator[None, None, list[QueueKey]]:
         queues, found = self._state.queues, []
@@ -328,7 +341,7 @@ class RetryMigration:
             return self._dead_letter(group, record, needed)
         # Earlier releases have not recorded the rights of a consumer that has sent a retry.
         is_trusted = state.config.access.mode is not AccessMode.ENFORCE or state.offsets.is_subscribed(group, origin)
-        if config is None or not ((is_task and is_trusted) or group in state.holds.departed(origin)):
+        if config is None or not ((is_task and is_trusted) or state.holds.has_left(group, origin)):
             if is_task or state.tables.claims.covers(group, origin):  # its work queue may be in another Raft group
                 return self._dead_letter(group, record, needed)
             # It waits for a group of the same name, if the offsets do.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.consume.groups import group_not_found
-from broker.consume.lag import add_consumed_topics, message_state, queue_lags
+from broker.consume.lag import add_consumed_topics, add_inherited, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
 from broker.monitoring.group_reports import GroupReporter
 from broker.monitoring.unfinished import holder_of
@@ -90,10 +90,12 @@ class ProgressProcessor:
             yield from add_consumed_topics(self._state, self._broker.clients, group, topics)
         for topic in listing.take(sorted(topics)):
             yield  # it may have no queues
+            inherited: dict[str, int] = {}
+            yield from add_inherited(self._state, topic, inherited)
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             holds = self._state.holds
             lowest = holds.lowest(group, topic, self._queues.queues_of(topic)) if holds.is_work_queue(topic) else {}
-            for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic):
+            for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic, inherited):
                 offsets = OffsetWrapper(
                     broker_offset=self._queues.max_offset(topic, queue_id),
                     consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),

@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 from broker.access.service import READ
-from broker.consume.lag import queue_lags
+from broker.consume.lag import add_inherited, queue_lags
 from broker.jobs import TOO_MANY_READS
 from broker.remoting.incremental import STEPS_AT_ONCE, Builders
 from broker.remoting.responses import Client, failure_response, start_job
@@ -63,6 +63,7 @@ class _Work:
     def __init__(self) -> None:
         self.lags_left = LAGS_MAX
         self.consumers_left = TOPIC_CONSUMERS
+        self.inherited: dict[str, int] = {}
         self._steps = 0
 
     async def step(self, steps: int = 1) -> None:
@@ -183,8 +184,10 @@ class TopicReportProcessor:
             consumer.members = len(connected.client_ids())
             consumer.is_broadcast = connected.message_model == "BROADCASTING"
         await work.step()
+        for _ in add_inherited(self._state, topic, work.inherited):
+            await work.step()
         if not consumer.is_broadcast and config.read_queue_nums <= work.lags_left:
-            lags = [each.lag or 0 for each in queue_lags(self._state, clients, group, topic)]
+            lags = [each.lag or 0 for each in queue_lags(self._state, clients, group, topic, work.inherited)]
             consumer.lag = sum(lags)
             work.lags_left -= len(lags)
             await work.step(len(lags))

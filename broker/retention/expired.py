@@ -195,7 +195,7 @@ class ExpiredMessages:
             purged = self._state.queues.floor(topic, queue_id)  # a floor passes only the resent ones
         self._add(group, topic, count := low - max(offset, scanned, joined, purged, ahead.get(group, 0)))
         for origin in offsets.topics_of(group) if count > 0 and self._state.groups.get(group) is None else ():
-            if (group, topic) in self._state.holds.departed_retries(origin):
+            if topic in self._state.holds.left_retries(group, origin):
                 self._tasks_skipped(origin, count)
         ahead[group] = max(low, ahead.get(group, 0))
 
@@ -257,7 +257,7 @@ class ExpiredMessages:
         purged, pins = state.tables.floors.purged_to(topic, queue_id), state.queues.pins.get(topic, {})
         count = sum(at in deleted and (at >= purged or at in pins.get(queue_id, ())) for at in offsets)
         self._add(group, topic, count)
-        if group in state.holds.departed(origin := normal_topic(group, topic)):
+        if state.holds.has_left(group, origin := normal_topic(group, topic)):
             self._tasks_skipped(origin, count)
         self._in_flight[queue] = deleted.stop
 
@@ -283,7 +283,8 @@ class ExpiredMessages:
                             name, properties = real_topic(record).encode(), record.properties
                             is_dropped = state.tables.is_dropped(name, record)
                             origin = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode(errors="replace")
-                            topic = origin if owner_of(name.decode()) in state.holds.departed(origin) else name.decode()
+                            is_task = state.holds.has_left(owner_of(name.decode()) or "", origin)
+                            topic = origin if is_task else name.decode()
                             lost[topic] += not is_dropped and not state.timers.is_recalled(name, properties)
                         elif position is not None and state.reader.is_damaged(position):
                             self._add(NO_GROUP, TIMER_TOPIC, 1)

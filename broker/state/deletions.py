@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import (
@@ -108,23 +108,30 @@ def _has_messages(state: BrokerState, topic: str) -> bool:
     )
 
 
-def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool, user: str = "") -> None:
+def delete_group(
+    state: BrokerState, name: str, done: Done, *, clean: bool, user: str = "", has_floors: bool = False
+) -> None:
     """Propose the deletion of a consumer group. Repeating it changes nothing more.
 
     If `clean` is true, the group's offsets and retry topics are deleted too, except for those that record the
     unfinished messages of a work queue (`broker.state.departures`) or that it claims (`broker.state.claims`). Its
     dead-letter topic is always kept. Those messages return in the turn of the group's user, or else of `user`.
+    `has_floors` means that `_last_floors` has just been logged in parts.
     """
     work_queues = _work_queues_left(state, name)
-    again = partial(delete_group, state, name, done, clean=clean, user=user)
+    again = partial(delete_group, state, name, done, clean=clean, user=user, has_floors=has_floors)
     held = list(filter(state.holds.keeps_finished, work_queues)) if clean else []
     if len(rewinds := list(islice(_rewinds(state, name, held), ROWS_PER_ENTRY + 1))) > ROWS_PER_ENTRY:
         due = (row for row in _rewinds(state, name, held) if (state.offsets.query(*row[:3]) or 0) > row[3])
         if len(rewinds := list(islice(due, ROWS_PER_ENTRY))) == ROWS_PER_ENTRY:
-            _log_and_repeat(state, [("offsets", rewinds)], done, again)
+            _log_in_parts(state, [[("offsets", rewinds)]], done, again)
             return
+    floors = () if has_floors else _last_floors(state, name, work_queues)
+    if not has_floors and sum(_floor_rows(state, name, each) for each in work_queues) > ROWS_PER_ENTRY:
+        _log_in_parts(state, floors, done, partial(again, has_floors=True))
+        return
     kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
-    ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
+    ops: list[tuple[Any, ...]] = [*chain.from_iterable(floors), ("group_del", name, clean and not kept)]
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
     user = state.tables.pop_users.get_pending(name) or user
@@ -174,31 +181,57 @@ def _kept_topics(group: str, work_queues: list[str]) -> set[str]:
     return {*work_queues, *retries, retry_topic(group)} if work_queues else set()
 
 
-def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iterator[tuple[Any, ...]]:
+def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iterator[list[tuple[Any, ...]]]:
     """Yield the operations that hide what a group has finished in the work queues that it is the last to leave.
 
     The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
-    Where filters may have skipped tasks, the offsets do not show what is finished. Only committed offsets and
-    deletions count, because only their filters and moves are known.
+    Each part is valid only in the step in which it is yielded.
     """
-    holds, offsets, needs = state.holds, state.offsets, state.holds.pending_needs()
-    unfiltered = (topic for topic in work_queues if not state.tables.task_readers.is_filtered(topic))
-    last = (topic for topic in unfiltered if holds.is_work_queue(topic) and {*holds.subscribers(topic)} <= {group})
-    for topic in filter(holds.are_subscribers_known, last) if state.groups.get_pending(group) else ():
+    holds, offsets = state.holds, state.offsets
+    for topic in work_queues:
+        if not (finished := _finished_by_last(state, group, topic)):
+            yield []
+            continue
         first: dict[int, int] = {}
-        for each in (group, *holds.departed(topic)):
+        for each in (group, *(departed := holds.departed(topic))):
             lower_to_first(first, state.tables.pop.of_topic(each, topic))
-        finished = {at: min(to, holds.polled_to(topic, at)) for at, to in offsets.of_topic(group, topic).items() if to}
         floors = {at: min(first.get(at, to), to, state.queues.max_offset(topic, at)) for at, to in finished.items()}
-        if topic not in needs.topics and topic not in needs.offsets:
-            yield floor_operation(topic, floors, is_purge=True)
-        if skipped := [
-            [each, topic, queue_id, offset]
-            for each in holds.departed(topic)
-            for queue_id, offset in finished.items()
-            if (offsets.query(each, topic, queue_id) or 0) < offset
-        ]:
-            yield "offsets", skipped
+        needs = holds.pending_needs()
+        yield [] if topic in needs.topics or topic in needs.offsets else [floor_operation(topic, floors, is_purge=True)]
+        for part, _pause in in_parts(departed, max(1, ROWS_PER_ENTRY // len(finished))):
+            finished = _finished_by_last(state, group, topic)
+            skipped = [
+                [each, topic, queue_id, offset]
+                for each in part
+                if holds.has_left(each, topic)
+                for queue_id, offset in finished.items()
+                if (offsets.query(each, topic, queue_id) or 0) < offset
+            ]
+            yield [("offsets", skipped)] if skipped else []
+
+
+def _floor_rows(state: BrokerState, group: str, topic: str) -> int:
+    """Return the most rows that `_last_floors` examines for a topic."""
+    groups = 1 + len(state.tables.departures.groups.get(topic, ()))
+    return groups * max(_ROWS_PER_TOPIC, len(state.offsets.row_of(group, topic)))
+
+
+def _finished_by_last(state: BrokerState, group: str, topic: str) -> dict[int, int]:
+    """Return a group's offsets in a work queue if it is the last subscriber, and they show what is finished.
+
+    Where filters may have skipped tasks, they do not. Only committed offsets and deletions count, because only their
+    filters and moves are known.
+    """
+    holds = state.holds
+    if (
+        state.groups.get_pending(group) is None
+        or state.topics.is_being_deleted(topic)
+        or state.tables.task_readers.is_filtered(topic)
+        or not (holds.is_work_queue(topic) and holds.are_subscribers_known(topic))
+        or any(each != group for each in holds.subscribers(topic))
+    ):
+        return {}
+    return {at: min(to, holds.polled_to(topic, at)) for at, to in state.offsets.of_topic(group, topic).items() if to}
 
 
 def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:
@@ -262,7 +295,7 @@ def purge_in_parts(
     rows = 0
     for topic in filter(partial(_has_messages, state), topics):
         if rows >= PURGED_ROWS_PER_ENTRY:
-            _log_and_repeat(state, purges, failed, again)
+            _log_in_parts(state, [purges], failed, again)
             return None
         for operation in purging(topic):
             purges.append(operation)
@@ -270,13 +303,21 @@ def purge_in_parts(
     return purges
 
 
-def _log_and_repeat(
-    state: BrokerState, ops: list[tuple[Any, ...]], failed: Callable[[Failure], None], again: Callable[[], None]
+def _log_in_parts(
+    state: BrokerState,
+    parts: Iterable[list[tuple[Any, ...]]],
+    failed: Callable[[Failure], None],
+    again: Callable[[], None],
 ) -> None:
+    """Log each part once the previous one is committed, and then call `again`."""
+
     def steps() -> Steps[Failure | None]:
-        failure: Failure | None = yield partial(state.proposer.propose_ops, ops)
-        yield None
-        return failure
+        for ops in parts:
+            failure: Failure | None = (yield partial(state.proposer.propose_ops, ops)) if ops else None
+            yield None
+            if failure is not None:
+                return failure
+        return None
 
     state.steps.start(None, steps(), lambda failure: again() if failure is None else failed(failure), 0)
 
@@ -297,8 +338,6 @@ def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], 
     existing = [topic for topic in dict.fromkeys(topics) if state.topics.get_pending(topic) is not None]
     if not state.raft.older_members(UNSEEN_RESETS_SINCE):
         ops += [("topic_reset", topic) for topic in existing]
-    left = state.tables.departures.leaving_only(existing)
-    ops += [("pop_user", group, None) for group in left if state.tables.pop_users.get_pending(group)]
     ops += [("topic_del", topic) for topic in existing]
     if existing and not state.raft.older_members(FENCES_SINCE):
         try:

@@ -18,7 +18,8 @@ class Departures:
     def __init__(self, *removers: Callable[[str, Collection[str]], None]) -> None:
         """Each of `removers` deletes a group's rows from another table, except for those in the given topics."""
         self._removers = removers
-        self.groups: dict[str, list[str]] = {}
+        self.groups: dict[str, dict[str, None]] = {}
+        """Each work queue's groups, in the order of their deletion."""
 
     def operations(self) -> dict[str, Operation]:
         """["group_left", group, work queues, kept topics] follows a `group_del` that keeps the offsets.
@@ -33,26 +34,21 @@ class Departures:
 
     def _add(self, _term: int, group: str, work_queues: Sequence[str], kept: Sequence[str] | None) -> None:
         for topic in work_queues:
-            self.groups.setdefault(topic, []).append(group)
+            self.groups.setdefault(topic, {})[group] = None
         for remove in () if kept is None else self._removers:
             remove(group, frozenset(kept or ()))
 
     def _forget(self, _term: int, group: str, _clean: bool, _wall_ms: int) -> None:
-        rows = ((topic, [each for each in groups if each != group]) for topic, groups in self.groups.items())
-        self.groups = {topic: groups for topic, groups in rows if groups}
+        for topic in [topic for topic, groups in self.groups.items() if group in groups]:
+            del self.groups[topic][group]
+            if not self.groups[topic]:
+                del self.groups[topic]
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         self.groups.pop(topic, None)
 
-    def leaving_only(self, topics: Collection[str]) -> list[str]:
-        """Return the groups that have rows in some of these topics, and in no other."""
-        found = {group for topic in topics for group in self.groups.get(topic, ())}
-        for topic in self.groups.keys() - topics if found else ():
-            found.difference_update(self.groups[topic])
-        return sorted(found)
-
     def snapshot(self) -> dict[str, list[str]]:
-        return {topic: groups.copy() for topic, groups in self.groups.items()}
+        return {topic: list(groups) for topic, groups in self.groups.items()}
 
     def restore(self, snapshot: dict[str, list[str]] | None) -> None:
-        self.groups = dict(snapshot or {})
+        self.groups = {topic: dict.fromkeys(groups) for topic, groups in (snapshot or {}).items()}

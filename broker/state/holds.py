@@ -371,18 +371,26 @@ class Holds:
         groups = self._tables.departures.groups.get(topic, ()) if topic in self.topics else ()
         return [group for group in groups if self._tables.groups.get(group) is None]
 
-    def departed_retries(self, topic: str) -> Iterator[tuple[str, str]]:
-        """Yield each (group, retry topic) in which the `departed` groups may have left messages of a held topic."""
-        for group in self.departed(topic):
-            yield from zip(repeat(group), (retry_topic(group), *retry_topics_of(self._tables, group, topic)))
+    def has_left(self, group: str, topic: str) -> bool:
+        """Return whether a group is among the `departed` ones, of which there may be thousands."""
+        has_row = topic in self.topics and group in self._tables.departures.groups.get(topic, ())
+        return has_row and self._tables.groups.get(group) is None
+
+    def has_left_any(self, group: str) -> bool:
+        return any(self.has_left(group, topic) for topic in self._tables.offsets.topics_of(group))
+
+    def left_retries(self, group: str, topic: str) -> list[str]:
+        """Return the retry topics in which a deleted group may have left messages of a held topic."""
+        has_left = self.has_left(group, topic)
+        return [retry_topic(group), *retry_topics_of(self._tables, group, topic)] if has_left else []
 
     def is_last_of_work_queue(self, group: str, topic: str) -> bool:
         """Return whether a group is the last subscriber of a work queue, or was so when it was deleted."""
         groups = self._tables.groups
         if not self.is_work_queue(topic):
             return False
-        if groups.get_pending(group) is None and (departed := self.departed(topic)):  # 0.5.0 has recorded none
-            return group in departed
+        if groups.get_pending(group) is None and (self.has_left(group, topic) or self.departed(topic)):
+            return self.has_left(group, topic)  # 0.5.0 has recorded no departure
         return self._is_last(group, topic)
 
     def _is_last(self, group: str, topic: str) -> bool:
@@ -437,8 +445,7 @@ class Holds:
         group = topic.removeprefix(DLQ_TOPIC_PREFIX)
         if group == topic or self.is_work_queue(topic):
             return None
-        has_left = (group in self.departed(each) for each in self._tables.offsets.topics_of(group))
-        return group if self.is_holder(group) or any(has_left) else None
+        return group if self.is_holder(group) or self.has_left_any(group) else None
 
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
@@ -12,9 +13,13 @@ from msgspec.structs import replace
 
 from broker.access.catalog import CREATION_S
 from broker.access.topic_sizes import QUEUES_MIN
+from broker.consume import lag
+from broker.consume.group_drain import GroupDrain
 from broker.consume.subscriptions import AnyFilter
 from broker.monitoring.group_reports import GroupReporter
+from broker.monitoring.message_metrics import MessageMetrics
 from broker.pop import migration
+from broker.remoting.topic_reports import TopicReportProcessor
 from broker.service import ignore_result
 from broker.state.deletions import delete_group, delete_topic
 from broker.state.floors import floor_operation
@@ -29,6 +34,7 @@ from broker.storage.records import UNIT
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.group_reports import LagQuery
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.paging import Page
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
@@ -589,7 +595,7 @@ async def test_deleted_groups_take_the_turn_of_their_user_until_their_queues_are
         for topic in queues:
             assert {tables.turn_of(group) for group in groups} == {"tenant"}
             await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}))
-            await rig.settle()
+            await rig.cluster.env.clock.sleep(2 * migration.SCAN_INTERVAL_S)
         assert not tables.pop_users.snapshot()
 
 
@@ -605,6 +611,67 @@ async def test_groups_that_only_pull_take_the_turn_of_their_members_user(tmp_pat
         with patch.object(mover, "_move_all", AsyncMock()) as moved:
             await wait_until(lambda: moved.call_count)
         assert {call.args[0] for call in moved.call_args_list} == {"tenant"}
+
+
+def with_deleted_groups(tmp_path: Path, topics: list[str], deleted: int, live: int, queues: int = 1) -> ProcessorRig:
+    """Return a broker whose work queues have the deleted groups d0, d1, ... and the subscribers g0, g1, ..."""
+    rig, groups = ProcessorRig(tmp_path), [f"g{each}" for each in range(live)]
+    left = [f"d{each}" for each in range(deleted)]
+    for topic in topics:
+        rig.create_topic(topic, queues, attributes=WORK_QUEUE)
+        for queue_id in range(queues):
+            rig.send(topic, b"m", queue=queue_id)
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=each)) for each in groups])
+    log(rig, ("offsets", [[each, topic, at, 0] for each in left + groups for topic in topics for at in range(queues)]))
+    log(rig, *[("group_left", each, topics, None) for each in left])
+    return rig
+
+
+async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 4 * LIMIT)
+    rig, results = with_deleted_groups(tmp_path, topics := ["A", "B"], LIMIT, 1, queues=LIMIT), []
+    log(rig, ("offsets", [["g0", topic, at, 1] for topic in topics for at in range(LIMIT)]))
+    with patch.object(rig.state.proposer, "propose_ops", wraps=rig.state.proposer.propose_ops) as proposed:
+        delete_group(rig.state, "g0", results.append, clean=True)
+        for _ in range(2 * LIMIT):
+            rig.group.commit()
+    rows = [sum(len(op[1]) for op in call.args[0] if op[0] == "offsets") for call in proposed.call_args_list]
+    assert results == [None] and rig.state.groups.get("g0") is None
+    assert max(rows) <= 4 * LIMIT and sum(rows) == 2 * LIMIT * LIMIT
+    assert {rig.state.queues.min_offset(topic, at) for topic in topics for at in range(LIMIT)} == {1}
+
+
+async def test_a_deletion_in_parts_skips_no_task_of_a_work_queue_that_is_recreated_meanwhile(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 1)
+    rig, results = with_deleted_groups(tmp_path, ["T"], LIMIT, 1), []
+    log(rig, ("offsets", [["g0", "T", 0, 1]]))
+    config = rig.state.topics.get("T")
+    delete_group(rig.state, "g0", results.append, clean=True)
+    delete_topic(rig.state, "T", results.append)
+    log(rig, ("topic_put", config))
+    rig.send("T", b"new")
+    for _ in range(2 * LIMIT):
+        rig.group.commit()
+    assert results == [None, None] and rig.state.queues.offsets_of("T", 0) == (0, 1)
+    assert not any(rig.state.offsets.query(f"d{each}", "T", 0) for each in range(LIMIT))
+
+
+@pytest.mark.parametrize("report", ["topic", "groups", "metrics", "drain"])
+async def test_a_report_counts_the_tasks_of_deleted_groups_once_and_in_steps(tmp_path: Path, report: str) -> None:
+    rig = with_deleted_groups(tmp_path, ["T"], deleted := 100, live := 20)
+    steps = {
+        "groups": GroupReporter(rig.broker, Page(None)).add_lags(LagQuery()),
+        "metrics": MessageMetrics(rig.broker).measure(),
+        "drain": GroupDrain(rig.state, rig.broker.clients)._count_topics(Page(None), Mock()),
+    }
+    with patch.object(lag, "_in_flight", wraps=lag._in_flight) as visited:
+        if report == "topic":
+            await TopicReportProcessor(rig.broker)._reports(["T"])
+        else:
+            assert max(after - before for before, after in pairwise(visited.call_count for _ in steps[report])) == 1
+    assert deleted <= visited.call_count <= deleted + 2 * (deleted + live)  # each group has its own lag and age too
 
 
 async def test_the_ages_of_a_wide_topics_queues_are_reported_in_steps(tmp_path: Path) -> None:

@@ -43,7 +43,9 @@ async def drain(rig, **request):
 def lag_of(rig):
     broker = rig.broker()
     list(add_consumed_topics(broker.state, broker.clients, G, topics := set()))
-    return sum(queue.lag for topic in topics for queue in queue_lags(broker.state, broker.clients, G, topic))
+    return sum(
+        queue.lag for topic in topics for queue in queue_lags(broker.state, broker.clients, G, topic, {topic: 0})
+    )
 
 
 async def send_to(rig, queue, body=b"m", topic=T, properties=""):

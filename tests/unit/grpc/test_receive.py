@@ -115,11 +115,11 @@ async def test_a_message_keeps_its_fields_and_counts_as_lag_until_it_is_acknowle
         for field, value in sent.system_properties.ListFields():
             assert getattr(got.system_properties, field.name) == value, field.name
         assert (got.system_properties.message_type, got.system_properties.delivery_attempt) == (pb.MessageType.FIFO, 1)
-        assert sum(queue.lag or 0 for queue in queue_lags(rig.broker().state, rig.broker().clients, G, T)) == 1
+        assert sum(queue.lag or 0 for queue in queue_lags(rig.broker().state, rig.broker().clients, G, T, {T: 0})) == 1
         for _ in range(2):
             response = await rig.ok("AckMessage", ack_request(got))
             assert response.entries[0].receipt_handle == got.system_properties.receipt_handle
-        assert sum(queue.lag or 0 for queue in queue_lags(rig.broker().state, rig.broker().clients, G, T)) == 0
+        assert sum(queue.lag or 0 for queue in queue_lags(rig.broker().state, rig.broker().clients, G, T, {T: 0})) == 0
 
 
 async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
