@@ -36,7 +36,7 @@ from quorate.access.config import AccessMode
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.names import possible_origins
-from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY_V2, normal_topic, pop_retry_topic
+from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY, RETRY_V2, normal_topic, pop_retry_topic
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -195,12 +195,19 @@ class RetryMigration:
 
     def _left(self) -> Iterator[_Unread | None]:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
-        state = self._state
+        state, holds = self._state, self._state.holds
+        groups: dict[str, None] = {}  # each once, although it may have left thousands of work queues
         for topic in list(state.tables.departures.groups):
             yield None
-            for group in state.holds.departed(topic):
-                yield None
-                for name in state.holds.left_retries(group, topic) if state.groups.get_pending(group) is None else ():
+            groups.update(state.tables.departures.groups.get(topic, {}) if topic in holds else {})
+        for group in groups:
+            yield None
+            prefixes = (pop_retry_topic(group, "", form) for form in (RETRY, RETRY_V2))
+            names = [retry_topic(group), *chain.from_iterable(map(state.topics.starting_with, prefixes))]
+            for name, pause in by_weight(names, lambda _name: 1, _ROWS_AT_ONCE):
+                yield from pause
+                is_own = name == names[0] or name in holds.left_retries(group, normal_topic(group, name))
+                if is_own and state.groups.get(group) is None and state.groups.get_pending(group) is None:
                     queues = yield from self._backlogs(group, name)
                     yield from (_Unread(queue, state.tables.turn_of(group), is_left=True) for queue in queues)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import cache, partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,6 +27,7 @@ from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
+    from broker.state.holds import PendingNeeds
     from broker.state.machine import BrokerState
     from quorate.remoting.bodies import TopicConfig
 
@@ -126,10 +127,11 @@ def delete_group(
         if len(rewinds := list(islice(due, ROWS_PER_ENTRY))) == ROWS_PER_ENTRY:
             _log_in_parts(state, [[("offsets", rewinds)]], done, again)
             return
-    floors = () if has_floors else _last_floors(state, name, work_queues)
     if not has_floors and sum(_floor_rows(state, name, each) for each in work_queues) > ROWS_PER_ENTRY:
-        _log_in_parts(state, floors, done, partial(again, has_floors=True))
+        parts = _last_floors(state, name, work_queues, state.holds.pending_needs)
+        _log_in_parts(state, parts, done, partial(again, has_floors=True))
         return
+    floors = _last_floors(state, name, [] if has_floors else work_queues, cache(state.holds.pending_needs))
     kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
     ops: list[tuple[Any, ...]] = [*chain.from_iterable(floors), ("group_del", name, clean and not kept)]
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
@@ -181,7 +183,9 @@ def _kept_topics(group: str, work_queues: list[str]) -> set[str]:
     return {*work_queues, *retries, retry_topic(group)} if work_queues else set()
 
 
-def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iterator[list[tuple[Any, ...]]]:
+def _last_floors(
+    state: BrokerState, group: str, work_queues: list[str], pending_needs: Callable[[], PendingNeeds]
+) -> Iterator[list[tuple[Any, ...]]]:
     """Yield the operations that hide what a group has finished in the work queues that it is the last to leave.
 
     The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
@@ -196,7 +200,7 @@ def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iter
         for each in (group, *(departed := holds.departed(topic))):
             lower_to_first(first, state.tables.pop.of_topic(each, topic))
         floors = {at: min(first.get(at, to), to, state.queues.max_offset(topic, at)) for at, to in finished.items()}
-        needs = holds.pending_needs()
+        needs = pending_needs()
         yield [] if topic in needs.topics or topic in needs.offsets else [floor_operation(topic, floors, is_purge=True)]
         for part, _pause in in_parts(departed, max(1, ROWS_PER_ENTRY // len(finished))):
             finished = _finished_by_last(state, group, topic)

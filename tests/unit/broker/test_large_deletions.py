@@ -641,6 +641,24 @@ async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path:
     assert {rig.state.queues.min_offset(topic, at) for topic in topics for at in range(LIMIT)} == {1}
 
 
+async def test_a_deletion_in_one_entry_examines_the_pending_changes_once(tmp_path: Path) -> None:
+    rig = with_deleted_groups(tmp_path, topics := [f"T{each}" for each in range(LIMIT)], 0, 1)
+    log(rig, ("offsets", [["g0", topic, 0, 1] for topic in topics]))
+    with at_most_per_pass(1, type(rig.state.holds), "pending_needs"):
+        delete_group(rig.state, "g0", ignore_result, clean=True)
+
+
+async def test_the_search_for_retries_does_not_visit_a_deleted_group_for_each_of_its_queues(tmp_path: Path) -> None:
+    rig = with_deleted_groups(tmp_path, [f"T{each}" for each in range(LIMIT)], LIMIT, 0)
+    mover, retries = rig.broker.retry_migration, ["%RETRY%d0", "%RETRY%d1_T1"]
+    for topic in (*retries, "%RETRY%d2_unread", "%RETRY%d10"):
+        rig.create_topic(topic)
+        rig.send(topic, b"m")
+    with patch.object(mover, "_backlogs", wraps=mover._backlogs) as visited:
+        assert [each.queue[1] for each in mover._left() if each] == retries
+    assert visited.call_count <= LIMIT + len(retries)
+
+
 async def test_a_deletion_in_parts_skips_no_task_of_a_work_queue_that_is_recreated_meanwhile(
     tmp_path: Path, monkeypatch
 ) -> None:
