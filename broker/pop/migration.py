@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -212,12 +213,13 @@ class RetryMigration:
                     yield from (_Unread(queue, state.tables.turn_of(group), is_left=True) for queue in queues)
 
     def _forget_users(self) -> Iterator[None]:
-        """Remove the users of deleted groups whose work queues are gone too."""
+        """Remove the users of deleted groups whose retry topic and work queues are gone too."""
         state, users = self._state, self._state.tables.pop_users
         for group, pause in by_weight(list(users.committed), lambda _group: 1, _ROWS_AT_ONCE):
             yield from pause
             if not (state.groups.get(group) or state.groups.is_pending(group) or users.is_pending(group)):
-                if not state.holds.has_left_any(group):
+                has_left = state.offsets.has_any_of(group, partial(state.tables.departures.has, group))
+                if not has_left and state.topics.get_pending(retry_topic(group)) is None:
                     state.proposer.propose_op(("pop_user", group, None), ignore_result)
                 yield
 

@@ -136,9 +136,6 @@ def delete_group(
     ops: list[tuple[Any, ...]] = [*chain.from_iterable(floors), ("group_del", name, clean and not kept)]
     if kept and not state.raft.older_members(DEPARTURES_SINCE):
         ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
-    user = state.tables.pop_users.get_pending(name) or user
-    if work_queues and user and not state.raft.older_members(POP_USERS_SINCE):
-        ops.append(("pop_user", name, user))
     ops[:0] = [("offsets", rewinds)] if rewinds else []
     if not state.raft.older_members(TASK_READERS_SINCE):
         upgraded = filter(state.holds.is_work_queue, work_queues)
@@ -156,6 +153,10 @@ def delete_group(
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     topics = [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
+    user = state.tables.pop_users.get_pending(name) or user
+    leaves_retries = work_queues or (shared not in topics and state.topics.get_pending(shared))
+    if leaves_retries and user and not state.raft.older_members(POP_USERS_SINCE):
+        ops.append(("pop_user", name, user))
     _delete(state, ops.copy, topics, done, again)
 
 
@@ -174,8 +175,8 @@ def _work_queues_left(state: BrokerState, group: str) -> list[str]:
     read = state.offsets.topics_of(group) + [topic for each, topic in state.holds.starting() if each == group]
     topics = (topic for topic in read if not state.topics.is_being_deleted(topic))
     # A deleted group may return for a moment, as a forgotten worker. What it had left still belongs to the queue.
-    left = state.tables.departures.groups
-    return [each for each in topics if state.holds.leaves_tasks(group, each) or group in left.get(each, ())]
+    left = state.tables.departures
+    return [each for each in topics if state.holds.leaves_tasks(group, each) or left.has(group, each)]
 
 
 def _kept_topics(group: str, work_queues: list[str]) -> set[str]:

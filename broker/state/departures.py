@@ -32,6 +32,9 @@ class Departures:
             "topic_del": Operation(apply=self._topic_deleted),
         }
 
+    def has(self, group: str, topic: str) -> bool:
+        return group in self.groups.get(topic, ())
+
     def _add(self, _term: int, group: str, work_queues: Sequence[str], kept: Sequence[str] | None) -> None:
         for topic in work_queues:
             self.groups.setdefault(topic, {})[group] = None

@@ -373,11 +373,8 @@ class Holds:
 
     def has_left(self, group: str, topic: str) -> bool:
         """Return whether a group is among the `departed` ones, of which there may be thousands."""
-        has_row = topic in self.topics and group in self._tables.departures.groups.get(topic, ())
+        has_row = topic in self.topics and self._tables.departures.has(group, topic)
         return has_row and self._tables.groups.get(group) is None
-
-    def has_left_any(self, group: str) -> bool:
-        return any(self.has_left(group, topic) for topic in self._tables.offsets.topics_of(group))
 
     def left_retries(self, group: str, topic: str) -> list[str]:
         """Return the retry topics in which a deleted group may have left messages of a held topic."""
@@ -445,7 +442,8 @@ class Holds:
         group = topic.removeprefix(DLQ_TOPIC_PREFIX)
         if group == topic or self.is_work_queue(topic):
             return None
-        return group if self.is_holder(group) or self.has_left_any(group) else None
+        has_left = (self.has_left(group, each) for each in self._tables.offsets.topics_of(group))
+        return group if self.is_holder(group) or any(has_left) else None
 
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.

@@ -81,9 +81,8 @@ def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:
     """
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
     # A deleted group may have left retries, even if it has never read one.
-    return bool(
-        tables.groups.get_pending(owner) or tables.offsets.has_any_of(owner) or tables.claims.get_pending(owner)
-    )
+    has_rows = tables.offsets.has_any_of(owner) or tables.claims.get_pending(owner)
+    return bool(tables.groups.get_pending(owner) or has_rows or tables.pop_users.get_pending(owner))
 
 
 def _has_offset(tables: ReplicatedTables, group: str, topic: str) -> bool:

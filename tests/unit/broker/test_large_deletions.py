@@ -593,10 +593,32 @@ async def test_deleted_groups_take_the_turn_of_their_user_until_their_queues_are
         await rig.settle()
         tables = rig.broker(rig.follower).state.tables
         for topic in queues:
+            await rig.ok(
+                "root", Request(create_topic(T).code, {**create_topic(topic).ext, "attributes": "-work.queue"})
+            )
+        await rig.cluster.env.clock.sleep(2 * migration.SCAN_INTERVAL_S)
+        for topic in queues:
             assert {tables.turn_of(group) for group in groups} == {"tenant"}
             await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}))
             await rig.cluster.env.clock.sleep(2 * migration.SCAN_INTERVAL_S)
         assert not tables.pop_users.snapshot()
+
+
+async def test_a_deleted_groups_retry_topic_does_not_pass_for_the_pop_retry_topic_of_another(tmp_path: Path) -> None:
+    group, retries = f"{G}_{T}", f"%RETRY%{G}_{T}"
+    async with secured(tmp_path) as rig:
+        for request in (
+            create_group(group),
+            create_topic(retries),
+            send(retries, f"RETRY_TOPIC\x01{U}\x02", b"secret"),
+        ):
+            await rig.ok("root", request)
+        await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group}))
+        await rig.cluster.env.clock.sleep(2 * migration.SCAN_INTERVAL_S)
+        for request in (pop(initMode=0, queueId=-1, maxMsgNums=32), pull(retries)):
+            assert b"secret" not in bytes((await rig.ask("consumer", request)).body)
+        await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": retries}))
+        await wait_until(lambda: rig.broker().state.tables.pop_users.get(group) is None)
 
 
 async def test_groups_that_only_pull_take_the_turn_of_their_members_user(tmp_path: Path) -> None:
