@@ -637,7 +637,7 @@ class PopService:
             pop.done(failure)
         else:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
-            if pop.user and self._state.tables.pop_users.get_pending(pop.request.group) is None:
+            if pop.user and not self._state.tables.pop_users.get_pending(pop.request.group):
                 self._log_for_group("pop_user", POP_USERS_SINCE, pop.request.group, pop.user)
             key = BatchKey(*selections[0].queue, selections[0].start, pop_ms)
             if (lease := self._state.tables.pop_leases.of_batch(key)) is not None:

@@ -21,7 +21,7 @@ import trio
 from broker.access.service import real_topic
 from broker.delay_levels import MAX_LEVEL
 from broker.state.pop_batches import QueueKey, offsets_of
-from broker.state.topics import dlq_topic, owner_of
+from broker.state.topics import dlq_topic, owner_of, retry_topic
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, decode_record, find_property
@@ -152,8 +152,8 @@ class ExpiredMessages:
         due = [(at, low) for at, low in lows if low > max(scanned.get(at, 0), floors.purged_to(topic, at))]
         is_filtered = bool(due) and self._state.holds.is_filtered(topic)
         for group in groups if due else ():
-            for queue_id, low in due:
-                self._count_up_to(low, group, topic, queue_id, is_filtered)
+            count = sum(self._count_up_to(low, group, topic, queue_id, is_filtered) for queue_id, low in due)
+            self._count_left(group, topic, count)
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, _distance: int, _by_pop: bool) -> None:
         state = self._state
@@ -162,7 +162,9 @@ class ExpiredMessages:
         is_new = not state.offsets.is_subscribed(group, topic)
         if is_new and group not in (owner_of(topic), self._keeper_of(topic)) and (lows := self._unscanned(topic)):
             self._joined.setdefault(topic, {})[group] = lows  # it has not needed the messages before these
-        self._count_up_to(state.queues.min_offset(topic, queue_id), group, topic, queue_id)
+        self._count_left(
+            group, topic, self._count_up_to(state.queues.min_offset(topic, queue_id), group, topic, queue_id)
+        )
 
     def _unscanned(self, topic: str) -> dict[int, int]:
         """Return the minimum offsets of a topic's queues that have risen since the last scan. The result is shared."""
@@ -174,13 +176,13 @@ class ExpiredMessages:
             self._lows[topic] = {at: low for at, low in lows if low > scanned.get(at, 0)}
         return self._lows[topic]
 
-    def _count_up_to(self, low: int, group: str, topic: str, queue_id: int, is_filtered: bool | None = None) -> None:
+    def _count_up_to(self, low: int, group: str, topic: str, queue_id: int, is_filtered: bool | None = None) -> int:
         """Count the messages from the group's offset to `low`, the queue's minimum, unless they have been counted."""
         scanned = self._scanned[topic].get(queue_id, 0) if topic in self._scanned else 0
         joined = self._joined.get(topic, {}).get(group, {}).get(queue_id, 0)
         purged = self._state.tables.floors.purged_to(topic, queue_id)
         if low <= max(scanned, joined, purged):
-            return
+            return 0
         offsets, offset = self._state.offsets, self._state.holds.offset_of(group, topic, queue_id)
         if offsets.query(group, topic, queue_id) is None and group != owner_of(topic):
             # Only an earlier scan shows that the messages were needed at the time of the trim.
@@ -194,10 +196,17 @@ class ExpiredMessages:
         if self._state.holds.owner_of_letters(topic) is not None and group == self._keeper_of(topic):
             purged = self._state.queues.floor(topic, queue_id)  # a floor passes only the resent ones
         self._add(group, topic, count := low - max(offset, scanned, joined, purged, ahead.get(group, 0)))
-        for origin in offsets.topics_of(group) if count > 0 and self._state.groups.get(group) is None else ():
-            if topic in self._state.holds.left_retries(group, origin):
-                self._tasks_skipped(origin, count)
         ahead[group] = max(low, ahead.get(group, 0))
+        return max(0, count)
+
+    def _count_left(self, group: str, topic: str, count: int) -> None:
+        """Count a deleted group's lost retries for the work queues to which they would have returned."""
+        state = self._state
+        if count and state.groups.get(group) is None:
+            is_pulled = topic == retry_topic(group)
+            for origin in state.offsets.topics_of(group) if is_pulled else [normal_topic(group, topic)]:
+                if topic in state.holds.left_retries(group, origin):
+                    self._tasks_skipped(origin, count)
 
     def _keeper_of(self, topic: str) -> str | None:
         """Return the group for which a topic's messages are held although it has no offsets in them, if any."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from broker.state.groups import STORED_TOPIC_LIMIT
 from quorate.access.config import AccessMode
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
-from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
+from quorate.remoting.pop_info import RETRY, RETRY_V2, kind_of, pop_retry_topic
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -82,7 +82,14 @@ def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
     # A deleted group may have left retries, even if it has never read one.
     has_rows = tables.offsets.has_any_of(owner) or tables.claims.get_pending(owner)
-    return bool(tables.groups.get_pending(owner) or has_rows or tables.pop_users.get_pending(owner))
+    return bool(tables.groups.get_pending(owner) or has_rows) or tables.pop_users.get_pending(owner) is not None
+
+
+def owner_marks(tables: ReplicatedTables, name: str) -> list[tuple[str, str, str]]:
+    """Return the operations that show whose new topic `name` is, if it holds the pull retries of a missing group."""
+    owner = name.removeprefix(RETRY_TOPIC_PREFIX)
+    is_unknown = tables.groups.get_pending(owner) is None and tables.pop_users.get_pending(owner) is None
+    return [("pop_user", owner, "")] if kind_of(name) == RETRY and "_" in owner and is_unknown else []
 
 
 def _has_offset(tables: ReplicatedTables, group: str, topic: str) -> bool:

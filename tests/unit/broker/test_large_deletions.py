@@ -520,6 +520,19 @@ async def test_new_subscribers_do_not_each_visit_the_queues_that_lost_messages(t
     assert expired.counts == {"T": {"early": lost, "elsewhere": lost, **dict.fromkeys(groups, 1)}}
 
 
+@pytest.mark.parametrize("topic", ["T", "%RETRY%g"])
+async def test_a_deleted_groups_topics_are_not_listed_for_each_queue_that_lost_messages(
+    tmp_path: Path, topic: str
+) -> None:
+    rig = with_messages(tmp_path, [topic], LIMIT)
+    log(rig, ("offsets", [["g", topic, at, 0] for at in range(LIMIT)]))
+    list(rig.broker.expired._scan(0))
+    log(rig, floor_operation(topic, dict.fromkeys(range(LIMIT), 1), is_purge=False))
+    with patch.object(type(rig.state.offsets), "topics_of", return_value=[]) as listed:
+        rig.broker.expired.of("g", topic)
+    assert listed.call_count == (topic != "T")
+
+
 async def test_the_retries_of_many_deleted_groups_are_found_in_steps(tmp_path: Path) -> None:
     rig = ProcessorRig(tmp_path)
     rig.create_topic("T", attributes="+work.queue=true")
@@ -604,16 +617,16 @@ async def test_deleted_groups_take_the_turn_of_their_user_until_their_queues_are
         assert not tables.pop_users.snapshot()
 
 
-async def test_a_deleted_groups_retry_topic_does_not_pass_for_the_pop_retry_topic_of_another(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_deleted_groups_retry_topic_does_not_pass_for_the_pop_retry_topic_of_another(
+    tmp_path: Path, is_late: bool
+) -> None:
     group, retries = f"{G}_{T}", f"%RETRY%{G}_{T}"
     async with secured(tmp_path) as rig:
-        for request in (
-            create_group(group),
-            create_topic(retries),
-            send(retries, f"RETRY_TOPIC\x01{U}\x02", b"secret"),
-        ):
+        retry = send(retries, f"RETRY_TOPIC\x01{U}\x02", b"secret")
+        deletion = Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group})
+        for request in (create_group(group), *((deletion, retry) if is_late else (retry, deletion))):
             await rig.ok("root", request)
-        await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group}))
         await rig.cluster.env.clock.sleep(2 * migration.SCAN_INTERVAL_S)
         for request in (pop(initMode=0, queueId=-1, maxMsgNums=32), pull(retries)):
             assert b"secret" not in bytes((await rig.ask("consumer", request)).body)
