@@ -10,6 +10,7 @@ import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from operator import call
 from typing import Final, NamedTuple
 
@@ -42,7 +43,10 @@ _TRANSACTION_ID: Final = "__transactionId__"
 _GZIP_OR_ZLIB: Final = zlib.MAX_WBITS | 32
 _GZIP: Final = pb.Encoding.GZIP.value
 _TRANSACTIONAL: Final = pb.MessageType.TRANSACTION.value
+_BAD_TAG: Final = pb.Code.ILLEGAL_MESSAGE_TAG
+_BAD_KEY: Final = pb.Code.ILLEGAL_MESSAGE_KEY
 _find_control = re.compile(r"[\x00-\x1f\x7f-\x9f]").search
+"""Callers first try `str.isprintable`, which is stricter, and several times as fast."""
 
 
 class InvalidMessage(Exception):
@@ -198,9 +202,9 @@ def _descriptive_properties(message: pb.Message, system: pb.SystemProperties) ->
     if tag := system.tag:
         if "|" in tag:
             raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_TAG, "a tag cannot contain '|', which is a filter operator")
-        text = f"TAGS\x01{_checked(tag, 'a tag', pb.Code.ILLEGAL_MESSAGE_TAG)}\x02"
+        text = f"TAGS\x01{_checked(tag, 'a tag', _BAD_TAG)}\x02"
     if keys := system.keys:
-        words = " ".join([_checked(key, "a key", pb.Code.ILLEGAL_MESSAGE_KEY) for key in keys if key])
+        words = " ".join([_checked(key, "a key", _BAD_KEY) for key in keys[:] if key])
         text += f"KEYS\x01{words}\x02" if words else ""
     if user_properties := message.user_properties:
         text += _user_properties(user_properties)
@@ -214,18 +218,18 @@ def _descriptive_properties(message: pb.Message, system: pb.SystemProperties) ->
 
 def _user_properties(properties: Mapping[str, str]) -> str:
     """Encode user properties. As in RocketMQ, those with an empty name or value are dropped."""
-    if len(properties) > GRPC_USER_PROPERTIES:
-        text = f"a message can have {GRPC_USER_PROPERTIES} user properties, not {len(properties)}"
+    if (count := len(properties)) > GRPC_USER_PROPERTIES:
+        text = f"a message can have {GRPC_USER_PROPERTIES} user properties, not {count}"
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
     parts = []
-    for name in properties:
+    for name in islice(properties, count):  # protobuf's iterators end with a slow exception
         value = properties[name]
         if name == _TRANSACTION_ID:
             continue  # consumers see it, and an application that passes a message on sends it back
         if name in SYSTEM_PROPERTIES or name.startswith("TIMER_DEL"):
             text = f"the property name {name[:64]!r} is reserved for the broker: use another name"
             raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
-        if _find_control(name + value):
+        if not (name.isprintable() and value.isprintable()) and _find_control(name + value):
             text = f"the name or value of property {name[:64]!r} has a control character: encode it as Base64"
             raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
         if name and value:
@@ -265,7 +269,7 @@ def _type_properties(system: pb.SystemProperties, group: str) -> tuple[str, str]
 
 def _checked(text: str, what: str, code: pb.Code) -> str:
     """Return `text`, or raise InvalidMessage with `code` if the text is blank or has a control character."""
-    if text.isspace() or _find_control(text):
+    if text.isspace() or (not text.isprintable() and _find_control(text)):
         raise InvalidMessage(code, f"{what} cannot be blank or contain control characters: {text[:64]!r}")
     return text
 

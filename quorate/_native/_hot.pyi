@@ -281,6 +281,9 @@ def split_send(request: bytes, /) -> tuple[bytes, bytes, bytes, int, bytes] | No
     such as one with several keys, or with an id or key that is not printable ASCII without spaces.
     """
 
+def fits_metadata_limit(request: bytes, limit: int, field_bytes_min: int, /) -> bool:
+    """Measure a SendMessageRequest as `exceeds_metadata_limit` does. Returns False for an unusual encoding too."""
+
 def encode_delivery(
     record: bytes,
     handle: str,

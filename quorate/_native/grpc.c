@@ -181,6 +181,26 @@ PyObject *split_send(PyObject *Py_UNUSED(module), PyObject *request)
                          send.body.start, (Py_ssize_t)send.body.length);
 }
 
+PyObject *fits_metadata_limit(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *request;
+    Py_ssize_t left, field_bytes_min;
+    if (!PyArg_ParseTuple(args, "Snn", &request, &left, &field_bytes_min))
+        return NULL;
+    ProtobufField field;
+    Input outer = input_of(text_of_bytes(request)), message = {NULL, NULL};
+    while (left >= 0 && (message.at != message.end || outer.at != outer.end)) {
+        int is_in_message = message.at != message.end;
+        if (!read_field(is_in_message ? &message : &outer, &field) || (field.tag & 7) != COUNTED)
+            Py_RETURN_FALSE;
+        Py_ssize_t size = field.tag == (is_in_message ? BODY : REQUEST_MESSAGE) ? 0 : field.value.length;
+        if (!is_in_message && field.tag == REQUEST_MESSAGE)
+            message = input_of(field.value);
+        left -= size < field_bytes_min ? field_bytes_min : size;
+    }
+    return PyBool_FromLong(left >= 0);
+}
+
 /* ----------------------------------------------------------------------------------------------------- deliveries */
 
 static uint8_t *put_varint(uint8_t *at, uint64_t number)

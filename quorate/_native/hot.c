@@ -235,6 +235,7 @@ static PyMethodDef methods[] = {
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
     {"pick_headers", pick_headers, METH_VARARGS, "See _hot.pyi."},
+    {"fits_metadata_limit", fits_metadata_limit, METH_VARARGS, "See _hot.pyi."},
     {"split_send", split_send, METH_O, "See _hot.pyi."},
     {"encode_delivery", encode_delivery, METH_VARARGS, "See _hot.pyi."},
     {"hash_text", hash_text, METH_VARARGS, "See _hot.pyi."},

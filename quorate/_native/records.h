@@ -237,6 +237,7 @@ int prepare_records(void);
 PyObject *crc32_of_buffer(PyObject *module, PyObject *args);
 PyObject *build_pull_response(PyObject *module, PyObject *args);
 PyObject *pick_headers(PyObject *module, PyObject *args);
+PyObject *fits_metadata_limit(PyObject *module, PyObject *args);
 PyObject *split_send(PyObject *module, PyObject *request);
 PyObject *encode_delivery(PyObject *module, PyObject *args);
 PyObject *cut_frames(PyObject *module, PyObject *args);

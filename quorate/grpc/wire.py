@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorate._limits import GRPC_METADATA_BYTES
+from quorate._native import hot
 
 _FIELD_BYTES_MIN: Final = 32
 """What a field counts at least, which bounds the time that a measurement takes."""
@@ -36,6 +37,8 @@ def exceeds_metadata_limit(method: str, request: bytes) -> bool:
         return False
     if method != "SendMessage":
         return True
+    if hot is not None and hot.fits_metadata_limit(request, GRPC_METADATA_BYTES, _FIELD_BYTES_MIN):
+        return False
     at = message_end = counted = 0
     end = len(request)
     while at < end and counted <= GRPC_METADATA_BYTES:

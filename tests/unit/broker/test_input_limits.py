@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import struct
 from contextlib import suppress
 from functools import partial
@@ -13,6 +14,7 @@ import trio
 from quorate import _limits
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
+from quorate.grpc import wire
 from quorate.grpc.wire import exceeds_metadata_limit, field
 from quorate.remoting import fastjson
 from quorate.remoting.codes import FRAME_LIMIT_BYTES, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
@@ -26,7 +28,7 @@ from quorate.runtime.http import serve_metrics
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
 from tests.support.broker.secured import secured, send
 from tests.support.echo_server import ECHO, Handler
-from tests.support.env import wait_until
+from tests.support.env import needs_extension, wait_until
 from tests.support.grpc.rig import grpc_rig, send_request, status_in
 from tests.support.http import get
 
@@ -121,6 +123,23 @@ def test_the_metadata_of_a_grpc_send_is_measured_exactly(size):
     fields = field(2, bytes(size)) * count + field(4, bytes(2 << 20))
     assert not exceeds_metadata_limit("SendMessage", field(1, fields + field(1, bytes(32 + rest))))
     assert exceeds_metadata_limit("SendMessage", field(1, fields + field(1, bytes(33 + rest))))
+
+
+@needs_extension
+def test_the_extension_measures_the_metadata_of_a_grpc_send_as_python_does(monkeypatch):
+    rng, limit, fits = random.Random(0), 600, wire.hot.fits_metadata_limit
+    monkeypatch.setattr(wire, "hot", None)
+    monkeypatch.setattr(wire, "GRPC_METADATA_BYTES", limit)
+    results = set()
+    for _ in range(2_000):
+        fields = [field(rng.randint(1, 5), bytes(rng.choice([0, 31, 33, 200]))) for _ in range(9)]
+        messages = [field(1, field(4, bytes(limit)) + b"".join(rng.sample(fields, 3))) for _ in range(2)]
+        request = bytearray(b"".join(rng.sample([*messages, fields[0]], 3)))
+        results.add(is_over := exceeds_metadata_limit("SendMessage", bytes(request)))
+        assert fits(bytes(request), limit, 32) != is_over
+        request[rng.randrange(8)] = rng.randrange(256)
+        assert not (fits(bytes(request), limit, 32) and exceeds_metadata_limit("SendMessage", bytes(request)))
+    assert results == {False, True}
 
 
 async def test_a_grpc_request_with_millions_of_entries_is_not_parsed(tmp_path):
