@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 SCAN_INTERVAL_S: Final = 10.0
 PAUSE_PER_SCAN: Final = 20
 """The pause after a scan is at least this many times as long as the scan, which matters with very many groups."""
-OFFSETS_AT_ONCE: Final = 500
-"""The number of offsets or queues that a scan examines before other tasks may run."""
+DELAYED_AT_ONCE: Final = 500
+"""The number of delayed messages that are counted before other tasks may run."""
 LOGGED_MAX: Final = 20
 """The number of (group, topic) pairs that one scan names in the log."""
 NO_GROUP: Final = ""
@@ -285,7 +285,7 @@ class ExpiredMessages:
             try:
                 while self._delayed:
                     for number, position in enumerate(self._delayed.popleft()):
-                        if not number % OFFSETS_AT_ONCE:
+                        if not number % DELAYED_AT_ONCE:
                             await trio.lowlevel.checkpoint()
                         if position is not None and (data := await state.reader.read_anywhere(position)) is not None:
                             record = decode_record(data)
@@ -326,11 +326,9 @@ class ExpiredMessages:
             runs, position, begun_s = state.runs, state.queues.all_settled_to, clock.monotonic()
             has_changed = position != self._scanned_to or state.queues.floor_changes != self._scanned_floors
             if has_changed and (position or not state.queues.trimmed_to) and self._is_in_log_order:
-                for done, _ in enumerate(self._scan(position), 1):
-                    if not done % OFFSETS_AT_ONCE:
-                        await trio.lowlevel.checkpoint()
-                        if state.runs != runs or not self._is_in_log_order:
-                            break
+                scan = self._scan(position)
+                while state.runs == runs and self._is_in_log_order and list(state.steps.one_step(scan)):
+                    await trio.lowlevel.checkpoint()
             self._count_unreadable()
             self._log()
             earliest_s = begun_s + PAUSE_PER_SCAN * (clock.monotonic() - begun_s)
@@ -359,7 +357,8 @@ class ExpiredMessages:
                     for group in self._groups_of(topic):
                         is_behind = (query(group, topic, queue_id) or 0) < low or topic == dlq_topic(group)
                         if is_behind and not queue.gone:
-                            self._count_up_to(low, group, topic, queue_id, is_filtered(topic, state.applied_index))
+                            has_filter = is_filtered(topic, state.applied_index)
+                            self._count_left(group, topic, self._count_up_to(low, group, topic, queue_id, has_filter))
                         yield
                     if not queue.gone:
                         self._scanned.setdefault(topic, {})[queue_id] = low

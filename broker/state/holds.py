@@ -11,7 +11,7 @@ messages while their transaction is open.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from itertools import chain, filterfalse, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -442,8 +442,8 @@ class Holds:
         group = topic.removeprefix(DLQ_TOPIC_PREFIX)
         if group == topic or self.is_work_queue(topic):
             return None
-        has_left = (self.has_left(group, each) for each in self._tables.offsets.topics_of(group))
-        return group if self.is_holder(group) or any(has_left) else None
+        is_kept = self.is_holder(group) or self._tables.offsets.has_any_of(group, partial(self.has_left, group))
+        return group if is_kept else None
 
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
