@@ -16,7 +16,7 @@ from broker.access.catalog import Catalog
 from broker.access.catalog import Right as Right
 from broker.access.topic_sizes import TopicSizes
 from broker.service import ErrorCode, Failure, ignore_result
-from broker.state.retry_topics import holds_pull_retries, pop_readers_of, split_names
+from broker.state.retry_topics import may_hold_pull_retries, pop_readers_of
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import UNIT_RANGE, Record, find_property
 from quorate._limits import REQUEST_RIGHTS
@@ -190,7 +190,7 @@ class AccessService:
             yield any_of, Kind.GROUP, owner
             yield any_of, Kind.TOPIC, origin
             return
-        if group and owner.startswith(f"{group}_") and not holds_pull_retries(self._state.tables, topic):
+        if group and owner.startswith(f"{group}_") and not may_hold_pull_retries(self._state.tables, group, topic):
             yield any_of, Kind.GROUP, group
             yield any_of, Kind.TOPIC, owner[len(group) + 1 :]
         else:
@@ -228,11 +228,6 @@ class AccessService:
         yield from self.topic_rights(Action.PUB, topic)
         if template != SYSTEM_TOPIC_TEMPLATE and state.topics.get(topic) is None and state.topics.get(template):
             yield from self.topic_rights(INSPECT, template)
-        if topic.startswith(RETRY_TOPIC_PREFIX) and not holds_pull_retries(state.tables, topic):
-            # Until a group with this very name exists, other groups may take the topic for their POP retry topic.
-            for group, origin in split_names(topic):
-                if state.groups.get(group) is not None and state.topics.get(origin) is not None:
-                    yield Action.SUB, Kind.GROUP, group
 
     def check_reply(self, principal: Principal | None, topic: str) -> Failure | None:
         """Check that the principal may send a reply message (request-reply messaging) to `topic`.

@@ -28,7 +28,7 @@ from broker.shares import user_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
-from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of
+from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of, split_names
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
 from broker.steps import by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
@@ -37,7 +37,7 @@ from quorate.access.config import AccessMode
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.names import possible_origins
-from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY, RETRY_V2, normal_topic, pop_retry_topic
+from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY, RETRY_V2, kind_of, normal_topic, pop_retry_topic
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ class RetryMigration:
         """Periodically move the retries that no consumer reads where they are. Runs until cancelled."""
         clock = self._state.env.clock
         async with trio.open_nursery() as nursery:
+            if self._state.config.access.mode is AccessMode.ENFORCE:
+                nursery.start_soon(self._adopt_v1_topics)
             while True:
                 await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
                 for user, due in (await self._scan()).items():
@@ -114,6 +116,36 @@ class RetryMigration:
                         self._busy.add(user)
                         nursery.start_soon(self._move_all, user, due)
                         await trio.lowlevel.checkpoint()
+
+    async def _adopt_v1_topics(self) -> None:
+        """Give a group an offset in each V1 retry topic that 0.2.0 has created for it, and that it has never read.
+
+        With access control, it cannot read the topic otherwise. No new such topic arises, so one pass is enough.
+        """
+        state, clock = self._state, self._state.env.clock
+        unchecked: list[str] | None = None
+        while unchecked != []:
+            await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
+            if state.is_ready_leader:
+                names, unchecked = unchecked or state.topics.starting_with(RETRY_TOPIC_PREFIX), []
+                for name in names:
+                    await trio.lowlevel.checkpoint()
+                    with state.failures.item("move of retries", name):
+                        unchecked += [] if await self._adopt(name) else [name]
+
+    async def _adopt(self, name: str) -> bool:
+        """Log those offsets for one topic, if its first message is a POP retry. Return whether none is missing."""
+        state, config, low = self._state, self._state.topics.get(name), self._state.queues.min_offset(name, 0)
+        if kind_of(name) != RETRY or holds_pull_retries(state.tables, name) or pop_readers_of(state.tables, name):
+            return True
+        groups = [group for group, origin in split_names(name) if state.offsets.has_offsets(group, origin)]
+        data = await state.reader.read_queued(state.queues, name, 0, low) if groups else b""
+        pairs = properties_dict(decode_record(data).properties) if data else {}
+        if b"1ST_POP_TIME" not in pairs or b"RETRY_TOPIC" in pairs or RETURNS_TO in pairs:
+            return data is not None
+        if state.topics.get_pending(name) is config and not pop_readers_of(state.tables, name):
+            state.proposer.propose_op(("offsets", [[group, name, 0, low] for group in groups]), ignore_result)
+        return False
 
     async def _scan(self) -> dict[str, list[tuple[_Unread, _Stall]]]:
         """Return each user's retry queues that have stalled for long enough."""
@@ -213,13 +245,12 @@ class RetryMigration:
                     yield from (_Unread(queue, state.tables.turn_of(group), is_left=True) for queue in queues)
 
     def _forget_users(self) -> Iterator[None]:
-        """Remove the users of deleted groups whose retry topic and work queues are gone too."""
+        """Remove the users of deleted groups whose work queues are gone too."""
         state, users = self._state, self._state.tables.pop_users
         for group, pause in by_weight(list(users.committed), lambda _group: 1, _ROWS_AT_ONCE):
             yield from pause
             if not (state.groups.get(group) or state.groups.is_pending(group) or users.is_pending(group)):
-                has_left = state.offsets.has_any_of(group, partial(state.tables.departures.has, group))
-                if not has_left and state.topics.get_pending(retry_topic(group)) is None:
+                if not state.offsets.has_any_of(group, partial(state.tables.departures.has, group)):
                     state.proposer.propose_op(("pop_user", group, None), ignore_result)
                 yield
 

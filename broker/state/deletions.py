@@ -154,8 +154,7 @@ def delete_group(
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     topics = [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
     user = state.tables.pop_users.get_pending(name) or user
-    leaves_retries = work_queues or (shared not in topics and state.topics.get_pending(shared))
-    if leaves_retries and user and not state.raft.older_members(POP_USERS_SINCE):
+    if work_queues and user and not state.raft.older_members(POP_USERS_SINCE):
         ops.append(("pop_user", name, user))
     _delete(state, ops.copy, topics, done, again)
 

@@ -9,11 +9,9 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 import trio
 
-from broker.peer_versions import POP_USERS_SINCE
 from broker.service import BUSY, NOT_LEADER, OUTCOME_UNKNOWN, Done, Failure, failure_of, is_backpressure
 from broker.state.groups import with_retry_queues
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
-from broker.state.retry_topics import owner_marks
 from broker.state.staging import Draft, PendingEntries, Staged, Staging
 from broker.state.table import PENDING_CHANGE
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -236,8 +234,7 @@ class Proposer:
                 waiter(failure)
 
         if self._topics.get_pending(name) is None:
-            marks = [] if self._raft.older_members(POP_USERS_SINCE) else owner_marks(self._tables, name)
-            self.propose_ops([("topic_put", config), *marks], logged)
+            self.propose_op(("topic_put", config), logged)
         else:  # `config` must not replace an uncommitted one, which may add a hold
             self.after_in_flight(logged)
 

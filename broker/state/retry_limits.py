@@ -51,9 +51,7 @@ class PopRetryLimits(_GroupValues[int]):
 class PopUsers(_GroupValues[str]):
     """The first user that has popped for a group. Under a new leader, the group's redeliveries take its turns.
 
-    A deleted group keeps a user for as long as its retries may return to a work queue, or its pull retry topic exists.
-    That topic could otherwise pass for the POP retry topic of another group (`broker.state.retry_topics`). The user
-    is "" if that topic was created for a missing group.
+    A deleted group keeps a user for as long as its retries may return to a work queue.
     """
 
     __slots__ = ()

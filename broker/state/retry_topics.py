@@ -6,6 +6,9 @@ RocketMQ has two naming schemes for these topics:
   `+`.
 - V1, `%RETRY%<group>_<topic>`, was written by earlier broker versions and is still read. The name is ambiguous:
   `%RETRY%a_b_c` may belong to group `a`, to group `a_b`, or to the pull consumers of group `a_b_c`.
+
+If access control is enforced, only a group's offset in a V1 topic shows that the topic has POP retries of that group.
+Without one, it counts as a pull retry topic, because it may have outlasted its group.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import TYPE_CHECKING
 from broker.state.groups import STORED_TOPIC_LIMIT
 from quorate.access.config import AccessMode
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
-from quorate.remoting.pop_info import RETRY, RETRY_V2, kind_of, pop_retry_topic
+from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -31,7 +34,6 @@ def retry_topics_of(tables: ReplicatedTables, group: str, topic: str) -> list[st
     v1, v2 = pop_retry_topic(group, topic, RETRY), pop_retry_topic(group, topic, RETRY_V2)
     names = []
     if tables.topics.get(v1) is not None:
-        # A shared topic may hold another user's messages.
         may_share = tables.config.access.mode is not AccessMode.ENFORCE and _has_offset(tables, group, v1)
         if may_share or not is_shared(tables, group, v1):
             names.append(v1)
@@ -41,13 +43,20 @@ def retry_topics_of(tables: ReplicatedTables, group: str, topic: str) -> list[st
 
 
 def is_shared(tables: ReplicatedTables, group: str, name: str) -> bool:
-    """Return whether `name`, a POP retry topic of `group`, is also a retry topic of another group.
+    """Return whether `name`, a POP retry topic of `group`, may also be a retry topic of another group.
 
     This can happen because names of the form `%RETRY%<group>_<topic>` are ambiguous.
     """
     if "+" in name:
         return False
-    return holds_pull_retries(tables, name) or any(other != group for other in pop_readers_of(tables, name))
+    return may_hold_pull_retries(tables, group, name) or any(other != group for other in pop_readers_of(tables, name))
+
+
+def may_hold_pull_retries(tables: ReplicatedTables, group: str, name: str) -> bool:
+    """Return whether `name`, a V1 retry topic of `group`, must be treated as another group's pull retry topic."""
+    is_enforced = tables.config.access.mode is AccessMode.ENFORCE
+    is_unread = tables.topics.get_pending(name) is not None and not _has_offset(tables, group, name)
+    return (is_enforced and is_unread) or holds_pull_retries(tables, name)
 
 
 def split_names(name: str) -> list[tuple[str, str]]:
@@ -81,15 +90,9 @@ def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:
     """
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
     # A deleted group may have left retries, even if it has never read one.
-    has_rows = tables.offsets.has_any_of(owner) or tables.claims.get_pending(owner)
-    return bool(tables.groups.get_pending(owner) or has_rows) or tables.pop_users.get_pending(owner) is not None
-
-
-def owner_marks(tables: ReplicatedTables, name: str) -> list[tuple[str, str, str]]:
-    """Return the operations that show whose new topic `name` is, if it holds the pull retries of a missing group."""
-    owner = name.removeprefix(RETRY_TOPIC_PREFIX)
-    is_unknown = tables.groups.get_pending(owner) is None and tables.pop_users.get_pending(owner) is None
-    return [("pop_user", owner, "")] if kind_of(name) == RETRY and "_" in owner and is_unknown else []
+    return bool(
+        tables.groups.get_pending(owner) or tables.offsets.has_any_of(owner) or tables.claims.get_pending(owner)
+    )
 
 
 def _has_offset(tables: ReplicatedTables, group: str, topic: str) -> bool:

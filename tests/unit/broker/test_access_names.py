@@ -404,12 +404,38 @@ async def test_a_pop_retry_topic_is_not_shared_with_a_group_of_the_same_name(tmp
     twin, name = f"{G}_{T}", f"%RETRY%{G}_{T}"
     async with secured(tmp_path) as rig:
         rig.set_users(user("twin", f"Sub Group:{twin}"))
-        await rig.rejected("twin", send(name))
         await rig.ok("root", send(name, body=b"retry"))
+        await rig.ok("root", commit(name))  # as in a store that was imported from RocketMQ
+        await rig.settle()
         await rig.ok("consumer", pull(name))
-        await rig.ok("consumer", commit(name))
+        await rig.rejected("twin", send(name))
         await rig.rejected("twin", pull(name, twin))
         await rig.ok("root", create_group(twin))
         await rig.rejected("consumer", pull(name))
+        popped = await rig.ok("consumer", pop(maxMsgNums=32))
+        assert [message.body for message in decode_stored_many(popped.body)] == [b"payload"]
+
+
+@pytest.mark.parametrize("properties", [f"RETRY_TOPIC\x01{U}\x02", "", "1ST_POP_TIME\x011\x02"])
+@pytest.mark.parametrize("history", ["group, send, delete", "group, delete, send", "topic, send"])
+async def test_the_retry_topic_of_a_missing_group_is_no_pop_retry_topic_of_another(
+    tmp_path: Path, history: str, properties: str
+) -> None:
+    twin, name = f"{G}_{T}", f"%RETRY%{G}_{T}"
+    requests = {
+        "group": create_group(twin),
+        "topic": create_topic(name),
+        "send": send(name, properties, b"secret"),
+        "delete": Request(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": twin}),
+    }
+    async with secured(tmp_path) as rig:
+        await rig.ask("consumer", commit(name))
+        await rig.ok("consumer", commit())
+        for step in history.split(", "):
+            await rig.ok("root", requests[step])
+        await rig.settle()
+        assert await rig.broker().retry_migration._adopt(name)
+        for request in (pull(name), commit(name), pop(name)):
+            await rig.rejected("consumer", request)
         popped = await rig.ok("consumer", pop(maxMsgNums=32))
         assert [message.body for message in decode_stored_many(popped.body)] == [b"payload"]

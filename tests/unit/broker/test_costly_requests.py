@@ -134,8 +134,9 @@ async def wide_topic(rig: Secured) -> None:
 async def retry_topics(rig: Secured) -> None:
     await wide_topic(rig)
     for name in NAMES[:30]:
-        for request in create_topic(name), commit(name, f"{G}-source"), create_topic(f"%RETRY%{G}-source_{name}"):
-            await rig.ok("root", request)
+        for topic in name, f"%RETRY%{G}-source_{name}":
+            await rig.ok("root", create_topic(topic))
+            await rig.ok("root", commit(topic, f"{G}-source"))
     await rig.settle()
 
 

@@ -617,23 +617,6 @@ async def test_deleted_groups_take_the_turn_of_their_user_until_their_queues_are
         assert not tables.pop_users.snapshot()
 
 
-@pytest.mark.parametrize("is_late", [False, True])
-async def test_a_deleted_groups_retry_topic_does_not_pass_for_the_pop_retry_topic_of_another(
-    tmp_path: Path, is_late: bool
-) -> None:
-    group, retries = f"{G}_{T}", f"%RETRY%{G}_{T}"
-    async with secured(tmp_path) as rig:
-        retry = send(retries, f"RETRY_TOPIC\x01{U}\x02", b"secret")
-        deletion = Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group})
-        for request in (create_group(group), *((deletion, retry) if is_late else (retry, deletion))):
-            await rig.ok("root", request)
-        await rig.cluster.env.clock.sleep(2 * migration.SCAN_INTERVAL_S)
-        for request in (pop(initMode=0, queueId=-1, maxMsgNums=32), pull(retries)):
-            assert b"secret" not in bytes((await rig.ask("consumer", request)).body)
-        await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": retries}))
-        await wait_until(lambda: rig.broker().state.tables.pop_users.get(group) is None)
-
-
 async def test_groups_that_only_pull_take_the_turn_of_their_members_user(tmp_path: Path) -> None:
     groups = [f"{G}-{number}" for number in range(LIMIT)]
     async with secured(tmp_path) as rig:
@@ -641,8 +624,9 @@ async def test_groups_that_only_pull_take_the_turn_of_their_members_user(tmp_pat
         mover = rig.broker().retry_migration
         await rig.ok("tenant", heartbeat("client", {group: [T, f"%RETRY%{group}"] for group in groups}))
         for group in groups:
-            await rig.ok("root", create_topic(f"%RETRY%{group}_{T}"))
-            await rig.ok("root", send(f"%RETRY%{group}_{T}", e=0))
+            name = f"%RETRY%{group}_{T}"
+            for request in create_topic(name), commit(name, group), send(name, e=0):
+                await rig.ok("root", request)
         with patch.object(mover, "_move_all", AsyncMock()) as moved:
             await wait_until(lambda: moved.call_count)
         assert {call.args[0] for call in moved.call_args_list} == {"tenant"}

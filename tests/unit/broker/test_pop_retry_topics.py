@@ -8,6 +8,10 @@ import pytest
 
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.pop_client import PopClient, ack_ext
+from tests.support.client.jobs import receive
+from tests.support.client.whole_cluster import secured_cluster
+from tests.support.formats import unpack
+from tests.support.trees import TESTS
 
 
 def bodies(client: PopClient, group: str, topic: str) -> list[bytes]:
@@ -86,3 +90,14 @@ async def test_deleting_a_group_keeps_the_v1_retries_of_another(tmp_path: Path, 
     rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "%RETRY%G_T"})  # as `mqadmin deleteSubGroup` does
     assert rig.state.groups.get("G_T") is None
     assert client.bodies() == ["of G"]
+
+
+@pytest.mark.parametrize("is_pop", [False, True], ids=["pull", "pop"])
+async def test_the_unread_v1_retries_of_an_old_release_are_drained_under_access_control(
+    tmp_path: Path, is_pop: bool
+) -> None:
+    unpack(TESTS / "formats" / "v3" / "node-stopped.tar.xz", tmp_path)
+    async with secured_cluster(tmp_path) as (mq, _, _cluster):
+        async with mq.subscribe("retried", group="retrying", pop=is_pop) as inbox:
+            messages = [await receive(inbox, within_s=90) for _ in range(2)]
+        assert sorted(message.body for message in messages) == [b"retried 0", b"retried 1"]

@@ -261,6 +261,9 @@ async def test_a_retry_of_another_topic_enters_no_queue_through_an_ambiguous_ret
         await mq.admin.call(cluster.address("n0"), RequestCode.CONSUMER_SEND_MSG_BACK, fields)
         await delays_end(cluster)
         await mq.admin.delete_group("g_jobs", clean_offsets=False)
+        fields = {"consumerGroup": "g", "topic": "%RETRY%g_jobs", "queueId": 0, "commitOffset": 0}
+        await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_CONSUMER_OFFSET, fields)  # as 0.7.0 let `g` do
+        await wait_until(lambda: cluster.nodes["n0"].state.offsets.are_logged)
         if is_moved:
             async with mq.subscribe("jobs", group="g") as inbox:
                 await (await receive(inbox, within_s=30)).nak(5)
