@@ -116,6 +116,7 @@ class MemoryCluster:
         self._celery_tasks: Callable[[], set[object]] | None = None
         host.start(self._run)
         host.call(self._leader)
+        host.call(partial(trio.sleep_until, START_S))  # until then, time runs faster than the test expects
 
     def kill(self, node: str = "leader") -> str:
         """Crash "leader", "follower" or a named node, such as "n1", and return its name. It restarts after a second."""

@@ -23,7 +23,7 @@ import quorate
 import quorate.aio
 import quorate.blocking
 import quorate.celery
-from chaos.sim.full.memory_cluster import MemoryCluster
+from chaos.sim.full.memory_cluster import START_S, MemoryCluster
 from chaos.sim.full.servers import ServerSystem
 from tests.support.env import HANG_S
 
@@ -54,6 +54,10 @@ def test_other_nodes_can_be_killed_and_the_largest_message_fits(quorate_memory_c
     quorate_memory_cluster.skip(5)
     with quorate.blocking.connect(quorate_memory_cluster.namesrv) as mq:
         assert mq.send("orders", os.urandom(4 << 20), timeout=HANG_S).queue_offset == 0
+
+
+def test_the_skipped_start_is_over_when_a_test_begins(quorate_memory_cluster):
+    assert quorate_memory_cluster._time.now >= START_S
 
 
 def test_a_kill_waits_for_a_follower_if_both_are_down(quorate_memory_cluster):
