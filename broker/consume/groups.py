@@ -24,6 +24,7 @@ from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
 from broker.state.locks import NO_FENCE, Fence, Holder
 from broker.state.machine import BrokerState
+from broker.state.retry_topics import retry_topics_of
 from broker.steps import Steps, by_weight, in_parts
 from quorate._limits import (
     CLIENT_ID_CHARS,
@@ -39,6 +40,7 @@ from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import SQL92
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group, validate_size
+from quorate.remoting.pop_info import RETRY, pop_retry_topic
 from quorate.runtime.logs import Logger
 
 CREATING_MAX: Final = 1_000
@@ -183,13 +185,15 @@ class GroupService:
             """It may create a group and a retry topic, and replaces or restores the client's former subscriptions."""
             group = self.clients.consumer_group(consumer.group)
             former = () if group is None else group.reported.get(client.client_id, ())
-            return 16 + sum(1 + len(each.expression) // 128 for each in consumer.subscriptions or ()) + len(former)
+            of_topic, wanted = self._state.offsets.weight_of, consumer.subscriptions or ()
+            return 16 + sum(of_topic(each.topic) + len(each.expression) // 128 for each in wanted) + len(former)
 
         yield from _compile_filters(consumers)
         consumer_parts = in_parts(consumers, weight=weight)
         producer_parts = in_parts(list(dict.fromkeys(producer_groups)))
         for (part, _), (producers, _) in zip_longest(consumer_parts, producer_parts, fillvalue=((), None)):
             yield from (pause := consumer_parts[0][1] or producer_parts[0][1])
+            part = [self._without_foreign_retries(each) for each in part] if self._access.is_enforcing else part
             rejected: dict[str, Failure] = {}
             version = None
             while version != self._access.control.version:  # rules may change during a pause
@@ -205,7 +209,23 @@ class GroupService:
             # Other heartbeats may have reached a limit meanwhile.
             excess = validate_heartbeat(self.clients, caller, client, part, producers) if pause else None
             results.append(excess or self._register(caller, client, part, producers, rejected))
+            for group, _settings, subscriptions in part:
+                yield from self.subscribers.finish_joining(group, [each.topic for each in subscriptions or ()])
         return next((each for each in results if isinstance(each, Failure)), any(results))
+
+    def _without_foreign_retries(self, consumer: ConsumerInfo) -> ConsumerInfo:
+        """Leave out the V1 retry topics to which a Java consumer subscribes by itself, unless they are its group's.
+
+        Otherwise, another user's group with a colliding name would get the whole heartbeat rejected.
+        """
+        group, tables, wanted = consumer.group, self._state.tables, consumer.subscriptions or ()
+        names = {pop_retry_topic(group, each.topic, RETRY): each.topic for each in wanted}
+        kept = [
+            each
+            for each in wanted
+            if each.topic not in names or each.topic in retry_topics_of(tables, group, names[each.topic])
+        ]
+        return consumer if len(kept) == len(wanted) else consumer._replace(subscriptions=kept)
 
     def _check_rights(
         self, caller: Caller, consumers: Sequence[ConsumerInfo], rejected: dict[str, Failure]

@@ -846,7 +846,9 @@ class OffsetService:
         copied = list(dict.fromkeys(name for name, _queue_id in queues))
         if (failure := (yield from self._subscribe_first(destination, copied, len(queues)))) is not None:
             return failure
-        for number, (part, pause) in enumerate(in_parts(queues)):
+        of_topic = self._state.offsets.weight_of  # in calls, each of which costs as much as several rows
+        parts = in_parts(queues, weight=lambda queue: 1 if queue[1] else 4 * of_topic(queue[0]))
+        for number, (part, pause) in enumerate(parts):
             yield from pause
             failure = yield partial(self._clone, source, destination, part)
             if failure is not None:

@@ -134,18 +134,23 @@ class RetryMigration:
                         unchecked += [] if await self._adopt(name) else [name]
 
     async def _adopt(self, name: str) -> bool:
-        """Log those offsets for one topic, if its first message is a POP retry. Return whether none is missing."""
-        state, config, low = self._state, self._state.topics.get(name), self._state.queues.min_offset(name, 0)
+        """Log those offsets for one topic, if it has a message that only a pop can have left. Return True once done."""
+        state, config, (low, high) = self._state, self._state.topics.get(name), self._state.queues.offsets_of(name, 0)
         if kind_of(name) != RETRY or holds_pull_retries(state.tables, name) or pop_readers_of(state.tables, name):
             return True
         groups = [group for group, origin in split_names(name) if state.offsets.has_offsets(group, origin)]
-        data = await state.reader.read_queued(state.queues, name, 0, low) if groups else b""
-        pairs = properties_dict(decode_record(data).properties) if data else {}
-        if b"1ST_POP_TIME" not in pairs or b"RETRY_TOPIC" in pairs or RETURNS_TO in pairs:
-            return data is not None
-        if state.topics.get_pending(name) is config and not pop_readers_of(state.tables, name):
-            state.proposer.propose_op(("offsets", [[group, name, 0, low] for group in groups]), ignore_result)
-        return False
+        for offset in range(low, high if groups else low):
+            if (data := await state.reader.read_queued(state.queues, name, 0, offset)) is None:
+                return False
+            pairs = properties_dict(decode_record(data).properties) if data else {}
+            if b"1ST_POP_TIME" in pairs and b"RETRY_TOPIC" not in pairs and RETURNS_TO not in pairs:
+                if state.topics.get_pending(name) is config and not pop_readers_of(state.tables, name):
+                    state.proposer.propose_op(("offsets", [[group, name, 0, low] for group in groups]), ignore_result)
+                return False
+        if groups and low < high:
+            text = "a missing group's retry topic stays unread; if it has POP retries, give their group an offset in it"
+            state.log.warning(text, topic=name, consumer_groups=groups)
+        return True
 
     async def _scan(self) -> dict[str, list[tuple[_Unread, _Stall]]]:
         """Return each user's retry queues that have stalled for long enough."""

@@ -318,8 +318,7 @@ class Holds:
 
     def subscribers(self, topic: str) -> Iterator[str]:
         """Yield the groups that subscribe to a topic. A deleted group may have left offsets, which hold nothing."""
-        tables = self._tables
-        return (group for group in tables.offsets.groups_of(topic) if tables.groups.get(group) is not None)
+        return self._tables.offsets.groups_of(topic, self._tables.groups.committed)
 
     def are_subscribers_known(self, topic: str) -> bool:
         """Return whether no other Raft group may know of an earlier subscriber of a held topic."""
@@ -369,7 +368,7 @@ class Holds:
         Like `subscribers`, this follows the committed state, so that a group is always in one of the two.
         """
         groups = self._tables.departures.groups.get(topic, ()) if topic in self.topics else ()
-        return [group for group in groups if self._tables.groups.get(group) is None]
+        return list(filterfalse(self._tables.groups.committed.__contains__, groups))
 
     def has_left(self, group: str, topic: str) -> bool:
         """Return whether a group is among the `departed` ones, of which there may be thousands."""
@@ -391,8 +390,9 @@ class Holds:
         return self._is_last(group, topic)
 
     def _is_last(self, group: str, topic: str) -> bool:
-        tables = self._tables
-        return not any(each != group and tables.groups.get_pending(each) for each in tables.offsets.groups_of(topic))
+        groups = self._tables.groups
+        returning = self._tables.offsets.groups_of(topic, groups.pending_keys())
+        return not any(each != group and groups.get_pending(each) for each in chain(self.subscribers(topic), returning))
 
     def leaves_tasks(self, group: str, topic: str) -> bool:
         """Return whether a group's unfinished messages return to a topic when the group is deleted."""
@@ -489,14 +489,15 @@ class Holds:
             groups = list(islice(self.subscribers(topic), READERS_MAX + 1))
             groups = groups or self.departed(topic)[-READERS_MAX - 1 :] or list(islice(offsets.groups_of(topic), 1))
             groups = [*groups, group] if not is_new else groups if len(groups) <= READERS_MAX else []
+        rows = [offsets.row_of(each, topic) for each in groups if each != group]
         found, is_filtered = {}, is_new and bool(groups or reached) and self.is_filtered(topic)
         for queue_id in queue_ids:
             low, high = self._queues.offsets_of(topic, queue_id)
-            received = (
-                max(self._received(each, topic, queue_id) or 0, reached if each == group else 0)
-                for each in groups
-                if low < high
-            )
+            received = [row.get(queue_id, 0) for row in rows] if low < high else []
+            if received and max(received) > self.pending_end(topic, queue_id):
+                received = [0]  # see `_received`
+            if low < high and group in groups:
+                received.append(max(self._received(group, topic, queue_id) or 0, reached))
             offset = min(received, default=reached)
             if is_new and offset > low:
                 offset = min(offset, self.checked_to(topic, queue_id, is_filtered), self.polled_to(topic, queue_id))

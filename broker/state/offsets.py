@@ -10,7 +10,7 @@ consumers may still use the old offsets after the topic is recreated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
@@ -243,15 +243,23 @@ class OffsetTable:
         """Like `groups_of`, with the groups that have begun the topic only in other Raft groups."""
         return (group for group in list(self._readers.get(topic, ())) if self.is_subscribed(group, topic))
 
-    def groups_of(self, topic: str) -> Iterator[str]:
-        """Yield the consumer groups that have offsets in a topic, in no order. The table may change meanwhile."""
-        for group in list(self._readers.get(topic, ())):
+    def groups_of(self, topic: str, among: Container[str] | None = None) -> Iterator[str]:
+        """Yield the consumer groups that have offsets in a topic, in no order. The table may change meanwhile.
+
+        `among` leaves the other groups out much faster than the caller could, which matters with thousands of them.
+        """
+        groups = list(self._readers.get(topic, ()))
+        for group in groups if among is None else filter(among.__contains__, groups):
             if self.has_offsets(group, topic):
                 yield group
 
     def readers_of(self, topic: str) -> Collection[str]:
         """Return the groups that have a row for a topic. The result changes with the table."""
         return self._readers.get(topic, ())
+
+    def weight_of(self, topic: str) -> int:
+        """Return what a new group in a topic costs, in small requests, because its start depends on the others."""
+        return 1 + len(self._readers.get(topic, ())) // 128
 
     def row_of(self, group: str, topic: str) -> Mapping[int, int]:
         """Like `of_topic`, but unsorted, with marker rows, and valid only until the table changes."""

@@ -55,7 +55,8 @@ def is_shared(tables: ReplicatedTables, group: str, name: str) -> bool:
 def may_hold_pull_retries(tables: ReplicatedTables, group: str, name: str) -> bool:
     """Return whether `name`, a V1 retry topic of `group`, must be treated as another group's pull retry topic."""
     is_enforced = tables.config.access.mode is AccessMode.ENFORCE
-    is_unread = tables.topics.get_pending(name) is not None and not _has_offset(tables, group, name)
+    exists = tables.topics.get(name) is not None or tables.topics.is_pending(name)
+    is_unread = exists and not _has_offset(tables, group, name)
     return (is_enforced and is_unread) or holds_pull_retries(tables, name)
 
 

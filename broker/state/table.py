@@ -263,8 +263,8 @@ class PendingTable(Generic[K, V]):
         """Return whether `key` has an uncommitted deletion, even if a later change recreates it."""
         return None in self._pending.get(key, ())
 
-    def pending_keys(self) -> Iterator[K]:
-        return iter(self._pending)
+    def pending_keys(self) -> Collection[K]:
+        return self._pending.keys()
 
     def stage(self, key: K, value: V | None) -> None:
         changes = self._pending.get(key)

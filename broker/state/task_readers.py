@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import deepcopy
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.state.table import Operation
@@ -71,11 +71,13 @@ class TaskReaders:
 
     def is_filtered(self, topic: str) -> bool:
         """Return whether all subscribers may pass a task unread: by filters, or because they were moved past it."""
-        if any(len(rows) > 1 for rows in self._filters.get(topic, {}).values()):  # each group begins without a filter
+        if max(map(len, self._filters.get(topic, {}).values()), default=0) > 1:  # each group begins without a filter
             return True
-        moved = {group for group, queues in self._credits.get(topic, {}).items() if any(queues.values())}
-        subscribers = filter(self._groups.get, self._offsets.groups_of(topic))
-        return bool(moved) and (topic in self.deleted_ms or all(each in moved for each in subscribers))
+        credits = self._credits.get(topic, {})
+        if not any(chain.from_iterable(map(dict.values, credits.values()))):
+            return False
+        subscribers = self._offsets.groups_of(topic, self._groups.committed)
+        return topic in self.deleted_ms or all(any(credits.get(each, {}).values()) for each in subscribers)
 
     def filter_of(self, group: str, topic: str) -> Filters:
         """Return a group's latest filters."""
@@ -160,7 +162,7 @@ class TaskReaders:
 
     def _end(self, _term: int, topic: str) -> None:
         if self.is_filtered(topic):
-            groups = filter(self._groups.get, self._offsets.groups_of(topic))
+            groups = self._offsets.groups_of(topic, self._groups.committed)
             self._keep_unchecked(topic, _slowest([self._offsets.of_topic(each, topic) for each in groups]))
 
     def _drop_unused(self, _term: int, topics: list[str]) -> None:

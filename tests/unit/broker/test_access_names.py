@@ -17,6 +17,7 @@ from broker.storage.records import MAGIC_V1
 from dledger.group import RaftGroup
 from dledger.store.verify import CHUNK_BYTES
 from dledger.transport.wire import MESSAGE_BYTES_MAX
+from quorate.access.config import AccessMode
 from quorate.remoting.codes import HALF_TOPIC, SCHEDULE_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
@@ -439,3 +440,37 @@ async def test_the_retry_topic_of_a_missing_group_is_no_pop_retry_topic_of_anoth
             await rig.rejected("consumer", request)
         popped = await rig.ok("consumer", pop(maxMsgNums=32))
         assert [message.body for message in decode_stored_many(popped.body)] == [b"payload"]
+
+
+async def test_a_retry_topic_stays_private_while_its_deletion_is_uncommitted(tmp_path: Path) -> None:
+    name = f"%RETRY%{G}_{T}"
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", send(name, body=b"secret"))
+        rig.broker().state.topics.stage_change(name, None)
+        assert (await rig.ask("consumer", pull(name))).code == ResponseCode.NO_PERMISSION
+        rig.broker().state.topics.discard_change(name)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+async def test_a_java_consumer_registers_whoever_has_the_name_of_its_v1_retry_topic(
+    tmp_path: Path, is_own: bool
+) -> None:
+    name = f"%RETRY%{G}_{T}"
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", create_topic(name))
+        await rig.ok("root", commit(name) if is_own else create_group(f"{G}_{T}"))
+        await rig.settle()
+        await rig.ok("consumer", heartbeat("c", {G: [T, name]}))
+        assert set(rig.broker().clients.consumer_group(G).subscriptions) == ({T, name} if is_own else {T})
+
+
+async def test_old_pop_retries_are_delivered_behind_one_that_looks_like_a_pull_retry(tmp_path: Path) -> None:
+    name = f"%RETRY%{G}_{T}"
+    async with secured(tmp_path, AccessMode.OFF) as rig:
+        await rig.ok("root", commit())
+        for more in ("RETRY_TOPIC\x01upstream\x02", ""):
+            await rig.ok("root", send(name, f"1ST_POP_TIME\x011\x02{more}", b"old", e=0))
+        await rig.settle()
+    async with secured(tmp_path) as rig:
+        await wait_until(lambda: rig.broker().state.offsets.has_offsets(G, name))
+        assert bytes((await rig.ok("consumer", pop(maxMsgNums=32, queueId=-1))).body).count(b"old") == 2

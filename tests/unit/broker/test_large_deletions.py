@@ -646,6 +646,37 @@ def with_deleted_groups(tmp_path: Path, topics: list[str], deleted: int, live: i
     return rig
 
 
+async def test_a_new_subscriber_does_not_examine_each_deleted_group_of_a_work_queue(tmp_path: Path) -> None:
+    lines = []
+    for deleted in (100, 1_000):
+        rig = with_deleted_groups(tmp_path / str(deleted), ["T"], deleted, 0)
+        with lines_per_pass() as counted:
+            assert rig.state.holds.lowest("new", "T", [0]) == {0: 0}
+            assert rig.state.holds.is_last_of_work_queue("d0", "T")
+        lines.append(sum(counted))
+    assert lines[0] == lines[1]
+
+
+@pytest.mark.parametrize("is_clone", [False, True])
+async def test_a_group_subscribes_to_many_work_queues_in_steps_and_before_the_response(
+    tmp_path: Path, monkeypatch, is_clone: bool
+) -> None:
+    topics = [f"{T}-{number}" for number in range(LIMIT)]
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for topic in topics:
+            await rig.ok("root", Request(create_topic(T).code, {**create_topic(topic).ext, "attributes": WORK_QUEUE}))
+            await rig.ok("root", commit(topic, f"{G}-source"))
+        await rig.settle()
+        state = rig.broker().state
+        monkeypatch.setattr(type(state.offsets), "weight_of", lambda *_: PART_CALLS)
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        clone = Request(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": f"{G}-source", "destGroup": G})
+        with at_most_per_pass(4, type(state.holds), "lowest"):
+            await rig.ok("tenant", clone if is_clone else heartbeat("client", {G: topics}))
+            assert not any(state.offsets.is_unset(G, topic, 0) for topic in topics) and not state.offsets.delta_size
+
+
 async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 4 * LIMIT)
     rig, results = with_deleted_groups(tmp_path, topics := ["A", "B"], LIMIT, 1, queues=LIMIT), []
