@@ -26,6 +26,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived
 
 from benchmarks.harness import kernel, wire
+from broker.access.topic_sizes import QUEUES_MIN
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
 from dledger.config import GroupConfig
@@ -363,6 +364,14 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     tasks = create("tasks", _limits.TOPIC_QUEUES, attributes="+work.queue=true")
     broker.ask([tasks, create("grown"), frame(Code.UPDATE_CONSUMER_OFFSET, commit)], 1)
     yield "creating the widest work queue"
+    readers, numbers = [f"fans-{each}" for each in range(_limits.TOPIC_OFFSETS // QUEUES_MIN)], range(QUEUES_MIN)
+    broker.ask([create("popular", QUEUES_MIN), *(send("popular", queue) for queue in numbers)], 1)
+    listed = {"groupConfigList": [{"groupName": group} for group in readers]}
+    broker.ask([frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, listed)])
+    for number, group in enumerate(readers):  # the progress of all but the first must be accounted for
+        passed = {"consumerGroup": group, "topic": "popular", "commitOffset": min(number, 1)}
+        broker.ask(frame(Code.UPDATE_CONSUMER_OFFSET, {**passed, "queueId": queue}) for queue in numbers)
+    yield "the most offsets in a topic"
     for name, request in {
         "largest unlock request": lock(locks, Code.UNLOCK_BATCH_MQ),
         "largest lock request": lock(locks),
@@ -379,6 +388,7 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         RETRYING: send("grown", body=keyed, m="true"),
         "longest list of topics": frame(Code.UPDATE_AND_CREATE_TOPIC_LIST, {}, {"topicConfigList": topics}),
         "longest list of groups": frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, {"groupConfigList": groups}),
+        "making a work queue of that topic": create("popular", QUEUES_MIN, attributes="+work.queue=true"),
         "widening a topic with a subscriber": create("grown", _limits.TOPIC_QUEUES),
         SUBSCRIBING: frame(Code.UPDATE_CONSUMER_OFFSET, {**commit, "topic": "tasks"}),
         LEAVING: frame(Code.UNREGISTER_CLIENT, {"clientID": "client", "consumerGroup": "keyed"}),

@@ -111,6 +111,8 @@ GRPC_SESSIONS_BYTES: Final = 64 * 1024 * 1024
 
 TOPIC_OFFSETS: Final = 65_536
 """A topic's queues times its consumer groups, as far as users other than administrators add to either."""
+GROUP_TOPICS: Final = 10_000
+"""The topics in which a consumer group has offsets, as far as users other than administrators add to them."""
 TOPIC_QUEUES: Final = 65_535
 """The queues of a topic in one Raft group, and the retry queues of a consumer group."""
 TOPIC_CONFIG_BYTES: Final = 8 * 1024

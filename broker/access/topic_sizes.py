@@ -1,4 +1,7 @@
-"""Bounds each topic's queues times its groups, with which the cost of a purge, a reset or a conversion grows."""
+"""Bounds each topic's queues times its groups, with which the cost of a purge, a reset or a conversion grows.
+
+Also bounds each group's topics, with which the cost of its deletion grows.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,13 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
+from itertools import filterfalse, repeat
 from typing import TYPE_CHECKING, Final
 
 from broker.access.catalog import CREATION_S, Right, subscriptions_in
 from broker.shares import Reserve
-from quorate._limits import TOPIC_OFFSETS
+from quorate._limits import GROUP_TOPICS, TOPIC_OFFSETS
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
@@ -34,6 +39,7 @@ class TopicSizes:
         self._admitted: OrderedDict[tuple[str, str], float] = OrderedDict()
         """Each (group, topic) that may be about to get its first offset, and until when it counts. Oldest first."""
         self._by_topic: dict[str, set[str]] = {}
+        self._by_group: dict[str, set[str]] = {}
         self._with_closed: dict[str, dict[tuple[str, str], int]] = {}
         """By user, those of them whose topic is held and has closed queues, with the number of these."""
         state.topics.on_deleted.append(self._topics_deleted)
@@ -51,6 +57,7 @@ class TopicSizes:
             if not self._is_starting(key) and (excess := self._excess(user, key, topic)) is not None:
                 return excess
             self._by_topic.setdefault(key[1], set()).add(group)
+            self._by_group.setdefault(group, set()).add(key[1])
             self._admitted[key] = self._monotonic() + CREATION_S
             self._admitted.move_to_end(key)
             if len(self._admitted) > ADMITTED_MAX:
@@ -58,7 +65,12 @@ class TopicSizes:
         return None
 
     def _excess(self, user: str, key: tuple[str, str], topic: TopicConfig) -> str | None:
-        name, queues = key[1], self._width(topic)
+        (group, name), queues = key, self._width(topic)
+        if not name.startswith(RETRY_TOPIC_PREFIX) and not self._has_room(group):
+            return (
+                f"User:{user} cannot give the consumer group {group} another topic, because it has {GROUP_TOPICS} "
+                "(GROUP_TOPICS): use another group, or ask an administrator."
+            )
         total, exists = queues * self._groups(name, TOPIC_OFFSETS // queues - 1), partial(self._counts, key)
         if total + queues > TOPIC_OFFSETS and not self._reserve.take(user, TOPIC_OFFSETS, key, exists, queues, total):
             return _too_large(user, name, "another group", "delete unused groups")
@@ -94,6 +106,14 @@ class TopicSizes:
                     self._forget(key)
         return len(offsets.readers_of(topic)) + len(admitted)
 
+    def _has_room(self, group: str) -> bool:
+        """Return whether a group may get another topic."""
+        stored, admitted = self._state.offsets.count_topics(group), self._by_group.get(group, set())
+        if stored + len(admitted) >= GROUP_TOPICS:
+            for key in list(filterfalse(self._is_starting, zip(repeat(group), admitted))):
+                self._forget(key)
+        return stored + len(admitted) < GROUP_TOPICS
+
     def _is_starting(self, key: tuple[str, str]) -> bool:
         return self._monotonic() < self._admitted.get(key, -math.inf) and not self._state.offsets.row_of(*key)
 
@@ -102,9 +122,10 @@ class TopicSizes:
 
     def _forget(self, key: tuple[str, str]) -> None:
         del self._admitted[key]
-        self._by_topic[key[1]].remove(key[0])
-        if not self._by_topic[key[1]]:
-            del self._by_topic[key[1]]
+        for index, name, other in (self._by_group, key[0], key[1]), (self._by_topic, key[1], key[0]):
+            index[name].remove(other)
+            if not index[name]:
+                del index[name]
 
 
 def _too_large(user: str, topic: str, addition: str, step: str) -> str:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
+from itertools import repeat
+from operator import gt
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -180,10 +182,12 @@ class TaskAudit:
 
         Such an offset was stored by an earlier release, or before the topic was held. It would skip later messages.
         """
-        state, ends = self._state, defaultdict[str, dict[int, int]](dict)
+        state, row_of, ends = self._state, self._state.offsets.row_of, defaultdict[str, dict[int, int]](dict)
         for group in state.offsets.groups_of(topic):
             for name in (topic, retry_topic(group), *retry_topics_of(state.tables, group, topic)):
-                yield from self._rewind(group, name, ends[name])
+                row = row_of(group, name)
+                if row and any(map(gt, row.values(), map(ends[name].get, row, repeat(0)))):  # most need no visit
+                    yield from self._rewind(group, name, ends[name])
             yield
 
     def _rewind(self, group: str, topic: str, ends: dict[int, int]) -> Steps[None]:

@@ -114,6 +114,11 @@ class TaskReads:
         config = topics.get_pending(topic) if topics.is_pending(topic) and topics.get(topic) else None
         return config is not None and self._converts(topics.get(topic), config)
 
+    @property
+    def scanned_rows(self) -> int:
+        """The rows of other topics that the conversion of a topic examines."""
+        return len(self._reads) + self._state.offsets.uncommitted_count
+
     def beginning(self, config: TopicConfig) -> list[tuple[Any, ...]]:
         """Return the operations that start a topic's accounts, if `config` makes it a work queue."""
         state, topic = self._state, config.topic_name

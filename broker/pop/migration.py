@@ -142,7 +142,9 @@ class RetryMigration:
         for offset in range(low, high if groups else low):
             if (data := await state.reader.read_queued(state.queues, name, 0, offset)) is None:
                 return False
-            pairs = properties_dict(decode_record(data).properties) if data else {}
+            properties = decode_record(data).properties if data else b""
+            # A pull retry lacks the last two only if they did not fit.
+            pairs = properties_dict(properties) if len(properties) < PROPERTIES_MAX // 2 else {}
             if b"1ST_POP_TIME" in pairs and b"RETRY_TOPIC" not in pairs and RETURNS_TO not in pairs:
                 if state.topics.get_pending(name) is config and not pop_readers_of(state.tables, name):
                     state.proposer.propose_op(("offsets", [[group, name, 0, low] for group in groups]), ignore_result)

@@ -316,11 +316,13 @@ class AdminProcessor:
         widths: dict[str, int] = {}
 
         def weight(config: TopicConfig) -> int:
-            """A change of size examines each subscriber's offset in each queue."""
+            """A change of size examines each subscriber's offset in each queue, and a new attribute much more."""
             old = self._state.topics.get_pending(name := config.topic_name) or config
             counts = config.read_queue_nums, config.write_queue_nums, old.read_queue_nums, old.write_queue_nums
             widths[name] = max(widths.get(name, 0), *counts)
-            return widths[name] * len(self._state.offsets.readers_of(name)) // PART_CALLS
+            groups = len(self._state.offsets.readers_of(name))
+            of_attributes = groups + self._broker.offsets.tasks.scanned_rows // PART_CALLS if config.attributes else 0
+            return widths[name] * groups // PART_CALLS + of_attributes
 
         validate = partial(self._topic_changes, principal, update)
         return self._put_in_parts(configs, validate, partial(self._log_topics, validate), weight)
@@ -539,7 +541,12 @@ class AdminProcessor:
             ops = self._group_changes(principal, part)
             return ops if isinstance(ops, Failure) else (yield from self._log(ops)) or False
 
-        return self._put_in_parts(configs, partial(self._group_changes, principal), put)
+        def weight(config: SubscriptionGroupConfig) -> int:
+            """Until a deleted group's return is committed, retention examines each topic in which it left offsets."""
+            is_missing = self._state.groups.get(config.group_name) is None
+            return is_missing * self._state.offsets.count_topics(config.group_name) // 8
+
+        return self._put_in_parts(configs, partial(self._group_changes, principal), put, weight)
 
     def _group_changes(
         self, principal: Principal | None, configs: Sequence[SubscriptionGroupConfig]

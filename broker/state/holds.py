@@ -216,10 +216,11 @@ class Holds:
                 continue
             if self.topics.get(name) != is_work_queue:  # a work queue needs more than a held topic
                 self.uncorrected.add(name)
-                if self._queues.queues_of(name):
+                groups = list(self._tables.offsets.groups_of(name))
+                if groups or self._queues.queues_of(name):
                     self.note_needed(0)
-                for group in self._tables.offsets.groups_of(name):
-                    self._note_holder(group, [name])
+                self.needed_again.holders.update(groups)
+                self.needed_again.topics.update(chain.from_iterable(map(self._held_with, groups, repeat([name]))))
             self.topics[name] = is_work_queue
 
     def _note_left(self, group: str) -> None:
@@ -242,11 +243,12 @@ class Holds:
         self.needed_again.topics.update(self._held_with(group, topics))
         self.note_needed(0)
 
-    def _held_with(self, group: str, topics: Iterable[str]) -> Iterator[str]:
-        """Yield `topics`, and the retry and dead-letter topics that a group holds with them, apart from `claimed`."""
-        yield from (retry_topic(group), dlq_topic(group))
+    def _held_with(self, group: str, topics: Iterable[str]) -> list[str]:
+        """Return `topics`, and the retry and dead-letter topics that a group holds with them, apart from `claimed`."""
+        held = [retry_topic(group), dlq_topic(group)]
         for topic in topics:
-            yield from (topic, *retry_topics_of(self._tables, group, topic))
+            held += topic, *retry_topics_of(self._tables, group, topic)
+        return held
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         if distance > 0 or not self._raft.is_serving:

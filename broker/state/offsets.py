@@ -43,10 +43,6 @@ _NO_TOPICS: Final[Mapping[str, dict[int, int]]] = {}
 _NO_GROUPS: Final[Mapping[str, bool]] = {}
 
 
-def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
-    return {queue_id: offset for queue_id, offset in queues.items() if offset >= 0}
-
-
 class FormerOffsets:
     """Remembers which consumer groups had a non-zero offset in the queues of deleted topics.
 
@@ -188,6 +184,10 @@ class OffsetTable:
         return key in self._delta or key in self._in_flight
 
     @property
+    def uncommitted_count(self) -> int:
+        return len(self._delta) + len(self._in_flight)
+
+    @property
     def are_logged(self) -> bool:
         """Whether every offset update received so far is committed."""
         return not self._delta and not self._in_flight
@@ -225,6 +225,9 @@ class OffsetTable:
     def topics_of(self, group: str) -> list[str]:
         """Return the topics in which a consumer group has offsets, sorted."""
         return sorted(topic for topic in self._committed.get(group, _NO_TOPICS) if self._readers[topic][group])
+
+    def count_topics(self, group: str) -> int:
+        return len(self._committed.get(group, _NO_TOPICS))
 
     def has_any_of(self, group: str, is_wanted: Callable[[str], bool] = bool) -> bool:
         """Return whether a consumer group has offsets in a topic that `is_wanted`."""
@@ -266,7 +269,8 @@ class OffsetTable:
         return self._committed.get(group, _NO_TOPICS).get(topic, {})
 
     def of_topic(self, group: str, topic: str) -> dict[int, int]:
-        return dict(sorted(_offsets_in(self._committed.get(group, _NO_TOPICS).get(topic, {})).items()))
+        row = self.row_of(group, topic)
+        return {queue_id: offset for queue_id in sorted(row) if (offset := row[queue_id]) >= 0}
 
     # --------------------------------------------------------------------------------------------------- leader's side
 

@@ -32,12 +32,12 @@ def retry_topics_of(tables: ReplicatedTables, group: str, topic: str) -> list[st
     if topic.startswith(RETRY_TOPIC_PREFIX):
         return []
     v1, v2 = pop_retry_topic(group, topic, RETRY), pop_retry_topic(group, topic, RETRY_V2)
-    names = []
-    if tables.topics.get(v1) is not None:
+    names, existing = [], tables.topics.committed
+    if v1 in existing:
         may_share = tables.config.access.mode is not AccessMode.ENFORCE and _has_offset(tables, group, v1)
         if may_share or not is_shared(tables, group, v1):
             names.append(v1)
-    if tables.topics.get(v2) is not None:
+    if v2 in existing:
         names.append(v2)
     return names
 

@@ -9,9 +9,10 @@ of the commit. Any other range has a `Credit`, and one whose filter is unknown c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
-from itertools import chain, filterfalse
+from itertools import chain, filterfalse, repeat
+from operator import contains, itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.state.table import Operation
@@ -149,15 +150,20 @@ class TaskReaders:
         if backlog is not None:
             self._backlogs[topic] = {row[0]: row[1] for row in backlog}
         self._checked.setdefault(topic, {})
-        rows = {each: self._offsets.of_topic(each, topic) for each in self._offsets.groups_of(topic)}
+        rows = {each: self._offsets.row_of(each, topic) for each in self._offsets.groups_of(topic)}
         subscribed = [row for group, row in rows.items() if self._groups.get(group)]
         if not subscribed and backlog is None:  # an earlier release has recorded the finished tasks in these offsets
             return
         slowest = {} if was_filtered else _slowest(subscribed)
         for group, row in sorted(rows.items()):
-            for queue_id, offset in row.items():
-                if offset > (start := slowest.get(queue_id, 0)):
-                    self._credit((group, topic, queue_id), Credit(start, offset, None, []))
+            ahead: dict[int, list[list[Any]]] = {
+                at: [[low, row[at], None, []]] for at in sorted(row) if row[at] > (low := slowest.get(at, 0))
+            }
+            if group in self._credits.get(topic, ()):
+                for queue_id, [fields] in ahead.items():
+                    self._credit((group, topic, queue_id), Credit(*fields))
+            elif ahead:  # there is nothing to merge, and this is ten times as fast
+                self._credits.setdefault(topic, {})[group] = ahead
             self._credit_windows(group, topic, None)
 
     def _end(self, _term: int, topic: str) -> None:
@@ -188,7 +194,8 @@ class TaskReaders:
 
     def _credit_windows(self, group: str, topic: str, filters: Filters | None) -> None:
         """Credit the progress beyond a group's offsets, which ordered pops and consumers by key record."""
-        for queue_id, start in self._offsets.of_topic(group, topic).items():
+        has_any = self._pop_order.has_any(group, topic) or self._windows.has_any(group, topic)
+        for queue_id, start in self._offsets.of_topic(group, topic).items() if has_any else ():
             if popped := self._pop_order.get(key := (group, topic, queue_id)):
                 unfinished = [each.offset for each in popped.messages if not each.is_acknowledged]
                 self._credit(key, Credit(start, popped.messages[-1].offset + 1, filters, unfinished))
@@ -245,7 +252,7 @@ class TaskReaders:
         self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked = tables
 
 
-def _slowest(rows: list[dict[int, int]]) -> dict[int, int]:
+def _slowest(rows: list[Mapping[int, int]]) -> dict[int, int]:
     """Return the lowest offset of each queue in which every group has one."""
-    shared = [at for at in min(rows, key=len, default={}) if all(at in row for row in rows)]
-    return {at: min(row[at] for row in rows) for at in shared}
+    shared = [at for at in min(rows, key=len, default={}) if all(map(contains, rows, repeat(at)))]
+    return {at: low for at in shared if (low := min(map(itemgetter(at), rows))) >= 0}  # a marker is no offset

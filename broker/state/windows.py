@@ -40,6 +40,9 @@ class WindowTable:
         row = self._rows.get(key)
         return None if row is None else row.window
 
+    def has_any(self, group: str, topic: str) -> bool:
+        return (group, topic) in self._rows.by_reader()
+
     def committed(self, key: QueueKey) -> Committed | None:
         return self._rows.get(key)
 

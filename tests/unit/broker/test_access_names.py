@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from broker.pop.migration import SCAN_INTERVAL_S
 from broker.produce.retries import MESSAGE_GONE
 from broker.service import LOG_UNAVAILABLE
 from broker.storage.key_index import index_key
@@ -464,13 +465,16 @@ async def test_a_java_consumer_registers_whoever_has_the_name_of_its_v1_retry_to
         assert set(rig.broker().clients.consumer_group(G).subscriptions) == ({T, name} if is_own else {T})
 
 
-async def test_old_pop_retries_are_delivered_behind_one_that_looks_like_a_pull_retry(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_a_v1_retry_topic_is_read_if_a_message_must_be_a_pop_retry(tmp_path: Path, is_full: bool) -> None:
+    """A pull retry with full properties lacks RETRY_TOPIC too, and a POP retry may have one from its producer."""
     name = f"%RETRY%{G}_{T}"
     async with secured(tmp_path, AccessMode.OFF) as rig:
         await rig.ok("root", commit())
-        for more in ("RETRY_TOPIC\x01upstream\x02", ""):
+        for more in ("RETRY_TOPIC\x01upstream\x02", f"padding\x01{'x' * 32_600}\x02" * is_full):
             await rig.ok("root", send(name, f"1ST_POP_TIME\x011\x02{more}", b"old", e=0))
         await rig.settle()
     async with secured(tmp_path) as rig:
-        await wait_until(lambda: rig.broker().state.offsets.has_offsets(G, name))
-        assert bytes((await rig.ok("consumer", pop(maxMsgNums=32, queueId=-1))).body).count(b"old") == 2
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        popped = await rig.ok("consumer", pop(maxMsgNums=32, queueId=-1))
+        assert bytes(popped.body).count(b"old") == (0 if is_full else 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -327,6 +328,51 @@ async def test_the_offsets_of_a_wide_held_topic_are_audited_in_steps(tmp_path: P
         await rig.state.holds.run_steps(rig.broker.task_audit._correct_offsets("T"))
     assert max(lines) < len(groups) * len(queues)
     assert rig.state.offsets.unlogged("g49", "T", 1_999) is not None
+
+
+async def test_a_groups_topics_are_limited(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.GROUP_TOPICS", LIMIT)
+    topics = [f"{T}-{number}" for number in range(2 * LIMIT)]
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for topic in (*topics, f"%RETRY%{G}"):
+            await rig.ok("root", create_topic(topic))
+        for topic in topics[: LIMIT - 1]:
+            await rig.ok("tenant", commit(topic))
+            await rig.settle()
+        burst = [rig.in_background("tenant", commit(topic)) for topic in topics[LIMIT - 1 :]]
+        await wait_until(lambda: all(burst))
+        assert "GROUP_TOPICS" in await rig.rejected("tenant", commit(topics[-1]))
+        assert rig.broker().state.offsets.count_topics(G) == LIMIT
+        for request in (commit(topics[0]), commit(f"%RETRY%{G}"), commit(topics[-1], f"{G}-source")):
+            await rig.ok("tenant", request)
+        await rig.ok("root", commit(topics[-1]))
+
+
+async def test_a_list_that_converts_topics_with_many_groups_is_logged_in_parts(tmp_path: Path) -> None:
+    rig, topics = ProcessorRig(tmp_path), [f"T{number}" for number in range(LIMIT)]
+    for topic in topics:
+        rig.create_topic(topic, 1)
+    log(rig, ("offsets", [[f"g{each}", topic, 0, 0] for each in range(PART_CALLS - 1) for topic in topics]))
+    row = {"readQueueNums": 1, "writeQueueNums": 1, "perm": 6, "attributes": {"+work.queue": "true"}}
+    body = json.dumps({"topicConfigList": [{**row, "topicName": topic} for topic in topics]}).encode()
+    with patch.object(rig.state.proposer, "propose_ops", wraps=rig.state.proposer.propose_ops) as proposed:
+        rig.tell(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body)
+        for _ in range(2 * LIMIT):
+            rig.group.commit()
+    assert all(map(rig.state.holds.is_work_queue, topics))
+    assert max(sum(op[0] == "topic_put" for op in call.args[0]) for call in proposed.call_args_list) == 1
+
+
+async def test_a_list_that_restores_groups_with_many_topics_is_logged_in_parts(tmp_path: Path) -> None:
+    rig, groups = ProcessorRig(tmp_path), ["a", "b"]
+    log(rig, ("offsets", [[group, f"T{each}", 0, 0] for each in range(8 * PART_CALLS) for group in groups]))
+    body = json.dumps({"groupConfigList": [{"groupName": group} for group in groups]}).encode()
+    rig.tell(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, body)
+    assert list(rig.state.groups.pending_keys()) == ["a"]
+    rig.group.commit()
+    rig.group.commit()
+    assert all(map(rig.state.groups.get, groups))
 
 
 async def test_a_topics_queues_times_its_groups_are_limited_with_shares(tmp_path: Path, monkeypatch) -> None:
