@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.access.catalog import CREATION_S, Right, subscriptions_in
 from broker.shares import Reserve
+from broker.state.groups import DEFAULT_GROUPS
 from quorate._limits import GROUP_TOPICS, TOPIC_OFFSETS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
@@ -66,7 +67,7 @@ class TopicSizes:
 
     def _excess(self, user: str, key: tuple[str, str], topic: TopicConfig) -> str | None:
         (group, name), queues = key, self._width(topic)
-        if not name.startswith(RETRY_TOPIC_PREFIX) and not self._has_room(group):
+        if not (name.startswith(RETRY_TOPIC_PREFIX) or group in DEFAULT_GROUPS or self._has_room(group)):
             return (
                 f"User:{user} cannot give the consumer group {group} another topic, because it has {GROUP_TOPICS} "
                 "(GROUP_TOPICS): use another group, or ask an administrator."

@@ -193,7 +193,7 @@ class GroupService:
         producer_parts = in_parts(list(dict.fromkeys(producer_groups)))
         for (part, _), (producers, _) in zip_longest(consumer_parts, producer_parts, fillvalue=((), None)):
             yield from (pause := consumer_parts[0][1] or producer_parts[0][1])
-            part = [self._without_foreign_retries(each) for each in part] if self._access.is_enforcing else part
+            part = [self._without_foreign_retries(each) for each in part] if self._access.is_on else part
             rejected: dict[str, Failure] = {}
             version = None
             while version != self._access.control.version:  # rules may change during a pause

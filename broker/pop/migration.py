@@ -107,7 +107,7 @@ class RetryMigration:
         """Periodically move the retries that no consumer reads where they are. Runs until cancelled."""
         clock = self._state.env.clock
         async with trio.open_nursery() as nursery:
-            if self._state.config.access.mode is AccessMode.ENFORCE:
+            if self._state.config.access.mode is not AccessMode.OFF:
                 nursery.start_soon(self._adopt_v1_topics)
             while True:
                 await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
@@ -138,8 +138,10 @@ class RetryMigration:
         state, config, (low, high) = self._state, self._state.topics.get(name), self._state.queues.offsets_of(name, 0)
         if kind_of(name) != RETRY or holds_pull_retries(state.tables, name) or pop_readers_of(state.tables, name):
             return True
-        groups = [group for group, origin in split_names(name) if state.offsets.has_offsets(group, origin)]
-        for offset in range(low, high if groups else low):
+        fitting = [(group, origin) for group, origin in split_names(name) if state.topics.get(origin) is not None]
+        groups = [group for group, origin in fitting if state.offsets.has_offsets(group, origin)]
+        # A retry does not name its topic, so it may be that of a deleted group if the name fits several.
+        for offset in range(low, high) if groups and len(groups) == len(fitting) else ():
             if (data := await state.reader.read_queued(state.queues, name, 0, offset)) is None:
                 return False
             properties = decode_record(data).properties if data else b""

@@ -7,7 +7,7 @@ RocketMQ has two naming schemes for these topics:
 - V1, `%RETRY%<group>_<topic>`, was written by earlier broker versions and is still read. The name is ambiguous:
   `%RETRY%a_b_c` may belong to group `a`, to group `a_b`, or to the pull consumers of group `a_b_c`.
 
-If access control is enforced, only a group's offset in a V1 topic shows that the topic has POP retries of that group.
+If access control is on, only a group's offset in a V1 topic shows that the topic has POP retries of that group.
 Without one, it counts as a pull retry topic, because it may have outlasted its group.
 """
 
@@ -54,10 +54,10 @@ def is_shared(tables: ReplicatedTables, group: str, name: str) -> bool:
 
 def may_hold_pull_retries(tables: ReplicatedTables, group: str, name: str) -> bool:
     """Return whether `name`, a V1 retry topic of `group`, must be treated as another group's pull retry topic."""
-    is_enforced = tables.config.access.mode is AccessMode.ENFORCE
+    is_checked = tables.config.access.mode is not AccessMode.OFF  # an offset from audit mode would last
     exists = tables.topics.get(name) is not None or tables.topics.is_pending(name)
     is_unread = exists and not _has_offset(tables, group, name)
-    return (is_enforced and is_unread) or holds_pull_retries(tables, name)
+    return (is_checked and is_unread) or holds_pull_retries(tables, name)
 
 
 def split_names(name: str) -> list[tuple[str, str]]:

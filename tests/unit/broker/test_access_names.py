@@ -465,6 +465,29 @@ async def test_a_java_consumer_registers_whoever_has_the_name_of_its_v1_retry_to
         assert set(rig.broker().clients.consumer_group(G).subscriptions) == ({T, name} if is_own else {T})
 
 
+async def test_a_pop_in_audit_mode_gains_no_access_to_the_retry_topic_of_a_missing_group(tmp_path: Path) -> None:
+    name = f"%RETRY%{G}_{T}"
+    async with secured(tmp_path, AccessMode.AUDIT) as rig:
+        await rig.ok("root", send(name, body=b"secret"))
+        assert b"secret" not in bytes((await rig.ok("consumer", pop(maxMsgNums=32, queueId=-1))).body)
+        await rig.settle()
+        assert not rig.broker().state.offsets.readers_of(name)
+
+
+@pytest.mark.parametrize("is_ambiguous", [False, True])
+async def test_old_pop_retries_go_to_no_group_if_they_may_be_of_another_topic(
+    tmp_path: Path, is_ambiguous: bool
+) -> None:
+    topic = f"eu_{U}" if is_ambiguous else "eu_missing"
+    async with secured(tmp_path, AccessMode.OFF) as rig:
+        for request in create_topic(topic), commit(topic), send(f"%RETRY%{G}_{topic}", "1ST_POP_TIME\x011\x02", e=0):
+            await rig.ok("root", request)
+        await rig.settle()
+    async with secured(tmp_path) as rig:
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        assert rig.broker().state.offsets.has_offsets(G, f"%RETRY%{G}_{topic}") != is_ambiguous
+
+
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_a_v1_retry_topic_is_read_if_a_message_must_be_a_pop_retry(tmp_path: Path, is_full: bool) -> None:
     """A pull retry with full properties lacks RETRY_TOPIC too, and a POP retry may have one from its producer."""

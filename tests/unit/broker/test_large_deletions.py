@@ -347,6 +347,9 @@ async def test_a_groups_topics_are_limited(tmp_path: Path, monkeypatch) -> None:
         for request in (commit(topics[0]), commit(f"%RETRY%{G}"), commit(topics[-1], f"{G}-source")):
             await rig.ok("tenant", request)
         await rig.ok("root", commit(topics[-1]))
+        rig.set_users(user("tools", f"Sub Topic:{T}*", "Sub Group:TOOLS_CONSUMER"))
+        for topic in topics:
+            await rig.ok("tools", commit(topic, "TOOLS_CONSUMER"))
 
 
 async def test_a_list_that_converts_topics_with_many_groups_is_logged_in_parts(tmp_path: Path) -> None:
