@@ -153,7 +153,9 @@ class GroupService:
             return excess
         rejected: dict[str, Failure] = {}
         deque(self._check_rights(caller, consumers, rejected), maxlen=0)
-        return self._register(caller, client, consumers, producer_groups, rejected)
+        result, joined = self._register(caller, client, consumers, producer_groups, rejected)
+        deque(self.subscribers.joined(joined, client.client_id), maxlen=0)
+        return result
 
     @contextmanager
     def tracking(self, caller: Caller) -> Iterator[Departures]:
@@ -185,8 +187,7 @@ class GroupService:
             """It may create a group and a retry topic, and replaces or restores the client's former subscriptions."""
             group = self.clients.consumer_group(consumer.group)
             former = () if group is None else group.reported.get(client.client_id, ())
-            of_topic, wanted = self._state.offsets.weight_of, consumer.subscriptions or ()
-            return 16 + sum(of_topic(each.topic) + len(each.expression) // 128 for each in wanted) + len(former)
+            return 16 + sum(1 + len(each.expression) // 128 for each in consumer.subscriptions or ()) + len(former)
 
         yield from _compile_filters(consumers)
         consumer_parts = in_parts(consumers, weight=weight)
@@ -208,9 +209,9 @@ class GroupService:
             producers = [name for name in producers if (client.client_id, "producer", name) not in left]
             # Other heartbeats may have reached a limit meanwhile.
             excess = validate_heartbeat(self.clients, caller, client, part, producers) if pause else None
-            results.append(excess or self._register(caller, client, part, producers, rejected))
-            for group, _settings, subscriptions in part:
-                yield from self.subscribers.finish_joining(group, [each.topic for each in subscriptions or ()])
+            result, joined = (excess, []) if excess else self._register(caller, client, part, producers, rejected)
+            results.append(result)
+            yield from self.subscribers.joined(joined, client.client_id)
         return next((each for each in results if isinstance(each, Failure)), any(results))
 
     def _without_foreign_retries(self, consumer: ConsumerInfo) -> ConsumerInfo:
@@ -245,25 +246,24 @@ class GroupService:
         consumers: Sequence[ConsumerInfo],
         producer_groups: Sequence[str],
         rejected: dict[str, Failure],
-    ) -> bool | Failure:
+    ) -> tuple[bool | Failure, list[str]]:
+        """Return the heartbeat's result, and the consumer groups in which the client is registered."""
         access = self._access
         if access.is_on:
             consumers = [consumer for consumer in consumers if consumer.group not in rejected]
             if (consumers or producer_groups) and (taken := access.claim_client_id(caller.principal, client.client_id)):
-                return taken
+                return taken, []
         clock = self._state.env.clock
         now, wall_ms = clock.monotonic(), clock.wall_ms()
-        changed, buffered = False, self._state.offsets.delta_size
+        changed, joined = False, []
         for group, settings, subscriptions in consumers:
             if self.ensure(group, caller.principal) is not None:
                 compiled = subscriptions and [each.compiled() for each in subscriptions]
                 changed |= self.clients.heartbeat_consumer(caller, *client, group, settings, compiled, now, wall_ms)
-                self.subscribers.joined(group, client.client_id)
-        if self._state.offsets.delta_size > buffered:  # no later message may be committed without these subscriptions
-            self._state.proposer.log_offsets()
+                joined.append(group)
         for name in producer_groups:
             self.clients.heartbeat_producer(caller, *client, name, now, wall_ms)
-        return _groups_rejected(rejected) if rejected else changed
+        return _groups_rejected(rejected) if rejected else changed, joined
 
     def drop_unauthorized(self) -> None:
         """Unregister the consumers and producers whose user has lost a right that the registration needs."""

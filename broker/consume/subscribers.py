@@ -21,7 +21,7 @@ from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, LATEST_START, ROW
 from broker.state.proposer import is_committed
 from broker.state.task_readers import Filters
 from broker.state.topics import is_subscribable
-from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
+from broker.steps import PART_ROWS, Steps, by_weight, in_parts
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
 
 if TYPE_CHECKING:
@@ -173,28 +173,13 @@ class Subscribers:
                 if not await is_committed(state.proposer.log_offsets):
                     await state.env.clock.sleep(RETRY_S)
             else:
-                user, own = next(iter(self._waiting.items()))
-                self._store_waiting(user, next(iter(own)))
+                own = self._waiting.pop(user := next(iter(self._waiting)))
+                first, _none = own.popitem(last=False)
+                self._shares.add(user, -1)
+                if own:
+                    self._waiting[user] = own
+                self.subscribe(*first)
                 await trio.lowlevel.checkpoint()
-
-    def _store_waiting(self, user: str, key: tuple[str, str]) -> None:
-        del (own := self._waiting.pop(user))[key]
-        self._shares.add(user, -1)
-        if own:
-            self._waiting[user] = own
-        self.subscribe(*key)
-
-    def finish_joining(self, group: str, topics: Iterable[str]) -> Steps[None]:
-        """Store the subscriptions that `joined` has left waiting, as far as they fit into the next log entry."""
-        state, user = self._state, self._clients.shares.user_of(group)
-        if user in self._waiting:
-            for topic in topics:
-                yield None
-                if not state.is_ready_leader or state.check_open() is not None:
-                    return
-                if (group, topic) in self._waiting.get(user, ()) and state.offsets.delta_size < ROWS_PER_ENTRY:
-                    self._store_waiting(user, (group, topic))
-            state.proposer.log_offsets()
 
     def declare(self, group: str, topic: str) -> Steps[Failure | None]:
         """Subscribe a group to a topic, unless it is subscribed. It starts at the end of a topic that is not held."""
@@ -208,23 +193,33 @@ class Subscribers:
         starts_of = partial(self._starts, group, topic, is_declared=True)
         return (yield from log_starts(state, group, topic, self.count_new(group, topic), starts_of))
 
-    def joined(self, group: str, client_id: str) -> None:
-        """Subscribe a group to the held topics of a member. In other topics, the member chooses the start itself."""
-        state, connected = self._state, self._clients.consumer_group(group)
-        is_open = state.is_ready_leader and state.check_open() is None
-        if is_open and connected is not None and connected.message_model != "BROADCASTING":
-            user, weight = self._clients.shares.user_of(group), 0
-            for topic in connected.reported.get(client_id, ()):
-                if topic not in state.holds or state.offsets.has_offsets(group, topic):
-                    continue
-                if state.offsets.delta_size < ROWS_PER_ENTRY and weight < PART_CALLS:
-                    self.subscribe(group, topic)
-                    weight += state.offsets.weight_of(topic)
-                elif self._shares.room(user, HEARTBEAT_SUBSCRIPTIONS):  # otherwise a later heartbeat adds it
-                    own = self._waiting.setdefault(user, OrderedDict())
-                    self._shares.add(user, (group, topic) not in own)
-                    own[group, topic] = None
-                    self._added.set()
+    def joined(self, groups: Iterable[str], client_id: str) -> Steps[None]:
+        """Subscribe a member's groups to its held topics. In other topics, the member chooses the start itself."""
+        state, buffered = self._state, self._state.offsets.delta_size
+        new = (
+            (group, topic)
+            for group in groups
+            if (connected := self._clients.consumer_group(group)) and connected.message_model != "BROADCASTING"
+            for topic in list(connected.reported.get(client_id, ()))
+            if topic in state.holds and not state.offsets.has_offsets(group, topic)
+        )
+        for key, pause in by_weight(new if state.is_ready_leader else (), lambda key: state.offsets.weight_of(key[1])):
+            if pause:
+                state.proposer.log_offsets()
+                yield None
+                buffered = 0
+            if not state.is_ready_leader or state.check_open() is not None:
+                return
+            user = self._clients.shares.user_of(key[0])
+            if state.offsets.delta_size < ROWS_PER_ENTRY:
+                self.subscribe(*key)
+            elif self._shares.room(user, HEARTBEAT_SUBSCRIPTIONS):  # otherwise a later heartbeat adds it
+                own = self._waiting.setdefault(user, OrderedDict())
+                self._shares.add(user, key not in own)
+                own[key] = None
+                self._added.set()
+        if state.offsets.delta_size > buffered:  # no later message may be committed without these subscriptions
+            state.proposer.log_offsets()
 
     def filter_of(self, group: str, topic: str) -> Filters:
         """Return the filters to which the log attributes a group's next commits in a work queue."""

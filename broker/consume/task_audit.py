@@ -93,13 +93,17 @@ class TaskAudit:
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         state = self._state
         if not distance and topic in state.holds and state.is_ready_leader:  # its first offset may subscribe the group
-            if (name := retry_topic(group)) not in self._moved:
-                self._correct_retries(group)
-            for at in self._moved.get(name, ()):
-                self._correct(group, name, at, state.offsets.query(group, name, at) or 0)
-            self._moved[name] = set()
+            self._correct_moved_retries(group)
         if topic in self._moved and topic == retry_topic(group):
             self._moved[topic].add(queue_id)
+
+    def _correct_moved_retries(self, group: str) -> None:
+        """Like `_correct_retries`, but skip the offsets that were corrected lately and have not moved since."""
+        if (name := retry_topic(group)) not in self._moved:
+            self._correct_retries(group)
+        for at in self._moved.get(name, ()):
+            self._correct(group, name, at, self._state.offsets.query(group, name, at) or 0)
+        self._moved[name] = set()
 
     def _correct_retries(self, group: str) -> None:
         list(self._rewind(group, retry_topic(group), {}))
@@ -117,7 +121,7 @@ class TaskAudit:
             self._state.proposer.log_offsets()
 
     def _correct_topic(self, topic: str) -> None:
-        list(self._correct_offsets(topic))
+        list(self._correct_offsets(topic, is_at_once=True))
         for key in self._state.offsets.uncommitted_in(topic):
             self._correct(*key, self._state.offsets.uncommitted(*key) or 0)
 
@@ -177,16 +181,18 @@ class TaskAudit:
         if rows and await log("tasks_checked", topic, rows, count) and count:
             state.log.warning("a work queue drops tasks that match no group's filter", topic=topic, messages=count)
 
-    def _correct_offsets(self, topic: str) -> Steps[None]:
+    def _correct_offsets(self, topic: str, *, is_at_once: bool = False) -> Steps[None]:
         """Rewind each offset beyond its queue's end, in a held topic and in its groups' retry topics.
 
         Such an offset was stored by an earlier release, or before the topic was held. It would skip later messages.
         """
         state, row_of, ends = self._state, self._state.offsets.row_of, defaultdict[str, dict[int, int]](dict)
         for group in state.offsets.groups_of(topic):
-            for name in (topic, retry_topic(group), *retry_topics_of(state.tables, group, topic)):
+            for name in (topic, pulled := retry_topic(group), *retry_topics_of(state.tables, group, topic)):
                 row = row_of(group, name)
-                if row and any(map(gt, row.values(), map(ends[name].get, row, repeat(0)))):  # most need no visit
+                if row and is_at_once and name == pulled:  # one step may add a hold to many topics of this group
+                    self._correct_moved_retries(group)
+                elif row and any(map(gt, row.values(), map(ends[name].get, row, repeat(0)))):  # most need no visit
                     yield from self._rewind(group, name, ends[name])
             yield
 

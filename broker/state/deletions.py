@@ -174,8 +174,8 @@ def _work_queues_left(state: BrokerState, group: str) -> list[str]:
     read = state.offsets.topics_of(group) + [topic for each, topic in state.holds.starting() if each == group]
     topics = (topic for topic in read if not state.topics.is_being_deleted(topic))
     # A deleted group may return for a moment, as a forgotten worker. What it had left still belongs to the queue.
-    left = state.tables.departures
-    return [each for each in topics if state.holds.leaves_tasks(group, each) or left.has(group, each)]
+    left, leaves_tasks = state.tables.departures, state.holds.leaving_tasks(group)
+    return [each for each in topics if leaves_tasks(each) or left.has(group, each)]
 
 
 def _kept_topics(group: str, work_queues: list[str]) -> set[str]:

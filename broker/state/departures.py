@@ -2,7 +2,7 @@
 
 Unfinished tasks belong to the queue. So the offsets, in-flight messages and retries of such a group stay, and
 `broker.pop.migration` returns its retries to the queue, where the other or the next groups find them. A topic that is
-only held counts as a work queue here, if no later group could read some of them (`Holds.leaves_tasks`).
+only held counts as a work queue here, if no later group could read some of them (`Holds.leaving_tasks`).
 """
 
 from __future__ import annotations

@@ -396,8 +396,14 @@ class Holds:
         returning = self._tables.offsets.groups_of(topic, groups.pending_keys())
         return not any(each != group and groups.get_pending(each) for each in chain(self.subscribers(topic), returning))
 
-    def leaves_tasks(self, group: str, topic: str) -> bool:
-        """Return whether a group's unfinished messages return to a topic when the group is deleted."""
+    def leaving_tasks(self, group: str) -> Callable[[str], bool]:
+        """Return a test of whether a group's unfinished messages return to a topic when the group is deleted.
+
+        It is valid only in the present step.
+        """
+        return partial(self._leaves_tasks, group, cache(partial(self._may_have_pull_retries, group)))
+
+    def _leaves_tasks(self, group: str, may_have_pull_retries: Callable[[], bool], topic: str) -> bool:
         groups = self._tables.groups
         exists = groups.get(group) or groups.get_pending(group)  # an uncommitted deletion has recorded no departure
         is_work_queue = self.may_be_work_queue(topic) or WORK_QUEUE.of(self._pending_attributes(topic)) == "true"
@@ -409,8 +415,11 @@ class Holds:
             return True
         if not self.may_hold(topic):
             return False
+        if group in self._tables.pop.shares.by_key and self._has_pins(group, topic):
+            return True
         # Other subscribers have their own deliveries, and would get each retry as a late duplicate.
-        return self._has_pins(group, topic) or (self._is_last(group, topic) and self._may_have_retries(group, topic))
+        of_pops = (self._has_retries(group, name) for name in retry_topics_of(self._tables, group, topic))
+        return (may_have_pull_retries() or any(of_pops)) and self._is_last(group, topic)
 
     def _has_pins(self, group: str, topic: str) -> bool:
         """Return whether a floor passes a message that a group has in flight, so that no later group can read it."""
@@ -420,21 +429,22 @@ class Holds:
             for queue_id, offset in self._tables.pop.first_in_flight(group, topic).items()
         )
 
-    def _may_have_retries(self, group: str, topic: str) -> bool:
+    def _may_have_pull_retries(self, group: str) -> bool:
         """Return whether a group may have retries, whose originals nothing holds. Any delayed message may be one."""
-        tables, queues = self._tables, self._queues
+        tables = self._tables
         waiting = self._undelivered(tables.timers.begin[0]) if tables.topics.get_pending(retry_topic(group)) else []
-        for name in (retry_topic(group), *retry_topics_of(tables, group, topic)):
-            row, used = tables.offsets.row_of(group, name), queues.pending.get(name.encode(), {})
-            has_unread = any(max(0, row.get(at, 0)) < queue.next_offset for at, queue in used.items())
-            if has_unread or any(tables.pop.of_topic(group, name)):
-                return True
-        return any(name != HALF_TOPIC and offset < self.pending_end(name, at) for name, at, offset in waiting)
+        is_delayed = any(name != HALF_TOPIC and offset < self.pending_end(name, at) for name, at, offset in waiting)
+        return is_delayed or self._has_retries(group, retry_topic(group))
+
+    def _has_retries(self, group: str, name: str) -> bool:
+        row, used = self._tables.offsets.row_of(group, name), self._queues.pending.get(name.encode(), {})
+        has_unread = any(max(0, row.get(at, 0)) < queue.next_offset for at, queue in used.items())
+        return has_unread or any(self._tables.pop.of_topic(group, name))
 
     def keeps_progress(self, group: str) -> bool:
         """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
         topics = [each for each in self._tables.offsets.topics_of(group) if not each.startswith(RETRY_TOPIC_PREFIX)]
-        return bool(topics) and all(self.leaves_tasks(group, topic) for topic in topics)
+        return bool(topics) and all(map(self.leaving_tasks(group), topics))
 
     def owner_of_letters(self, topic: str) -> str | None:
         """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any.

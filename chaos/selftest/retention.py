@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from broker.consume.task_reads import TaskReads
@@ -40,7 +41,7 @@ def needed_deleted_by_default(patch: Any) -> None:
 
 def renamed_group_finishes_tasks(patch: Any) -> None:
     """Injected bug: A deleted group's unfinished tasks return to their queue only if it has no other subscriber."""
-    patch.setattr(Holds, "leaves_tasks", Holds.is_last_of_work_queue)
+    patch.setattr(Holds, "leaving_tasks", lambda holds, group: partial(holds.is_last_of_work_queue, group))
 
 
 def clone_finishes_tasks(patch: Any) -> None:

@@ -525,7 +525,7 @@ async def test_a_groups_retries_are_found_without_a_copy_of_its_offsets(tmp_path
     rig = with_messages(tmp_path, ["T"])
     log(rig, ("offsets", [["g", "%RETRY%g", at, 0] for at in range(2_000)]))
     with lines_per_pass() as lines:
-        assert not rig.state.holds._may_have_retries("g", "T")
+        assert not rig.state.holds._may_have_pull_retries("g")
     assert max(lines) < 500
 
 
@@ -724,6 +724,36 @@ async def test_a_group_subscribes_to_many_work_queues_in_steps_and_before_the_re
         with at_most_per_pass(4, type(state.holds), "lowest"):
             await rig.ok("tenant", clone if is_clone else heartbeat("client", {G: topics}))
             assert not any(state.offsets.is_unset(G, topic, 0) for topic in topics) and not state.offsets.delta_size
+
+
+async def test_a_burst_of_long_heartbeats_subscribes_every_group(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.consume.subscribers.HEARTBEAT_SUBSCRIPTIONS", 1)
+    topics, groups = ([f"{prefix}-{number}" for number in range(LIMIT)] for prefix in (T, G))
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for topic in topics:
+            await rig.ok("root", Request(create_topic(T).code, {**create_topic(topic).ext, "attributes": WORK_QUEUE}))
+        offsets = rig.broker().state.offsets
+        monkeypatch.setattr(type(offsets), "weight_of", lambda *_: PART_CALLS)
+        burst = [rig.in_background("tenant", heartbeat(group, {group: topics})) for group in groups]
+        await wait_until(lambda: all(burst))
+        assert not any(offsets.is_unset(group, topic, 0) for group in groups for topic in topics)
+
+
+async def test_a_groups_retry_queues_are_not_examined_for_each_of_its_held_topics(tmp_path: Path) -> None:
+    rig, topics = with_messages(tmp_path, ["%RETRY%g"], LIMIT), [f"T{number}" for number in range(LIMIT)]
+    for topic in topics:
+        rig.create_topic(topic, 1)
+    log(rig, ("group_put", SubscriptionGroupConfig(group_name="g")))
+    log(rig, ("offsets", [["g", "%RETRY%g", at, 1] for at in range(LIMIT)] + [["g", each, 0, 0] for each in topics]))
+    holds = rig.state.holds
+    with patch.object(holds, "pending_end", wraps=holds.pending_end) as examined:
+        for topic in topics:
+            rig.create_topic(topic, 1, attributes="+hold.unread=true")
+        assert sum(call.args[0] == "%RETRY%g" for call in examined.call_args_list) == 2 * LIMIT
+    with patch.object(holds, "_has_retries", wraps=holds._has_retries) as examined:
+        delete_group(rig.state, "g", ignore_result, clean=True)
+        assert examined.call_count == 1
 
 
 async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:

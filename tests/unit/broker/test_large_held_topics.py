@@ -173,8 +173,8 @@ async def test_users_take_turns_with_their_waiting_subscriptions(tmp_path):
                 patch.object(subscribers, "ROWS_PER_ENTRY", 0),
             ):
                 for group in GROUPS:
-                    service.joined(group, "many")
-                service.joined(H, "one")
+                    list(service.joined([group], "many"))
+                list(service.joined([H], "one"))
             await wait_until(lambda: len(stored) > MANY)
         assert stored.index(H) == 1
 
