@@ -211,7 +211,7 @@ class GroupService:
             excess = validate_heartbeat(self.clients, caller, client, part, producers) if pause else None
             result, joined = (excess, []) if excess else self._register(caller, client, part, producers, rejected)
             results.append(result)
-            yield from self.subscribers.joined(joined, client.client_id)
+            yield from self.subscribers.joined(joined, client.client_id, may_wait=True)
         return next((each for each in results if isinstance(each, Failure)), any(results))
 
     def _without_foreign_retries(self, consumer: ConsumerInfo) -> ConsumerInfo:

@@ -193,8 +193,12 @@ class Subscribers:
         starts_of = partial(self._starts, group, topic, is_declared=True)
         return (yield from log_starts(state, group, topic, self.count_new(group, topic), starts_of))
 
-    def joined(self, groups: Iterable[str], client_id: str) -> Steps[None]:
-        """Subscribe a member's groups to its held topics. In other topics, the member chooses the start itself."""
+    def joined(self, groups: Iterable[str], client_id: str, *, may_wait: bool = False) -> Steps[None]:
+        """Subscribe a member's groups to its held topics. In other topics, the member chooses the start itself.
+
+        If too many of the user's subscriptions are postponed, this waits for a commit if it `may_wait`. Otherwise it
+        leaves the rest to a later heartbeat or read.
+        """
         state, buffered = self._state, self._state.offsets.delta_size
         new = (
             (group, topic)
@@ -204,22 +208,30 @@ class Subscribers:
             if topic in state.holds and not state.offsets.has_offsets(group, topic)
         )
         for key, pause in by_weight(new if state.is_ready_leader else (), lambda key: state.offsets.weight_of(key[1])):
+            user = self._clients.shares.user_of(key[0])
             if pause:
                 state.proposer.log_offsets()
                 yield None
                 buffered = 0
+            while may_wait and state.offsets.delta_size >= ROWS_PER_ENTRY and not self._has_room(user):
+                if (yield state.proposer.log_offsets) is not None:
+                    return
+                yield None
+                buffered = 0
             if not state.is_ready_leader or state.check_open() is not None:
                 return
-            user = self._clients.shares.user_of(key[0])
             if state.offsets.delta_size < ROWS_PER_ENTRY:
                 self.subscribe(*key)
-            elif self._shares.room(user, HEARTBEAT_SUBSCRIPTIONS):  # otherwise a later heartbeat adds it
+            elif self._has_room(user):
                 own = self._waiting.setdefault(user, OrderedDict())
                 self._shares.add(user, key not in own)
                 own[key] = None
                 self._added.set()
         if state.offsets.delta_size > buffered:  # no later message may be committed without these subscriptions
             state.proposer.log_offsets()
+
+    def _has_room(self, user: str) -> bool:
+        return bool(self._shares.room(user, HEARTBEAT_SUBSCRIPTIONS))
 
     def filter_of(self, group: str, topic: str) -> Filters:
         """Return the filters to which the log attributes a group's next commits in a work queue."""

@@ -726,18 +726,20 @@ async def test_a_group_subscribes_to_many_work_queues_in_steps_and_before_the_re
             assert not any(state.offsets.is_unset(G, topic, 0) for topic in topics) and not state.offsets.delta_size
 
 
-async def test_a_burst_of_long_heartbeats_subscribes_every_group(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("weight", [1, PART_CALLS])
+async def test_a_burst_of_long_heartbeats_subscribes_every_group(tmp_path: Path, monkeypatch, weight: int) -> None:
     monkeypatch.setattr("broker.consume.subscribers.HEARTBEAT_SUBSCRIPTIONS", 1)
+    monkeypatch.setattr("broker.consume.subscribers.ROWS_PER_ENTRY", 2)
     topics, groups = ([f"{prefix}-{number}" for number in range(LIMIT)] for prefix in (T, G))
     async with secured(tmp_path) as rig:
         rig.set_users(TENANT)
         for topic in topics:
             await rig.ok("root", Request(create_topic(T).code, {**create_topic(topic).ext, "attributes": WORK_QUEUE}))
         offsets = rig.broker().state.offsets
-        monkeypatch.setattr(type(offsets), "weight_of", lambda *_: PART_CALLS)
+        monkeypatch.setattr(type(offsets), "weight_of", lambda *_: weight)
         burst = [rig.in_background("tenant", heartbeat(group, {group: topics})) for group in groups]
         await wait_until(lambda: all(burst))
-        assert not any(offsets.is_unset(group, topic, 0) for group in groups for topic in topics)
+        await wait_until(lambda: all(offsets.has_offsets(group, topic) for group in groups for topic in topics))
 
 
 async def test_a_groups_retry_queues_are_not_examined_for_each_of_its_held_topics(tmp_path: Path) -> None:
