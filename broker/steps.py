@@ -55,6 +55,17 @@ def by_weight(items: Iterable[T], weight: Callable[[T], int], size: int = PART_C
         yield item, [None] * is_full
 
 
+def lazy_parts(items: Iterable[T], weight: Callable[[T], int]) -> Iterator[list[T]]:
+    """Like `in_parts`, for items that are too many to list or weigh in one step. The caller must pause in between."""
+    part: list[T] = []
+    for item, is_full in by_weight(items, weight, PART_ROWS):
+        if is_full:
+            yield part
+            part = []
+        part.append(item)
+    yield part
+
+
 class Pacer:
     """Like `by_weight`, for a coroutine: lets other tasks run whenever its work has added up to `size`."""
 
@@ -91,6 +102,10 @@ class Stepper:
     def start(self, caller: Caller | None, steps: Steps[T | Failure], done: Callback[T], rows: int) -> None:
         """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
         self._advance(_Work(steps, done, caller, None if caller is None else caller.principal, rows + PART_ROWS))
+
+    def start_for(self, user: str, steps: Steps[T | Failure], done: Callback[T]) -> None:
+        """Like `start`, for work that a user's request has left to do."""
+        self._advance(_Work(steps, done, principal=Principal(user, ""), rows=PART_ROWS))
 
     def one_step(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the first items, until the caller has spent a time slice on them. A filter can make any item costly."""

@@ -40,7 +40,7 @@ from broker.state.open_starts import ANYONE
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
 from broker.state.topics import owner_of
-from broker.steps import PART_ROWS, Steps, in_parts
+from broker.steps import PART_ROWS, Steps, in_parts, lazy_parts
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
@@ -358,7 +358,8 @@ class OffsetService:
         elif not is_tool and offset > self._held_start(key):
             return False
         if holds.is_work_queue(topic):
-            return self.tasks.advance(caller, key, offset, is_tool=is_tool) or self._update_work_queue(*key, offset)
+            failure = self.tasks.advance(caller, key, offset, is_tool=is_tool)
+            return failure or self._update_work_queue(caller, key, offset)
         self._state.offsets.update(group, topic, queue_id, offset)
         return True
 
@@ -367,12 +368,12 @@ class OffsetService:
         closed = self._state.check_open()
         return None if closed is None or self._state.offsets.is_subscribed(group, topic) else closed
 
-    def _update_work_queue(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
+    def _update_work_queue(self, caller: Caller, key: QueueKey, offset: int) -> bool:
         """Buffer an offset so that it repeats no finished tasks."""
-        state, key, end = self._state, (group, topic, queue_id), self._queues.max_offset(topic, queue_id)
+        state, (group, topic, queue_id), end = self._state, key, self._queues.max_offset(*key[1:])
         offset, stored = state.tables.moves.translate(topic, queue_id, offset), state.offsets.query(*key)
-        if stored is None:
-            self._subscribers.subscribe(group, topic)  # or it would read its other queues from their first messages
+        if stored is None:  # or it would read its other queues from their first messages
+            self._subscribers.subscribe(group, topic, user_of(caller.principal))
         reached = max(stored or 0, state.offsets.uncommitted(*key) or 0, state.tables.pop.next_offset(key) or 0)
         # An offset that was stored beyond the end, as by 0.5.0, may be corrected.
         if stored is None or (offset < reached and stored <= end):
@@ -405,7 +406,8 @@ class OffsetService:
         state, key = self._state, (group, topic, queue_id)
         is_gained = state.holds.has_other_raft_groups and topic in state.tables.gained.topics
         if is_first and (is_gained or state.holds.may_hold(topic)) and state.check_open() is None:
-            self._subscribers.subscribe(group, topic)  # the group may only seem new, or have asked before the hold
+            # The group may only seem new, or have asked before the hold.
+            self._subscribers.subscribe(group, topic, user_of(caller.principal))
         outcome: bool | Failure
         if state.groups.get_pending(group) is None:
             outcome = Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")
@@ -842,14 +844,15 @@ class OffsetService:
         self._after_in_flight(caller, steps, finish, count)
 
     def _clone_parts(self, source: str, destination: str, topics: list[str]) -> Steps[Failure | None]:
-        queues = [(name, queue_id) for name in topics for queue_id in sorted(self._state.offsets.row_of(source, name))]
-        copied = list(dict.fromkeys(name for name, _queue_id in queues))
-        if (failure := (yield from self._subscribe_first(destination, copied, len(queues)))) is not None:
+        offsets = self._state.offsets
+        widths = {name: len(row) for name in topics if (row := offsets.row_of(source, name))}
+        if (failure := (yield from self._subscribe_first(destination, list(widths), sum(widths.values())))) is not None:
             return failure
-        of_topic = self._state.offsets.weight_of  # in calls, each of which costs as much as several rows
-        parts = in_parts(queues, weight=lambda queue: 1 if queue[1] else 4 * of_topic(queue[0]))
-        for number, (part, pause) in enumerate(parts):
-            yield from pause
+        weights = {name: 4 * offsets.weight_of(name) for name in widths}  # a call costs as much as several rows
+        pause = [None] * (sum(widths.values()) + sum(weights.values()) > PART_ROWS)
+        queues = ((name, queue_id) for name in widths for queue_id in sorted(offsets.row_of(source, name)))
+        for number, part in enumerate(lazy_parts(queues, lambda queue: weights.pop(queue[0], 1))):
+            yield from pause or [None] * bool(number)
             failure = yield partial(self._clone, source, destination, part)
             if failure is not None:
                 return OUTCOME_UNKNOWN if number else failure

@@ -178,7 +178,7 @@ class Subscribers:
                 self._shares.add(user, -1)
                 if own:
                     self._waiting[user] = own
-                self.subscribe(*first)
+                self.subscribe(*first, user)
                 await trio.lowlevel.checkpoint()
 
     def declare(self, group: str, topic: str) -> Steps[Failure | None]:
@@ -213,15 +213,15 @@ class Subscribers:
                 state.proposer.log_offsets()
                 yield None
                 buffered = 0
-            while may_wait and state.offsets.delta_size >= ROWS_PER_ENTRY and not self._has_room(user):
+            while may_wait and self._is_log_busy and not self._has_room(user):
                 if (yield state.proposer.log_offsets) is not None:
                     return
                 yield None
                 buffered = 0
             if not state.is_ready_leader or state.check_open() is not None:
                 return
-            if state.offsets.delta_size < ROWS_PER_ENTRY:
-                self.subscribe(*key)
+            if not self._is_log_busy:
+                self.subscribe(*key, user)
             elif self._has_room(user):
                 own = self._waiting.setdefault(user, OrderedDict())
                 self._shares.add(user, key not in own)
@@ -229,6 +229,11 @@ class Subscribers:
                 self._added.set()
         if state.offsets.delta_size > buffered:  # no later message may be committed without these subscriptions
             state.proposer.log_offsets()
+
+    @property
+    def _is_log_busy(self) -> bool:
+        """Whether further offsets must wait for a commit, because every later send waits until they are applied."""
+        return self._state.offsets.uncommitted_count >= ROWS_PER_ENTRY
 
     def _has_room(self, user: str) -> bool:
         return bool(self._shares.room(user, HEARTBEAT_SUBSCRIPTIONS))
@@ -348,10 +353,10 @@ class Subscribers:
             offset_of = state.offsets.row_of(group, topic).get
             yield group, [each for each in chain(opened, filled) if offset_of(each, BEGUN) < 0]
 
-    def subscribe(self, group: str, topic: str) -> None:
+    def subscribe(self, group: str, topic: str, user: str = "") -> None:
         """Buffer the offsets of a new subscription, at the first messages, or those that it lacks in closed queues.
 
-        In a wide topic, one part subscribes the group at once, and the others follow in steps.
+        In a wide topic, one part subscribes the group at once, and the others follow in steps, in the turn of `user`.
         """
         state, count = self._state, self.count_new(group, topic)
         if count and not state.offsets.has_unlogged(group, topic, IN_PARTS):
@@ -364,7 +369,7 @@ class Subscribers:
                 state.offsets.update(group, topic, queue_id, start)
             if is_divided:
                 rest = log_starts(state, group, topic, count, partial(self._starts, group, topic), has_begun=True)
-                state.steps.start(None, rest, ignore_result, 0)
+                state.steps.start_for(user, rest, ignore_result)
         if count or state.offsets.has_offsets(group, topic):
             self._start_closed(group, topic)
 

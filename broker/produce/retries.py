@@ -283,7 +283,7 @@ class SendBackService:
             done(denied)
             return
         if (origin := record.topic.decode()) in state.holds and not state.offsets.has_offsets(name, origin):
-            self._subscribers.subscribe(name, origin)  # only a subscriber's copies are held
+            self._subscribers.subscribe(name, origin, user_of(principal))  # only a subscriber's copies are held
             state.proposer.log_offsets()
         self._stats.count_send_back(request.origin_topic, name)
         stored = record

@@ -444,7 +444,7 @@ class AdminProcessor:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
         has_returned = not is_strict and self._broker.subscriptions.was_just_deleted(group_of(name))
         done = respond_when_logged(self._broker.loop, request, conn)
-        delete_topic(self._state, name, done, has_returned=has_returned)
+        delete_topic(self._state, name, done, has_returned=has_returned, user=user_of(conn.principal))
         return None
 
     def all_topic_configs(self, request: Command, conn: Client) -> bytes | None:
@@ -542,9 +542,8 @@ class AdminProcessor:
             return ops if isinstance(ops, Failure) else (yield from self._log(ops)) or False
 
         def weight(config: SubscriptionGroupConfig) -> int:
-            """Until a deleted group's return is committed, retention examines each topic in which it left offsets."""
-            is_missing = self._state.groups.get(config.group_name) is None
-            return is_missing * self._state.offsets.count_topics(config.group_name) // 8
+            """Retention examines each topic in which a changed group has offsets."""
+            return self._state.offsets.count_topics(config.group_name) // 8
 
         return self._put_in_parts(configs, partial(self._group_changes, principal), put, weight)
 

@@ -549,7 +549,7 @@ class TopicRetention:
         elif state.topics.get_pending(topic) is None and not is_claimed:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
-            self._purge_all(topic, done, partial(self.purge, caller, topic, None, done))
+            self._purge_all(user_of(caller.principal), topic, done, partial(self.purge, caller, topic, None, done))
         elif not self._jobs.start(
             partial(self._purge_before, topic, before_ms, done), done, caller.peer_text, user=user_of(caller.principal)
         ):
@@ -568,14 +568,14 @@ class TopicRetention:
             is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
             self._log_purge(topic, floors, [("topic_purge_before", topic, before_ms)] if is_logged else [], done)
 
-    def _purge_all(self, topic: str, done: Callback[int], again: Callable[[], None]) -> None:
+    def _purge_all(self, user: str, topic: str, done: Callback[int], again: Callable[[], None]) -> None:
         try:
             ops: list[Operation] = [("topic_purge", topic, self._state.raft.position_for(0))]
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
             return
         retries, ends = pop_retry_topics_of(self._state, topic), self._hider.ends
-        purges = purge_in_parts(self._state, retries, done, again, lambda name: self._purging(name, ends(name)))
+        purges = purge_in_parts(self._state, user, retries, done, again, lambda name: self._purging(name, ends(name)))
         if purges is not None:
             self._log_purge(topic, ends(topic), ops + purges, done)
 

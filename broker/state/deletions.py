@@ -38,10 +38,11 @@ _ROWS_PER_TOPIC: Final = 7
 """What the purge of a topic costs besides one row for each of its queues."""
 
 
-def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: bool = False) -> None:
+def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: bool = False, user: str = "") -> None:
     """Propose the deletion of a topic, along with the retry topics that POP consumers use for it.
 
     It stays if `why_kept` has a reason. With `has_returned`, its group counts as deleted even if it exists.
+    Work in several parts takes the turn of `user`.
     """
     topics = [] if why_kept(state, name, has_returned=has_returned) else [name, *pop_retry_topics_of(state, name)]
     if (group := owner_of(name)) is not None and state.groups.get_pending(group) is None:
@@ -49,8 +50,9 @@ def delete_topic(state: BrokerState, name: str, done: Done, *, has_returned: boo
         others = _pop_retry_topics(state, group) if name == retry_topic(group) else []
         kept = {*_kept_topics(group, _work_queues_left(state, group)), *state.holds.claimed(group)}
         topics += [topic for topic in others if topic not in kept]
-    again = partial(delete_topic, state, name, done, has_returned=has_returned)
-    _delete(state, partial(remaining_holds, state, name, None) if name in topics else list, topics, done, again)
+    again = partial(delete_topic, state, name, done, has_returned=has_returned, user=user)
+    ops = partial(remaining_holds, state, name, None) if name in topics else list
+    _delete(state, user, ops, topics, done, again)
 
 
 def remaining_holds(state: BrokerState, topic: str, successor: TopicConfig | None) -> list[tuple[Any, ...]]:
@@ -125,11 +127,11 @@ def delete_group(
     if len(rewinds := list(islice(_rewinds(state, name, held), ROWS_PER_ENTRY + 1))) > ROWS_PER_ENTRY:
         due = (row for row in _rewinds(state, name, held) if (state.offsets.query(*row[:3]) or 0) > row[3])
         if len(rewinds := list(islice(due, ROWS_PER_ENTRY))) == ROWS_PER_ENTRY:
-            _log_in_parts(state, [[("offsets", rewinds)]], done, again)
+            _log_in_parts(state, user, [[("offsets", rewinds)]], done, again)
             return
     if not has_floors and sum(_floor_rows(state, name, each) for each in work_queues) > ROWS_PER_ENTRY:
         parts = _last_floors(state, name, work_queues, state.holds.pending_needs)
-        _log_in_parts(state, parts, done, partial(again, has_floors=True))
+        _log_in_parts(state, user, parts, done, partial(again, has_floors=True))
         return
     floors = _last_floors(state, name, [] if has_floors else work_queues, cache(state.holds.pending_needs))
     kept = {*_kept_topics(name, work_queues), *state.holds.claimed(name)}
@@ -153,10 +155,10 @@ def delete_group(
             ops.append(("offsets", [[name, shared, each, end if clean else 0] for each, end in ends.items()]))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     topics = [topic for topic in topics if topic not in kept and not state.holds.may_hold(topic)]
-    user = state.tables.pop_users.get_pending(name) or user
-    if work_queues and user and not state.raft.older_members(POP_USERS_SINCE):
-        ops.append(("pop_user", name, user))
-    _delete(state, ops.copy, topics, done, again)
+    owner = state.tables.pop_users.get_pending(name) or user
+    if work_queues and owner and not state.raft.older_members(POP_USERS_SINCE):
+        ops.append(("pop_user", name, owner))
+    _delete(state, user, ops.copy, topics, done, again)
 
 
 def _rewinds(state: BrokerState, group: str, topics: list[str]) -> Iterator[OffsetRow]:
@@ -262,6 +264,7 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
 
 def _delete(
     state: BrokerState,
+    user: str,
     ops: Callable[[], list[tuple[Any, ...]]],
     topics: list[str],
     done: Done,
@@ -280,15 +283,16 @@ def _delete(
 
     def logged(failure: Failure | None) -> None:
         if later and failure is None:
-            state.steps.start(None, _delete_if_empty(state, later), ignore_result, 0)
+            state.steps.start_for(user, _delete_if_empty(state, later), ignore_result)
         done(failure)
 
-    if (purges := purge_in_parts(state, later, done, again, purging)) is not None:
+    if (purges := purge_in_parts(state, user, later, done, again, purging)) is not None:
         _propose(state, ops() + purges, topics[:count], logged)
 
 
 def purge_in_parts(
     state: BrokerState,
+    user: str,
     topics: list[str],
     failed: Callable[[Failure], None],
     again: Callable[[], None],
@@ -299,7 +303,7 @@ def purge_in_parts(
     rows = 0
     for topic in filter(partial(_has_messages, state), topics):
         if rows >= PURGED_ROWS_PER_ENTRY:
-            _log_in_parts(state, [purges], failed, again)
+            _log_in_parts(state, user, [purges], failed, again)
             return None
         for operation in purging(topic):
             purges.append(operation)
@@ -309,6 +313,7 @@ def purge_in_parts(
 
 def _log_in_parts(
     state: BrokerState,
+    user: str,
     parts: Iterable[list[tuple[Any, ...]]],
     failed: Callable[[Failure], None],
     again: Callable[[], None],
@@ -323,7 +328,7 @@ def _log_in_parts(
                 return failure
         return None
 
-    state.steps.start(None, steps(), lambda failure: again() if failure is None else failed(failure), 0)
+    state.steps.start_for(user, steps(), lambda failure: again() if failure is None else failed(failure))
 
 
 def _delete_if_empty(state: BrokerState, topics: list[str]) -> Steps[None]:

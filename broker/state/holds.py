@@ -350,8 +350,9 @@ class Holds:
         return tables.claims.claim(group, {each: tables.fences.get_pending(each) or 0 for each in valid})
 
     def may_claim(self, group: str) -> bool:
-        names = (retry_topic(group), dlq_topic(group), *self.claimed(group))
-        return bool(self._tables.groups.get_pending(group)) or any(map(self._tables.topics.get_pending, names))
+        tables, names = self._tables, (retry_topic(group), dlq_topic(group))
+        exists = tables.groups.get_pending(group) or any(map(tables.topics.get_pending, names))
+        return bool(exists or self.claimed(group))
 
     def claimed(self, group: str) -> list[str]:
         """Return the existing retry topics that a group's claims hold."""

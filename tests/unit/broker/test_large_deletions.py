@@ -30,7 +30,7 @@ from broker.state.offsets import BEGUN, LATEST_START
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_order import Window
 from broker.state.timers import TimerTable
-from broker.steps import PART_CALLS
+from broker.steps import PART_CALLS, PART_ROWS
 from broker.storage.records import UNIT
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -756,6 +756,55 @@ async def test_a_groups_retry_queues_are_not_examined_for_each_of_its_held_topic
     with patch.object(holds, "_has_retries", wraps=holds._has_retries) as examined:
         delete_group(rig.state, "g", ignore_result, clean=True)
         assert examined.call_count == 1
+
+
+async def test_the_later_parts_of_subscriptions_and_deletions_take_their_users_turn(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 1)
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        wide = {"readQueueNums": PART_ROWS + 1, "attributes": WORK_QUEUE}
+        await rig.ok("root", Request(create_topic(T).code, {**create_topic(T).ext, **wide}))
+        paused, offsets = rig.broker().loop.steps._paused, rig.broker().state.offsets
+        with patch.object(paused, "add", wraps=paused.add) as queued:
+            await rig.ok("tenant", commit())
+            await wait_until(lambda: offsets.query(G, T, PART_ROWS) is not None)
+            await rig.ok("tenant", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": G}))
+        assert {call.args[0] for call in queued.call_args_list} == {"tenant"}
+
+
+async def test_a_burst_of_heartbeats_has_at_most_two_entries_of_offsets_uncommitted(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("broker.consume.subscribers.ROWS_PER_ENTRY", 2)
+    groups, counts = [f"{G}-{number}" for number in range(LIMIT)], []
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        await rig.ok("root", Request(create_topic(T).code, {**create_topic(T).ext, "attributes": WORK_QUEUE}))
+        offsets = rig.broker().state.offsets
+        offsets.on_moving.append(lambda *_: counts.append(offsets.uncommitted_count))
+        for group in groups:
+            rig.in_background("tenant", heartbeat(group, {group: [T]}))
+        await wait_until(lambda: all(offsets.has_offsets(group, T) for group in groups))
+        assert max(counts) <= 4
+
+
+async def test_a_clone_lists_only_its_first_part_before_it_pauses(tmp_path: Path) -> None:
+    rig, lines = ProcessorRig(tmp_path), []
+    for count in (2, 8):
+        topics = [f"T{number}" for number in range(count)]
+        log(rig, ("offsets", [[f"g{count}", topic, at, 0] for topic in topics for at in range(PART_ROWS)]))
+        with lines_per_pass() as counted:
+            assert next(rig.broker.offsets._clone_parts(f"g{count}", "copy", topics)) is None
+        lines.append(sum(counted))
+    assert lines[1] < lines[0] + 200
+
+
+async def test_a_group_that_exists_may_claim_without_a_search_for_its_retry_topics(tmp_path: Path) -> None:
+    rig = with_deleted_groups(tmp_path, ["T"], 0, 1)
+    with patch.object(rig.state.holds, "claimed", side_effect=AssertionError):
+        assert rig.state.holds.may_claim("g0")
 
 
 async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:

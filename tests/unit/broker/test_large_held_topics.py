@@ -167,7 +167,7 @@ async def test_users_take_turns_with_their_waiting_subscriptions(tmp_path):
         await rig.ok("root", heartbeat("many", {group: [T] for group in GROUPS}))
         await rig.ok("other", heartbeat("one", {H: [U]}), via="other")
         service = broker.consumers.subscribers
-        with patch.object(service, "subscribe", lambda group, _topic: stored.append(group)):
+        with patch.object(service, "subscribe", lambda group, _topic, _user: stored.append(group)):
             with (
                 patch.dict(broker.state.holds.topics, {T: False, U: False}),
                 patch.object(subscribers, "ROWS_PER_ENTRY", 0),
