@@ -161,7 +161,7 @@ class Subscribers:
         return finished
 
     async def run(self) -> None:
-        """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
+        """Store the waiting subscriptions, about one part of offsets in each log entry. Runs until cancelled."""
         state = self._state
         while True:
             while not self._waiting:
@@ -169,7 +169,7 @@ class Subscribers:
                 self._added = trio.Event()
             if not state.is_ready_leader or state.check_open() is not None:
                 self._waiting, self._shares = {}, Shares()  # the members' next heartbeats reach the new leader
-            elif state.offsets.delta_size >= ROWS_PER_ENTRY:
+            elif state.offsets.delta_size >= min(PART_ROWS, ROWS_PER_ENTRY):
                 if not await is_committed(state.proposer.log_offsets):
                     await state.env.clock.sleep(RETRY_S)
             else:

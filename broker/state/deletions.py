@@ -318,10 +318,11 @@ def _log_in_parts(
     failed: Callable[[Failure], None],
     again: Callable[[], None],
 ) -> None:
-    """Log each part once the previous one is committed, and then call `again`."""
+    """Log the parts in entries that each wait for the commit of the previous one, and then call `again`."""
 
     def steps() -> Steps[Failure | None]:
-        for ops in parts:
+        rest = iter(parts)
+        while (ops := _next_entry(state.steps.one_step(rest))) is not None:
             failure: Failure | None = (yield partial(state.proposer.propose_ops, ops)) if ops else None
             yield None
             if failure is not None:
@@ -329,6 +330,17 @@ def _log_in_parts(
         return None
 
     state.steps.start_for(user, steps(), lambda failure: again() if failure is None else failed(failure))
+
+
+def _next_entry(parts: Iterator[list[tuple[Any, ...]]]) -> list[tuple[Any, ...]] | None:
+    """Join small parts of floors, because each entry waits for a turn and a commit. Return None if there is no part."""
+    ops, rows = None, 0
+    for part in parts:
+        ops = (ops or []) + part
+        rows += sum(ROWS_PER_ENTRY if op[0] == "offsets" else _ROWS_PER_TOPIC + len(op[2]) for op in part)
+        if rows >= ROWS_PER_ENTRY:
+            break
+    return ops
 
 
 def _delete_if_empty(state: BrokerState, topics: list[str]) -> Steps[None]:

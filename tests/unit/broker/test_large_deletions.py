@@ -807,6 +807,16 @@ async def test_a_group_that_exists_may_claim_without_a_search_for_its_retry_topi
         assert rig.state.holds.may_claim("g0")
 
 
+async def test_the_floors_of_many_small_work_queues_share_log_entries(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 4 * LIMIT)
+    rig, results = with_deleted_groups(tmp_path, topics := [f"T{each}" for each in range(LIMIT)], 0, 1), []
+    log(rig, ("offsets", [["g0", topic, 0, 1] for topic in topics]))
+    delete_group(rig.state, "g0", results.append, clean=True)
+    for _ in range(3):
+        rig.group.commit()
+    assert results == [None] and {rig.state.queues.min_offset(topic, 0) for topic in topics} == {1}
+
+
 async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 4 * LIMIT)
     rig, results = with_deleted_groups(tmp_path, topics := ["A", "B"], LIMIT, 1, queues=LIMIT), []
