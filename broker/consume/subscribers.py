@@ -6,7 +6,7 @@ A subscription is stored as the group's starting offset in each queue of the top
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE, LATEST_STARTS_SINCE, TASK_READERS_SINCE
-from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure, ignore_result
+from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.shares import RecentRows, Shares
 from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, LATEST_START, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
@@ -109,6 +109,8 @@ class Subscribers:
         """By user in the order of their turns, the (group, topic) of each subscription that has yet to be stored."""
         self._shares = Shares()
         self._added = trio.Event()
+        self._unfinished: dict[str, deque[Steps[Failure | None]]] = {}
+        """By user, the subscriptions to wide topics whose later parts have yet to begin."""
         self._noting: dict[tuple[str, str], tuple[Filters, bool]] = {}
         """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
         self._rollbacks: RecentRows[tuple[str, str], tuple[int, float]] = RecentRows(HEARTBEAT_SUBSCRIPTIONS)
@@ -179,6 +181,8 @@ class Subscribers:
                 if own:
                     self._waiting[user] = own
                 self.subscribe(*first, user)
+                if not own:
+                    state.proposer.log_offsets()
                 await trio.lowlevel.checkpoint()
 
     def declare(self, group: str, topic: str) -> Steps[Failure | None]:
@@ -369,9 +373,18 @@ class Subscribers:
                 state.offsets.update(group, topic, queue_id, start)
             if is_divided:
                 rest = log_starts(state, group, topic, count, partial(self._starts, group, topic), has_begun=True)
-                state.steps.start_for(user, rest, ignore_result)
+                next(rest, None)  # up to its first pause, it notes the term and the topic to which it applies
+                self._unfinished.setdefault(user, deque()).append(rest)
+                state.steps.once((self, user), self._finish_all(user), user)
         if count or state.offsets.has_offsets(group, topic):
             self._start_closed(group, topic)
+
+    def _finish_all(self, user: str) -> Steps[None]:
+        """Log the remaining parts of a user's subscriptions one at a time, because every later send waits for them."""
+        while own := self._unfinished.get(user):
+            yield None
+            yield from own.popleft()
+        self._unfinished.pop(user, None)
 
     def limit_start(self, group: str, topic: str, position: int) -> None:
         """Buffer the `latest_start` of another Raft group's subscriber, and its offsets in queues closed since then."""

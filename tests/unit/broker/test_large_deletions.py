@@ -817,6 +817,19 @@ async def test_the_floors_of_many_small_work_queues_share_log_entries(tmp_path: 
     assert results == [None] and {rig.state.queues.min_offset(topic, 0) for topic in topics} == {1}
 
 
+async def test_a_users_subscriptions_to_wide_topics_are_completed_one_part_at_a_time(tmp_path: Path) -> None:
+    rig, groups = ProcessorRig(tmp_path), ["a", "b", "c"]
+    rig.create_topic("T", PART_ROWS + 1, attributes=WORK_QUEUE)
+    log(rig, *[("group_put", SubscriptionGroupConfig(group_name=each)) for each in groups])
+    for group in groups:
+        rig.broker.consumers.subscribers.subscribe(group, "T", "tenant")
+    counts = []
+    for _ in range(4 * len(groups)):
+        rig.group.commit()
+        counts.append(sum(rig.state.offsets.query(each, "T", PART_ROWS) is not None for each in groups))
+    assert set(counts) == {0, 1, 2, 3}
+
+
 async def test_the_last_group_of_large_work_queues_is_deleted_in_parts(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.state.deletions.ROWS_PER_ENTRY", 4 * LIMIT)
     rig, results = with_deleted_groups(tmp_path, topics := ["A", "B"], LIMIT, 1, queues=LIMIT), []
