@@ -16,6 +16,7 @@ from broker.consume.subscriptions import Subscription
 from broker.context import BrokerContext
 from broker.monitoring import group_reports
 from broker.monitoring.metrics import metrics_page_in_steps
+from broker.pop import migration
 from broker.pop.migration import SCAN_INTERVAL_S
 from broker.produce import retries
 from broker.state.topics import retry_topic
@@ -53,7 +54,7 @@ def exhaust(steps: Iterator[None]) -> int:
 async def test_the_search_for_unread_retries_pauses(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         join(rig.broker(), G, [retry_topic(G), *NAMES])
-        with at_most_per_pass(MANY // 2, type(rig.broker().state.topics), "get"):
+        with at_most_per_pass(MANY // 2, migration, "retry_topics_of"):
             await trio.sleep(2 * SCAN_INTERVAL_S)
 
 
