@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from namesrv.route_manager import RouteManager
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVING
-from quorate.grpc.relay import CANCEL, RelayedCall, Sender, decode_responses, relay_request
+from quorate.grpc.relay import RelayedCall, cancel_request, decode_responses, relay_request
 from quorate.grpc.status import status_response
 from quorate.remoting.bodies import BrokerData
 from quorate.remoting.codes import ResponseCode
@@ -130,11 +130,10 @@ class Relay:
 
     def cancel(self, call: RelayedCall, user: str) -> None:
         """End a long poll or a stream at whichever brokers have it."""
-        request = replace(call, method=CANCEL, sender=Sender("", 0, "", ""), body=b"")
         for address in _leaders_first(self._all_groups()):
             if (connection := self._client.connection(address, _owner(call, user))) is not None:
                 with suppress(ConnectionLost):
-                    connection.send_oneway(relay_request(request))
+                    connection.send_oneway(cancel_request(call.call_id))
 
 
 def _owner(call: RelayedCall, user: str) -> str:

@@ -122,6 +122,31 @@ class RelayedRpc(Rpc):
         self._deliver(messages)
 
 
+class RelayedPoll(RelayedRpc):
+    """A relayed long poll. It pops no message for nobody once it is closed, although a busy node cancels it later."""
+
+    __slots__ = ("_connection", "_has_ended")
+
+    def __init__(
+        self, front: Dispatcher, call: RelayedCall, deadline: float, deliver: Deliver, connection: Caller
+    ) -> None:
+        self._connection = connection
+        super().__init__(front, call, deadline, deliver)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._has_ended or self._connection.is_closed
+
+    @is_closed.setter
+    def is_closed(self, has_ended: bool) -> None:
+        self._has_ended = has_ended
+
+    def cancel(self) -> None:
+        self._has_ended, on_cancel, self.on_cancel = True, self.on_cancel, None
+        if on_cancel is not None:
+            on_cancel()
+
+
 class RelayedStream(RelayedRpc):
     """A Telemetry stream that a name server holds. Its first message is the response, and `push` sends later ones."""
 

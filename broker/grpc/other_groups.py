@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
@@ -26,10 +27,10 @@ from broker.grpc.rpc import Rpc
 from broker.shares import Shares, user_of
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE, RECEIVING
-from quorate.grpc.relay import decode_responses, relay_request
+from quorate.grpc.relay import cancel_request, decode_responses, relay_request
 from quorate.remoting.codes import VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
-from quorate.remoting.errors import BodyError, RemotingError
+from quorate.remoting.errors import BodyError, ConnectionLost, RemotingError
 from quorate.remoting.paging import AFTER
 
 if TYPE_CHECKING:
@@ -95,17 +96,25 @@ class _Link:
     """Sends the calls for one other Raft group, and delivers their responses."""
 
     def __init__(
-        self, state: BrokerState, loop: NodeLoop, registration: Registration, name: str, backlog: Backlog
+        self,
+        state: BrokerState,
+        loop: NodeLoop,
+        registration: Registration,
+        name: str,
+        methods: Mapping[str, Method],
+        withdrawn: Withdrawn,
     ) -> None:
         self._state = state
         self._loop = loop
         self._clock = state.env.clock
         self._registration = registration
         self._name = name
-        self.backlog = backlog
+        self.backlog = Backlog(methods, withdrawn, self._cancel)
         self.wake = trio.Event()
         self.health = _SendHealth()
         self._asked: dict[int, Asked] = {}
+        self._receives: dict[int, Connection] = {}
+        """The connection of each receive in flight."""
         self._ping: Asked | None = None
         self._count = 0
         self._connection: Connection | None = None
@@ -165,6 +174,12 @@ class _Link:
             for number in self._asked.keys() - self.backlog.in_flight.keys():
                 self._asked.pop(number).drop()
 
+    def _cancel(self, number: int) -> None:
+        """End a receive that its client has given up, or it would pop a message for nobody."""
+        if (connection := self._receives.pop(number, None)) is not None:
+            with suppress(ConnectionLost):
+                connection.send_oneway(cancel_request(number))
+
     def _ping_if_silent(self) -> None:
         """Ask for an empty list of subscriptions, which needs a working leader but takes no user's turn."""
         ping, shared, now = self._ping, self._connection, self._clock.monotonic()
@@ -196,6 +211,7 @@ class _Link:
                 del self._by_user[user]
 
     def _deliver(self, pending: Pending, response: Command) -> None:
+        self._receives.pop(pending.number, None)
         rpc = self.backlog.remove(pending)
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             self.health.responded(pb.Code.UNSUPPORTED)
@@ -221,8 +237,9 @@ class _Link:
                 continue
             self._count += 1
             call = pending.rpc.relayed(now, self.backlog.via)
-            if call.method == RECEIVE:  # with an id, it ends with its connection, and pops no message for nobody
+            if call.method == RECEIVE:  # with an id, it can be cancelled, and ends with its connection
                 call = replace(call, call_id=self._count)
+                self._receives[self._count] = connection
             else:
                 self._unanswered_since = min(self._unanswered_since, now)
             self._asked[self._count] = connection.ask(relay_request(call, user), self.wake)
@@ -311,8 +328,8 @@ class OtherGroups:
             if not self._opened.room(user := user_of(rpc.principal), GROUPS_MAX):
                 rpc.reject(pb.Code.TOO_MANY_REQUESTS, "calls wait for too many Raft groups; try again")
                 return
-            backlog = Backlog(self._methods, self._withdrawn)
-            link = self._links[broker_name] = _Link(self._state, self._loop, self._registration, broker_name, backlog)
+            link = _Link(self._state, self._loop, self._registration, broker_name, self._methods, self._withdrawn)
+            self._links[broker_name] = link
             self._loop.failures.start_soon(self._nursery, self._run, broker_name, link, user)
             self._opened.add(user, 1)
         link.backlog.add(rpc, now := self._state.env.clock.monotonic())

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.grpc.calls import RelayedRpc, RelayedStream
+from broker.grpc.calls import RelayedPoll, RelayedRpc, RelayedStream
 from broker.grpc.rpc import Dispatcher, Rpc
 from broker.shares import Shares, user_of
 from quorate._limits import GRPC_RELAYED_WAITS
@@ -56,13 +56,14 @@ class RelayedCalls:
         is_stream = call.method == TELEMETRY and call.sender.is_proxied
         if is_stream:
             rpc: Rpc = RelayedStream(self._front, call, now + STREAM_S, source.respond, source.push)
+        elif call.call_id:
+            rpc = RelayedPoll(self._front, call, now + timeout_s, source.respond, source.connection)
         else:
-            rpc = RelayedRpc(self._front, call, now + timeout_s, source.respond)
-        if not (call.call_id or is_stream):
-            self._admit(rpc, None)
+            self._admit(RelayedRpc(self._front, call, now + timeout_s, source.respond), None)
             return
         key = source.connection, call.call_id
-        old = self._remove(key)
+        if isinstance(old := self._remove(key), RelayedPoll):
+            old.is_closed = True
         if call.method != CANCEL:
             self._admit(rpc, partial(self._add, key, rpc))
         if old is not None:
@@ -85,7 +86,7 @@ class RelayedCalls:
         return rpc
 
     def disconnected(self, connection: Caller) -> None:
-        """End a closed connection's calls without delay, because a waiting receive would pop a message for nobody."""
+        """End a closed connection's calls without delay, because the leader may be serving them for this node."""
         if connection in self._connections:
             self._connections.remove(connection)
             self._has_closed.set()

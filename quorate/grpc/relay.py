@@ -6,7 +6,7 @@ the cluster may use. The response's body holds the call's encoded response messa
 A connection that carries only one user's calls names that user. The broker then treats the connection as the user's, so
 its requests and responses delay nobody else.
 
-A name server gives a long poll or a Telemetry stream an id. The broker ends that call when it gets `CANCEL` with the
+A relaying node gives a long poll or a Telemetry stream an id. The broker ends that call when it gets `CANCEL` with the
 same id, or loses the connection. It sends a stream's later messages back in one-way GRPC_CALL requests with that id.
 """
 
@@ -95,6 +95,11 @@ def relay_request(call: RelayedCall, user: str = "") -> Command:
     """Build the GRPC_CALL request that carries `call`, for the connection of `user`."""
     ext = {TURN: user} if user else {}
     return Command(code=RequestCode.GRPC_CALL, opaque=0, version=VERSION, ext=ext, body=msgspec.msgpack.encode(call))
+
+
+def cancel_request(call_id: int) -> Command:
+    """Build the one-way request that ends a long poll or a stream of the same connection."""
+    return relay_request(RelayedCall(CANCEL, Sender("", 0, "", ""), b"", 0.0, False, call_id=call_id))
 
 
 def decode_call(body: bytes) -> RelayedCall:

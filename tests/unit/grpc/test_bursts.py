@@ -13,6 +13,7 @@ import trio
 
 from broker.grpc import relayed as relayed_calls
 from broker.grpc.ack import AckHandlers
+from broker.grpc.calls import RelayedPoll
 from broker.grpc.front import Front
 from broker.grpc.other_groups import CONNECT_S, PING_AFTER_S, SILENT_S, STALLED_S, WATCH_INTERVAL_S, _SendHealth
 from namesrv.access_point import AccessPoint
@@ -24,7 +25,7 @@ from quorate.access.nodes import NodeProofs
 from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import arrivals
 from quorate.grpc import messages as pb
-from quorate.grpc.relay import RelayedCall
+from quorate.grpc.relay import CANCEL, RelayedCall
 from quorate.grpc.signature import AUTHORIZATION, DATE, identify
 from quorate.grpc.wire import field
 from quorate.remoting.codes import RequestCode
@@ -364,6 +365,30 @@ async def test_a_receive_from_another_raft_group_ends_with_its_connection(tmp_pa
         await wait_until(lambda: relayed.links)
         relayed.links[0].close("test")
         await wait_until(lambda: len(relayed.links) == 2)
+        await rig.ok("SendMessage", send_request(message_group="a"), who="producer")
+        assert [each.system_properties.delivery_attempt for each in messages_in(await poll.responses())] == [1]
+
+
+@pytest.mark.parametrize("how", ["link closes", "client leaves"])
+async def test_a_busy_broker_pops_nothing_for_a_relayed_receive_that_has_ended(
+    tmp_path: Path, monkeypatch: Any, how: str
+) -> None:
+    monkeypatch.setattr(relayed_calls, "WATCH_INTERVAL_S", 60.0)
+    monkeypatch.setattr(Front, "disconnected", lambda *_: None)  # the broker has yet to get to this
+    async with grpc_rig(tmp_path, groups=2, mode=AccessMode.ENFORCE) as rig:
+        relayed, client = Relayed(monkeypatch), await rig.connect("broker-b/n0", headers_of("consumer"))
+        await rig.receive("broker-b/n0", "consumer", wait_s=0)
+        monkeypatch.setattr("broker.grpc.receive.SHARED_WAIT_MS", 20_000)
+        poll = client.start("ReceiveMessage", receive_request(wait_s=20))
+        await wait_until(lambda: len(rig.broker().pop_waits))
+        if how == "link closes":
+            relayed.links[-1].close("test")
+            await wait_until(lambda: relayed.count("ReceiveMessage") == 3)
+        else:
+            monkeypatch.setattr(RelayedPoll, "cancel", lambda _self: None)  # it waits for its user's turn
+            poll.cancel()
+            await wait_until(lambda: relayed.count(CANCEL))
+            poll = client.start("ReceiveMessage", receive_request(wait_s=20))
         await rig.ok("SendMessage", send_request(message_group="a"), who="producer")
         assert [each.system_properties.delivery_attempt for each in messages_in(await poll.responses())] == [1]
 
