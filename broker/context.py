@@ -187,6 +187,7 @@ class BrokerContext:
         )
         self.subscriptions = SubscriptionExchange(
             state,
+            access.may_learn,
             self.offsets.has_start,
             self.subscribers.subscribe,
             self.subscribers.limit_start,

@@ -6,32 +6,34 @@ Many kinds of request add them as a side effect, but each needs rights on the na
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.shares import Reserve
 from broker.state.task_readers import END_BYTES, START_BYTES, Filters, chars_of
+from broker.state.topics import open_queues
 from quorate._limits import CATALOG_BYTES
 from quorate.access.model import Action, Kind
+from quorate.remoting.bodies import TopicConfig
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
-    from quorate.remoting.bodies import TopicConfig
 
 Right = tuple[Action, Kind, str]
 """A right that a request needs: any one of the actions, on the resource with this type and name."""
+Subscription = tuple[str, TopicConfig]
+_Addition = tuple[Hashable, int, Callable[[], object]]
+"""A key, a size in bytes, and a test of whether it exists."""
 
 NAME_BYTES, QUEUE_BYTES, LOCK_BYTES, OFFSET_BYTES = 1_000, 2_000, 600, 100
-FORMER_BYTES: Final = 400
-"""For a queue of a deleted topic. That exceeds its memory, because a checkpoint copies all of them in one step."""
 MEASURE_S: Final = 2.0
 CREATION_S: Final = 60.0
 """An admitted name counts for this long even if it does not exist, because its creation may be on its way."""
 _ADDING: Final = (Action.PUB, Action.SUB, Action.CREATE, Action.UPDATE)
 
 
-def subscriptions_in(state: BrokerState, rights: Iterable[Right]) -> Iterator[tuple[str, TopicConfig]]:
+def _subscriptions_in(state: BrokerState, rights: Iterable[Right]) -> Iterator[Subscription]:
     """Yield each consumer group that a request with these rights may give offsets, with each topic concerned."""
     group = ""
     for action, kind, name in rights:
@@ -46,33 +48,73 @@ def subscriptions_in(state: BrokerState, rights: Iterable[Right]) -> Iterator[tu
             yield group, topic
 
 
+def new_subscriptions(state: BrokerState, rights: Iterable[Right]) -> list[Subscription]:
+    """Return the subscriptions that a request with these rights may add to the offset table."""
+    row_of = state.offsets.row_of
+    return [(group, topic) for group, topic in _subscriptions_in(state, rights) if not row_of(group, topic.topic_name)]
+
+
 class Catalog:
-    """Decides whether a user may add to these tables. What exists stays usable."""
+    """Decides whether a user may add to these tables. What exists stays usable.
+
+    A subscription counts with all queues of its topic from its admission on, because its later offsets pass no check.
+    """
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
         self._monotonic = state.env.clock.monotonic
         self._reserve = Reserve()
         self._measured_at, self._nbytes = -math.inf, 0
+        self._admitted: dict[Hashable, int] = {}
+        """The additions since the last measurement, with their bytes."""
 
     def is_full(self) -> bool:
         state, now = self._state, self._monotonic()
         if now >= self._measured_at + MEASURE_S:
-            self._measured_at = now
+            self._measured_at, self._admitted = now, {}
+            waiting = (len(each.groups) * state.topics.width_of(name) for name, each in state.holds.waiting.items())
+            offsets = state.offsets.capacity + sum(waiting)
             self._nbytes = (
                 NAME_BYTES * (len(state.topics.committed) + len(state.groups.committed))
                 + QUEUE_BYTES * sum(map(len, state.queues.pending.values()))
                 + LOCK_BYTES * state.locks.count
-                + OFFSET_BYTES * state.offsets.count()
-                + FORMER_BYTES * state.offsets.former.count_subscribed()
+                + OFFSET_BYTES * max(offsets, state.offsets.count())  # closed queues keep their offsets
+                + state.offsets.former.nbytes
                 + state.tables.task_readers.filter_bytes
             )
         return self._nbytes >= CATALOG_BYTES
 
-    def denial(self, user: str, rights: Sequence[Right]) -> str | None:
-        """Charge the user for what a request with these rights may add. Return an error message if it has no room."""
+    def _admit(self, offsets: Mapping[Any, int]) -> bool:
+        """Count these numbers of offsets until the next measurement, unless they would exceed the limit."""
+        if self.is_full():
+            return False
+        if new := {key: OFFSET_BYTES * count for key, count in offsets.items() if key not in self._admitted}:
+            if (nbytes := self._nbytes + sum(new.values())) > CATALOG_BYTES:
+                return False
+            self._nbytes = nbytes
+            self._admitted |= new
+        return True
+
+    def denial(self, user: str, rights: Sequence[Right], new: Iterable[Subscription]) -> str | None:
+        """Charge the user for what a request with these rights may add. Return an error message if it has no room.
+
+        `new` are the `new_subscriptions` of the rights.
+        """
+        if self._admit({(group, topic.topic_name): open_queues(topic) for group, topic in new}):
+            return None
+        return self._take(user, self._additions(rights))
+
+    def widening_denial(self, user: str, name: str, queues: int) -> str | None:
+        """Like `denial`, for the offsets of a topic's groups once it has this number of queues."""
+        topic, key = self._state.topics.get_pending(name), (name, queues)
+        added = 0 if topic is None else (queues - open_queues(topic)) * len(self._state.offsets.readers_of(name))
+        if added <= 0 or self._admit({key: added}):
+            return None
+        return self._take(user, [(key, OFFSET_BYTES * added, partial(self._state.topics.get, name))])
+
+    def _take(self, user: str, additions: Iterable[_Addition]) -> str | None:
         until = self._monotonic() + CREATION_S
-        for key, nbytes, exists in self._additions(rights):
+        for key, nbytes, exists in additions:
             if not self._reserve.take(user, CATALOG_BYTES, key, partial(self._counts, exists, until), nbytes):
                 return (
                     f"User:{user} has used up its share of the topics, groups and offsets of this Raft group "
@@ -96,15 +138,18 @@ class Catalog:
     def _counts(self, exists: Callable[[], object], until: float) -> bool:
         return self._monotonic() < until or bool(exists())
 
-    def _additions(self, rights: Sequence[Right]) -> Iterator[tuple[Hashable, int, Callable[[], object]]]:
-        """Yield a key, a size and a test of existence for each new name, and for each new topic of a group."""
+    def _additions(self, rights: Sequence[Right]) -> Iterator[_Addition]:
+        """Yield each new name, and each new topic of a group."""
         state = self._state
         for action, kind, name in rights:
             table = state.groups if kind is Kind.GROUP else state.topics
             if kind is not Kind.CLUSTER and action in _ADDING and table.get(name) is None:
                 queues = 1 if kind is Kind.GROUP else state.config.default_topic_queues
                 yield (kind, name), NAME_BYTES + QUEUE_BYTES * queues, partial(table.get, name)
-        for group, topic in subscriptions_in(state, rights):
+        for group, topic in _subscriptions_in(state, rights):
             if not state.offsets.has_offsets(group, name := topic.topic_name):
-                nbytes = (LOCK_BYTES + OFFSET_BYTES) * topic.read_queue_nums
-                yield (group, name), nbytes, partial(state.topics.get, name)
+                nbytes = (LOCK_BYTES + OFFSET_BYTES) * open_queues(topic)
+                yield (group, name), nbytes, partial(self._may_have_offsets, group, name)
+
+    def _may_have_offsets(self, group: str, topic: str) -> bool:
+        return self._state.topics.get(topic) is not None or self._state.offsets.former.has_read(group, topic)

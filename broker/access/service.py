@@ -8,11 +8,11 @@ is checked.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.access.catalog import Catalog
+from broker.access.catalog import Catalog, new_subscriptions
 from broker.access.catalog import Right as Right
 from broker.access.topic_sizes import TopicSizes
 from broker.service import ErrorCode, Failure, ignore_result
@@ -116,12 +116,21 @@ class AccessService:
         granted: list[Right] = []
         if (denial := self._denial(principal, rights, granted.append)) is not None:
             return self._reject(principal, *denial)
-        is_full = self._catalog.is_full()
-        if not (is_full or len(granted) > 1) or self.control.is_super(principal):
+        if not (len(granted) > 1 or self._catalog.is_full()) or self.control.is_super(principal):
             return None
-        excess = self._catalog.denial(principal.user, granted) if is_full else None
-        excess = excess or self._sizes.denial(principal.user, granted)
+        excess = self._excess(principal.user, granted)
         return None if excess is None else self._reject(principal, excess)
+
+    def _excess(self, user: str, rights: Sequence[Right]) -> str | None:
+        if not (new := new_subscriptions(self._state, rights)) and not self._catalog.is_full():
+            return None
+        return self._catalog.denial(user, rights, new) or self._sizes.denial(user, new)
+
+    def may_learn(self, group: str, topic: str) -> bool:
+        """Return whether a subscription from another Raft group fits. Its user is unknown, so it gets no reserve."""
+        if not self.is_enforcing or self._state.offsets.row_of(group, topic):
+            return True
+        return self._excess("", [(Action.SUB, Kind.GROUP, group), (Action.SUB, Kind.TOPIC, topic)]) is None
 
     def check_width(self, principal: Principal | None, topic: str, queues: int) -> Failure | None:
         """Check that the principal may give a topic this many queues, in view of its consumer groups."""
@@ -129,6 +138,7 @@ class AccessService:
         if not self.is_on or self.control.is_super(principal):
             return None
         excess = self._sizes.widening_denial(principal.user, topic, queues)
+        excess = excess or self._catalog.widening_denial(principal.user, topic, queues)
         return None if excess is None else self._reject(principal, excess)
 
     def check_filter(self, principal: Principal | None, group: str, topic: str, filters: Filters) -> Failure | None:

@@ -13,9 +13,10 @@ from functools import partial
 from itertools import filterfalse, repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.access.catalog import CREATION_S, Right, subscriptions_in
+from broker.access.catalog import CREATION_S, Subscription
 from broker.shares import Reserve
 from broker.state.groups import DEFAULT_GROUPS
+from broker.state.topics import open_queues
 from quorate._limits import GROUP_TOPICS, TOPIC_OFFSETS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
@@ -50,11 +51,10 @@ class TopicSizes:
         for key in [(group, name) for name in names for group in self._by_topic.get(name, ())]:
             self._forget(key)
 
-    def denial(self, user: str, rights: Iterable[Right]) -> str | None:
+    def denial(self, user: str, new: Iterable[Subscription]) -> str | None:
         """Admit the groups that are new to a topic. Return an error message if one does not fit."""
-        for group, topic in subscriptions_in(self._state, rights):
-            if self._state.offsets.row_of(*(key := (group, topic.topic_name))):
-                continue
+        for group, topic in new:
+            key = group, topic.topic_name
             if not self._is_starting(key) and (excess := self._excess(user, key, topic)) is not None:
                 return excess
             self._by_topic.setdefault(key[1], set()).add(group)
@@ -76,7 +76,7 @@ class TopicSizes:
         if total + queues > TOPIC_OFFSETS and not self._reserve.take(user, TOPIC_OFFSETS, key, exists, queues, total):
             return _too_large(user, name, "another group", "delete unused groups")
         used = self._state.queues.queues_of(name) if name in self._state.holds else ()
-        if closed := len(used) - bisect_left(used, max(topic.read_queue_nums, topic.write_queue_nums)):
+        if closed := len(used) - bisect_left(used, open_queues(topic)):
             own = {each: count for each, count in self._with_closed.get(user, {}).items() if self._is_starting(each)}
             self._with_closed[user] = own
             if own and sum(own.values()) + closed > CLOSED_AT_ONCE:
@@ -97,7 +97,7 @@ class TopicSizes:
         used = self._state.queues.pending.get(topic.topic_name.encode(), ())
         # A group's change of filter keeps a number for each queue id up to the highest in use.
         spanned = max(used, default=0) // QUEUES_MIN
-        return max(topic.read_queue_nums, topic.write_queue_nums, len(used), spanned, QUEUES_MIN)
+        return max(open_queues(topic), len(used), spanned, QUEUES_MIN)
 
     def _groups(self, topic: str, exact_above: int) -> int:
         """Count a topic's groups. A result of at most `exact_above` may be too high."""

@@ -7,6 +7,8 @@ In an ordinary topic with a history, the members choose the start, and a poll li
 A send, a dead letter or a stock tool can create a topic that another Raft group holds. So a topic that is created
 without a hold inherits one, and is held until a poll is complete. Later changes are not passed on, but a
 poll confirms that the others have them too.
+
+A subscription that cannot be stored yet *defers* its topic, for which alone that poll does not count.
 """
 
 from __future__ import annotations
@@ -51,6 +53,10 @@ RETENTION_ATTRIBUTES: Final = *_INHERITED, RESERVE_BYTES.name
 TOPICS_PER_ENTRY: Final = 1_000
 CLAIMS_PER_POLL: Final = 100
 """The number of claimed topics, and of new ones, that one poll asks about."""
+_NO_ROOM: Final = (
+    "no room for subscriptions from another Raft group (TOPIC_OFFSETS, GROUP_TOPICS or CATALOG_BYTES), so these topics "
+    "keep their held messages and a drain waits: delete unused consumer groups, or subscribe them as an administrator"
+)
 
 
 class Subscribed(Body):
@@ -85,14 +91,16 @@ def _retention_of(config: TopicConfig) -> dict[str, str]:
 class SubscriptionExchange:
     """Lists this Raft group's subscriptions, and learns those of the others.
 
-    `has_start(topic)` returns whether this Raft group can tell where another one's subscriber starts, and
-    `adopt(group, topic)` buffers the offsets of that start. Otherwise, `limit_start(group, topic, position)` buffers a
-    limit to it. `topic_operations(config)` returns what stores a topic.
+    `may_learn(group, topic)` returns whether the tables have room for another one's subscriber. `has_start(topic)`
+    returns whether this Raft group can tell where it starts, and `adopt(group, topic)` buffers the offsets of that
+    start. Otherwise, `limit_start(group, topic, position)` buffers a limit to it. `topic_operations(config)` returns
+    what stores a topic.
     """
 
     def __init__(
         self,
         state: BrokerState,
+        may_learn: Callable[[str, str], bool],
         has_start: Callable[[str], bool],
         adopt: Callable[[str, str], None],
         limit_start: Callable[[str, str, int], None],
@@ -100,6 +108,7 @@ class SubscriptionExchange:
     ) -> None:
         self._topic_operations = topic_operations
         self._state = state
+        self._may_learn = may_learn
         self._has_start = has_start
         self._adopt = adopt
         self._limit_start = limit_start
@@ -114,7 +123,9 @@ class SubscriptionExchange:
         """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
         self._deleted: dict[str, float] = {}
         self._deferred: set[str] = set()
-        """The topics of the just deleted groups that this poll has seen elsewhere. Only they wait for those groups."""
+        """The topics that this poll has deferred: those of just deleted groups, and those in `_full`."""
+        self._full: set[str] = set()
+        """The topics in which this poll has found no room for a subscription."""
         self._rng = state.env.rng("broker.subscriptions")
         self._new: set[str] = set()
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
@@ -261,6 +272,7 @@ class SubscriptionExchange:
         heirs = {name: state.topics.get(name) for name in nsmallest(CLAIMS_PER_POLL, state.tables.inheriting.topics)}
         agreed = {name: state.topics.get(name) for name in self._some_unconfirmed()}
         deferred = self._deferred = set()
+        reported, self._full = self._full, set()
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -282,24 +294,24 @@ class SubscriptionExchange:
         is_complete &= state.is_ready_leader and state.term == term  # or its buffered offsets may be gone
         # A name server that has just started lacks Raft groups that are up.
         has_heard = not others.missing or self._clock.monotonic() > self._leading_since_s + POLL_S
-        if is_complete and has_heard and not deferred:
+        if is_complete and has_heard:
             state.holds.unpolled_from = None  # an outage may last for days, which a new group should not replay
         is_complete &= not others.missing
-        state.holds.is_poll_failing = not is_complete or bool(deferred)
+        state.holds.is_poll_failing = not is_complete
+        if unreported := self._full - reported:
+            state.log.warning(_NO_ROOM, topics=nsmallest(10, unreported))
+        earlier = {name: state.holds.polled_position(name) for name in deferred}
+        state.holds.polled_earlier = earlier if is_complete else state.holds.polled_earlier | earlier
         if is_complete:
-            earlier = state.holds.polled_earlier
-            state.holds.polled_earlier = {name: earlier.get(name, state.holds.polled_at) for name in deferred}
-            state.holds.polled_at = position
-        if is_complete and not deferred:
-            self._polled_at = position
-            self._new -= new
-            is_useful = state.holds.has_other_raft_groups and stored != self._stored_at_poll
+            state.holds.polled_at = self._polled_at = position
+            self._new -= new - deferred
+            # The log has one position for all topics, and the next leader does not know the deferred ones.
+            is_useful = state.holds.has_other_raft_groups and stored != self._stored_at_poll and not deferred
             if is_useful and await log_if_upgraded(state, [("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
-        await self._end_claims(unheld if is_complete and not deferred else set(), term)
+        await self._end_claims(unheld - deferred if is_complete else set(), term)
         for op, asked in (("attributes_known", heirs), ("retention_confirmed", agreed)) if is_complete else ():
-            same = [name for name, old in asked.items() if state.topics.get_pending(name) is old]
-            if same := [name for name in same if name not in deferred]:
+            if same := [name for name, old in asked.items() if state.topics.get_pending(name) is old]:
                 await log_if_upgraded(state, [(op, same)])
         if is_complete and state.tables.inheriting.topics:
             self._wake_up.notify()
@@ -311,7 +323,7 @@ class SubscriptionExchange:
             if not is_complete or state.term != term:
                 return False
             is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
-        return (is_complete and len(names) == len(unknown)) or not unknown
+        return is_complete or not unknown
 
     async def _adopt_known(self, topics: Iterable[str]) -> bool:
         """Subscribe the groups that earlier polls have shown to newly held topics. Return False if that fails."""
@@ -319,7 +331,7 @@ class SubscriptionExchange:
         for topic in filter(state.holds.__contains__, topics):
             absent = (each for each in state.offsets.subscribed_to(topic) if not state.offsets.has_offsets(each, topic))
             for config in filter(None, map(state.groups.get, absent)):
-                is_complete &= await self._learn(Subscribed(config=config, topics=[topic]), self._polled_at)
+                is_complete &= await self._learn(Subscribed(config=config, topics=[topic]))
                 is_complete &= await is_committed(state.proposer.log_offsets)
         return is_complete
 
@@ -383,7 +395,8 @@ class SubscriptionExchange:
                         await log_if_upgraded(state, [("retention_unconfirmed", topic)])
                 is_complete &= await self._inherit(topic, attributes)
             for each in listing.groups:
-                if await self._learn(each, self._polled_at):
+                if await self._learn(each):
+                    has_deferred |= not self._full.isdisjoint(each.topics)
                     is_complete &= await self._claim(each)
                 elif each.config.group_name in self._deleted:
                     self._deferred.update(each.topics)
@@ -413,11 +426,8 @@ class SubscriptionExchange:
         ops = holds.claim(subscribed.config.group_name, [each for each in subscribed.held if each not in holds])
         return not ops or await is_committed(partial(self._state.proposer.propose_ops, ops))
 
-    async def _learn(self, subscribed: Subscribed, since: int) -> bool:
-        """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails.
-
-        They began after the log position `since`.
-        """
+    async def _learn(self, subscribed: Subscribed) -> bool:
+        """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""
         state, group = self._state, subscribed.config.group_name
         for topic in subscribed.topics:
             await trio.lowlevel.checkpoint()
@@ -425,6 +435,10 @@ class SubscriptionExchange:
                 continue
             if state.groups.get(group) and state.offsets.has_offsets(group, topic):
                 self._adopt(group, topic)  # a former leader may have stored only a part of its start
+                continue
+            if topic in self._full or not self._may_learn(group, topic):
+                self._full.add(topic)
+                self._deferred.add(topic)
                 continue
             has_start = topic in self._new or topic in state.tables.gained.topics or self._has_start(topic)
             if has_start or not state.raft.older_members(LATEST_STARTS_SINCE):
@@ -437,7 +451,7 @@ class SubscriptionExchange:
                 if has_start:
                     self._adopt(group, topic)
                 else:
-                    self._limit_start(group, topic, since)
+                    self._limit_start(group, topic, state.holds.polled_earlier.get(topic, self._polled_at))
                 if state.offsets.delta_size >= ROWS_PER_ENTRY and not await is_committed(state.proposer.log_offsets):
                     return False
         return True

@@ -40,7 +40,7 @@ from broker.state.offsets import LATEST_START, OffsetRow
 from broker.state.open_starts import ANYONE
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
-from broker.state.topics import owner_of
+from broker.state.topics import open_queues, owner_of
 from broker.steps import PART_ROWS, Steps, in_parts, lazy_parts
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
@@ -480,7 +480,7 @@ class OffsetService:
             return committed
         if self._state.holds.is_held_for(group, topic):
             return self._state.holds.reserve_start(group, topic, queue_id)
-        return low if offsets.was_recreated(topic) else high
+        return low if offsets.was_recreated(group, topic) else high
 
     def search(
         self, caller: Caller, topic: str, queue_id: int, timestamp_ms: int, boundary: str, done: Callback[int]
@@ -571,7 +571,7 @@ class OffsetService:
         """Subscribe a group to new work queues in steps, unless one entry can do that and move `count` offsets."""
         state = self._state
         widths = {
-            topic: max(config.read_queue_nums, config.write_queue_nums)
+            topic: open_queues(config)
             for topic in topics
             if state.holds.is_work_queue(topic)
             and not state.offsets.has_offsets(group, topic)
@@ -734,7 +734,7 @@ class OffsetService:
         asked = dict(wanted)
         if wanted and not state.offsets.has_offsets(group, topic):
             # The rows subscribe the group, which would then read a queue without an offset from its first message.
-            for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
+            for queue_id in range(open_queues(config)):
                 key = (group, topic, queue_id)
                 if self.resets.get(*key) is None and state.offsets.is_unset(*key):
                     asked.setdefault(queue_id, 0)
@@ -826,7 +826,7 @@ def validate_queue(state: BrokerState, topic: str, queue_id: int) -> str | None:
     locks for any queue. Quorate does not, because clients could then make its replicated tables grow without bound.
     """
     config = state.topics.get_pending(topic)
-    count = max(config.read_queue_nums, config.write_queue_nums) if config is not None else 0
+    count = open_queues(config) if config is not None else 0
     if 0 <= queue_id < count or (config is not None and state.queues.exists(topic, queue_id)):
         return None
     return f"queueId[{queue_id}] is illegal, topic:[{topic}] has {count} queues"

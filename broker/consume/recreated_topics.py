@@ -6,7 +6,7 @@ offset after the recreation, and continues from the response, needs no redirect.
 
 A consumer group is assumed to have an old offset in these cases:
 
-- The group had committed an offset in the deleted topic (see `broker/state/offsets.py`).
+- The group had committed an offset in the deleted topic (see `broker/state/former_offsets.py`).
 - The group uses push consumers and has not queried its offset since the recreation. A newly started push consumer would
   have done so before its first pull.
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
@@ -127,7 +127,7 @@ class RecreatedTopics:
         `key` is (group, topic, queue id). The result is True only for groups of push consumers.
         """
         group, topic, _ = key
-        if not (self._offsets.was_recreated(topic) and self._clients.asks_first(group)):
+        if not (self._offsets.was_recreated(group, topic) and self._clients.asks_first(group)):
             return False
         return self._offsets.is_former(*key) or not self._offsets.has_begun(*key)
 
@@ -154,7 +154,7 @@ class RecreatedTopics:
         """
         if not is_stock or (self._clients.asks_first(key[0]) and (offset is None or not caller.is_forwarded)):
             self._started(key, caller)
-        elif self._offsets.was_recreated(key[1]) or key in self._pulled:
+        elif self._offsets.was_recreated(*key[:2]) or key in self._pulled:
             self._told.put(user_of(caller.principal), key, offset or 0)
 
     def _started(self, key: Key, caller: Caller) -> None:
@@ -185,6 +185,7 @@ class RecreatedTopics:
         In a recreated topic, any offset beyond the end of the queue counts as stale. A tool may replace an offset that
         the group has in the new topic, which leaves a running consumer's redirect due.
         """
-        is_beyond = self._offsets.was_recreated(topic) and offset > self._state.queues.max_offset(topic, queue_id)
+        is_recreated = self._offsets.was_recreated(group, topic)
+        is_beyond = is_recreated and offset > self._state.queues.max_offset(topic, queue_id)
         is_replaced = is_tool and not self._offsets.is_unset(group, topic, queue_id)
         return is_beyond or (not is_replaced and self._is_former((group, topic, queue_id), ""))

@@ -17,7 +17,7 @@ from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from broker.shares import RecentRows
 from broker.state.offsets import BEGUN, DELTA_LIMIT, IN_PARTS, LATEST_START
 from broker.state.task_readers import Filters
-from broker.state.topics import is_subscribable
+from broker.state.topics import is_subscribable, open_queues
 from broker.steps import PART_ROWS, Steps, by_weight, in_parts
 from broker.turns import BUSY
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
@@ -38,7 +38,7 @@ def limited_start(state: BrokerState, group: str, topic: str, queue_id: int, wan
     """Lower a group's first offset so that it skips nothing that was sent since it began in another Raft group."""
     position = state.offsets.latest_start(group, topic)
     if position is None and state.holds.has_other_raft_groups:  # it may have begun while this one was down
-        position = state.holds.unpolled_from
+        position = state.holds.polled_earlier.get(topic, state.holds.unpolled_from)
     try:
         return wanted if position is None else min(wanted, state.queues.offset_at(topic, queue_id, position))
     except OSError:
@@ -82,7 +82,7 @@ class Subscribers:
         if topic not in holds or not state.is_ready_leader or (config := state.topics.get(topic)) is None:
             return
         used = state.queues.queues_of(topic)
-        closed = used[bisect_left(used, max(config.read_queue_nums, config.write_queue_nums)) :]
+        closed = used[bisect_left(used, open_queues(config)) :]
         spans = ((at, *state.queues.offsets_of(topic, at)) for at in closed if offsets.is_unset(group, topic, at))
         filled = [(at, low, high, holds.polled_to(topic, at)) for at, low, high in spans if low < high]
         if filled and not holds.is_work_queue(topic):
@@ -340,7 +340,7 @@ class Subscribers:
     def _without_offsets(self, old: TopicConfig, new: TopicConfig) -> Iterator[tuple[str, Sequence[int]]]:
         """Yield each subscriber with the queues that `resize` concerns, and in which it has no committed offset."""
         state, topic = self._state, new.topic_name
-        before, after = (max(each.read_queue_nums, each.write_queue_nums) for each in (old, new))
+        before, after = (open_queues(each) for each in (old, new))
         first = min(old.read_queue_nums, new.read_queue_nums)
         opened = range(first, after if is_subscribable(state.config, topic) else 0)
         others = range(max(first, opened.stop), max(before, after))
@@ -402,7 +402,7 @@ class Subscribers:
         if config is None or state.offsets.latest_start(group, topic) is not None:
             return
         state.offsets.update(group, topic, LATEST_START, ~position)
-        opened = max(config.read_queue_nums, config.write_queue_nums)
+        opened = open_queues(config)
         for queue_id in (each for each in state.queues.queues_of(topic) if each >= opened):
             end = state.queues.max_offset(topic, queue_id)
             if (start := limited_start(state, group, topic, queue_id, end)) < end:
@@ -418,10 +418,10 @@ class Subscribers:
         config, connected = state.topics.get_pending(topic), self._clients.consumer_group(group)
         if config is None or state.groups.get_pending(group) is None or offsets.has_offsets(group, topic):
             return 0
-        may_be_stale = offsets.was_recreated(topic) and connected is not None and connected.pulls(topic)
+        may_be_stale = offsets.was_recreated(group, topic) and connected is not None and connected.pulls(topic)
         if may_be_stale and state.raft.older_members(FORMER_OFFSETS_SINCE):
             return 0  # a stored offset would hide that the members must be redirected, which subscribes the group too
-        return max(config.read_queue_nums, config.write_queue_nums)
+        return open_queues(config)
 
     def _starts(self, group: str, topic: str, queue_ids: Iterable[int], *, is_declared: bool = False) -> dict[int, int]:
         state = self._state

@@ -194,7 +194,7 @@ def held_by(broker: BrokerContext) -> dict[str, Any] | None:
         return None
     (position, topic, group, _queue_id, _offset), store_ms = holds.oldest
     obstacle = None
-    if group is None and (holds.is_poll_failing or not holds.are_subscribers_known(topic)):
+    if group is None and (holds.awaits_poll(topic) or not holds.are_subscribers_known(topic)):
         obstacle = "they count as unread until all Raft groups have reported the topic's consumer groups"
         obstacle += "".join(f"; {name} is down" for name in sorted(broker.subscriptions.raft_groups.missing))
     age_ms = None if store_ms is None else max(0, broker.env.clock.wall_ms() - store_ms)

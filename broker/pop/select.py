@@ -211,7 +211,7 @@ class Selector:
             self._state.offsets.update(group, topic, queue_id, offset)
         if offset > pending_end:
             # The end of the log was lost, or the topic was created again.
-            return low if self._state.offsets.was_recreated(topic) else high
+            return low if self._state.offsets.was_recreated(group, topic) else high
         return max(offset, low)
 
     def select(

@@ -53,6 +53,7 @@ from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import Lease, Owner, Receiver
 from broker.state.retry_topics import holds_pull_retries, retry_topics_of
 from broker.state.task_readers import Filters
+from broker.state.topics import open_queues
 from broker.stats import BrokerStats
 from broker.steps import PART_ROWS
 from broker.turns import WAIT_MAX_S
@@ -266,7 +267,7 @@ class PopService:
         config = state.topics.get_pending(request.topic)
         assert config is not None
         had_group, arrived = state.groups.get_pending(request.group) is not None, self._clock.monotonic()
-        count = max(config.read_queue_nums, config.write_queue_nums)
+        count = open_queues(config)
         if state.holds.may_be_work_queue(request.topic):
             self._filters.setdefault((request.group, request.topic), {})  # it has not popped under another leader
 

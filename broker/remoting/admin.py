@@ -33,7 +33,7 @@ from broker.shares import user_of
 from broker.state.deletions import delete_group, delete_topic, group_of, why_kept
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
-from broker.state.topics import FirstSendConfig, is_system_topic, retry_topic
+from broker.state.topics import FirstSendConfig, is_system_topic, open_queues, retry_topic
 from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
@@ -471,7 +471,7 @@ class AdminProcessor:
 
     def _add_queues(self, listing: Listing, config: TopicConfig) -> Iterator[None]:
         name = config.topic_name
-        for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
+        for queue_id in range(open_queues(config)):
             high = self._queues.max_offset(name, queue_id)
             last_ms = store_time_at(self._queues, name, queue_id, high - 1) if high else 0
             queue = MessageQueue(topic=name, broker_name=self._broker.config.broker_name, queue_id=queue_id)

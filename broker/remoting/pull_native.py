@@ -325,7 +325,7 @@ class NativePulls:
             return "follower"
         group, topic, queue_id = queue_key = request.group, request.topic, request.queue_id
         # A new group is not logged yet. Pulls of a recreated topic, and those with a rate, are checked every time.
-        is_stable = group in state.groups.committed and not state.offsets.was_recreated(topic)
+        is_stable = group in state.groups.committed and not state.offsets.was_recreated(group, topic)
         is_stable = is_stable and not broker.rates.of(group) and not broker.offsets.tasks.is_changing(queue_key)
         is_stable = is_stable and broker.offsets.resets.get(*queue_key) is None  # the next pull ends a reset
         is_stable = is_stable and not broker.offsets.doubts_start(conn, queue_key)

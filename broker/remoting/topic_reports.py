@@ -26,6 +26,7 @@ from broker.remoting.incremental import STEPS_AT_ONCE, Builders
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.retention.visible import SAMPLES, queue_bytes
 from broker.shares import user_of
+from broker.state.topics import open_queues
 from broker.stats import GROUP_GET_NUMS, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE
 from broker.storage.queue_state import QueueState
 from broker.storage.records import STORE_TIMESTAMP_END, UNIT, UNIT_BYTES, store_timestamp_of
@@ -195,7 +196,7 @@ class TopicReportProcessor:
 
     async def _ranges(self, config: TopicConfig, work: _Work) -> list[QueueRange]:
         """Return the range of each of the topic's queues, including removed queues that still hold messages."""
-        topic, count = config.topic_name, max(config.read_queue_nums, config.write_queue_nums)
+        topic, count = config.topic_name, open_queues(config)
         ranges = []
         for queue_id in (*range(count), *(each for each in self._queues.queues_of(topic) if each >= count)):
             low, high = self._queues.offsets_of(topic, queue_id)

@@ -22,7 +22,7 @@ from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
 from broker.state.pop_batches import QueueKey, lower_to_first
 from broker.state.pop_order import Window
 from broker.state.retry_topics import retry_topics_of, split_names
-from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, owner_of, retry_topic
+from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, open_queues, owner_of, retry_topic
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import RESERVE_TIME, WORK_QUEUE
@@ -137,7 +137,7 @@ class Holds:
         self.polled_at = 0
         """Like `KnownRaftGroups.polled_at`, but of this node's own last poll, which it may not have logged."""
         self.polled_earlier: dict[str, int] = {}
-        """The same for the topics of groups that the last poll has left to a later one."""
+        """The same for the topics that the last poll has deferred."""
         self.is_poll_failing = False
         """Whether the last poll was incomplete, which reports then name as the reason for a hold."""
         self.unpolled_from: int | None = None
@@ -501,7 +501,7 @@ class Holds:
         offset = self._tables.offsets.query(group, topic, queue_id)
         if offset is None:
             config = None if owner_of(topic) == group else self._tables.topics.get(topic)
-            return 0 if config is None or queue_id < max(config.read_queue_nums, config.write_queue_nums) else None
+            return 0 if config is None or queue_id < open_queues(config) else None
         return offset
 
     def reserve_start(self, group: str, topic: str, queue_id: int) -> int:
@@ -583,11 +583,18 @@ class Holds:
         """
         return self.stored_since_poll(topic, queue_id) if topic in self.topics else NOTHING_NEEDED
 
+    def polled_position(self, topic: str) -> int:
+        """Return a log position that precedes each subscription to a topic that only other Raft groups know."""
+        return max(self.polled_earlier.get(topic, self.polled_at), self._tables.raft_groups.polled_at)
+
+    def awaits_poll(self, topic: str) -> bool:
+        return self.is_poll_failing or topic in self.polled_earlier
+
     def stored_since_poll(self, topic: str, queue_id: int) -> int:
         """Return the offset of a queue's first message since the last complete poll, if there are other Raft groups."""
         if not (self.has_other_raft_groups and self._tables.config.namesrv):
             return NOTHING_NEEDED
-        position = max(self.polled_earlier.get(topic, self.polled_at), self._tables.raft_groups.polled_at)
+        position = self.polled_position(topic)
         try:  # 0 shows that a lone trim may have taken some
             return 0 if position < self._queues.trimmed_to else self._queues.offset_at(topic, queue_id, position)
         except OSError:
@@ -632,7 +639,7 @@ class Holds:
             unfinished = yield from self._unfinished(topic, self.holders(topic), can_pin=can_pin)
             for at, (offset, group) in unfinished.items():
                 polled = self.polled_to(topic, at)
-                is_unknown = polled < offset and self.is_poll_failing
+                is_unknown = polled < offset and self.awaits_poll(topic)
                 first[at] = min(offset, polled), None if is_unknown else group
                 yield from repeat(None, polled != NOTHING_NEEDED)
             is_filtered = self.is_filtered(topic)

@@ -10,12 +10,12 @@ consumers may still use the old offsets after the topic is recreated.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
 from broker.errors import InvariantBroken
+from broker.state.former_offsets import FormerOffsets
 from broker.state.moves import QueueMoves
 from broker.state.table import LazyRows, Operation
 from quorate.remoting.paging import SortedNames
@@ -35,109 +35,22 @@ IN_PARTS: Final = -2
 """The queue id of the `BEGUN` marker row for `began_in_parts`."""
 ROWS_PER_ENTRY: Final = 4_096
 """Maximum offset updates per log entry. With the longest names that is 1.7 MB, well below the entry size limit."""
-FORMER_MAX: Final = 10_000
-"""How many of the latest deleted topics are remembered, and how many (group, topic) pairs for them."""
-FORMER_QUEUES_MAX: Final = 262_144
-"""How many queues those pairs may list."""
 _NO_TOPICS: Final[Mapping[str, dict[int, int]]] = {}
 _NO_GROUPS: Final[Mapping[str, bool]] = {}
-
-
-class FormerOffsets:
-    """Remembers which consumer groups had a non-zero offset in the queues of deleted topics.
-
-    Their consumers may still use those old offsets after the topic is recreated.
-    """
-
-    __slots__ = ("_queue_count", "_queues", "_row_of", "_subscribed", "topics")
-
-    def __init__(self, row_of: Callable[[str, str], Mapping[int, int]]) -> None:
-        self._row_of = row_of
-        self._queues: OrderedDict[tuple[str, str], set[int]] = OrderedDict()
-        """Maps (group, deleted topic) to the ids of the queues in which the group had an offset, oldest first."""
-        self._queue_count = 0
-        self._subscribed: dict[tuple[str, str], set[int]] = {}
-        """The same for groups with offsets in the new topic. These rows end with the offsets, and are not evicted."""
-        self.topics: dict[str, bool] = {}
-        """The deleted topics, oldest first, and whether some of their groups have been evicted."""
-
-    def __bool__(self) -> bool:
-        return bool(self.topics or self._queues or self._subscribed)
-
-    def count_subscribed(self) -> int:
-        return sum(map(len, self._subscribed.values()))
-
-    def has(self, group: str, topic: str, queue_id: int) -> bool:
-        return queue_id in self._subscribed.get(key := (group, topic), ()) or queue_id in self._queues.get(key, ())
-
-    def _take(self, key: tuple[str, str]) -> set[int]:
-        self._queue_count -= len(self._queues.get(key, ()))
-        return self._subscribed.pop(key, None) or self._queues.pop(key, set())
-
-    def add(self, topic: str, passed: dict[str, set[int]]) -> None:
-        """Record a topic's deletion. `passed` maps its groups to the queues in which they had a non-zero offset."""
-        self.topics[topic] = self.topics.pop(topic, False)
-        if len(self.topics) > FORMER_MAX:
-            del self.topics[next(iter(self.topics))]
-        for group in sorted(passed):
-            if queues := passed[group] | self._take((group, topic)):
-                self._queues[group, topic] = queues
-                self._queue_count += len(queues)
-        while len(self._queues) > FORMER_MAX or self._queue_count > FORMER_QUEUES_MAX:
-            self._take(key := next(iter(self._queues)))
-            if key[1] in self.topics:
-                self.topics[key[1]] = True
-
-    def settle(self, group: str, topic: str, queue_id: int) -> None:
-        """Forget the group's progress in a queue of a deleted topic.
-
-        Call this once the topic has been recreated and the group has a new offset in that queue.
-        """
-        if (key := (group, topic)) in self._queues or key in self._subscribed:
-            (queues := self._take(key)).discard(queue_id)
-            if queues:
-                self._subscribed[key] = queues
-
-    def remove_group(self, group: str, topics: Iterable[str]) -> None:
-        """Forget a deleted group, which had offsets in `topics`."""
-        for key in [*((group, topic) for topic in topics), *(key for key in self._queues if key[0] == group)]:
-            self._take(key)
-
-    def operations(self) -> dict[str, Operation]:
-        """["offsets_former", [[group, topic, queue id]]] follows first "offsets" that no consumer has learned yet."""
-        return {"offsets_former": Operation(apply=self._keep)}
-
-    def _keep(self, _term: int, keys: list[list[Any]]) -> None:
-        for group, topic, queue_id in keys:
-            self._subscribed[group, topic] = queues = self._take((group, topic))
-            queues.add(queue_id)
-
-    def snapshot(self) -> LazyRows:
-        """A topic's own row has the group "", and a second id if it has lost groups."""
-        rows = [(("", topic), {0, int(has_evicted)}) for topic, has_evicted in self.topics.items()]
-        rows += ((key, queues.copy()) for key, queues in chain(self._queues.items(), self._subscribed.items()))
-        return LazyRows(len(rows), ([*key, sorted(queues)] for key, queues in rows))
-
-    def restore(self, snapshot: Iterable[list[Any]] | None) -> None:
-        """The offsets must be restored first."""
-        self._queues, self._subscribed, self.topics = OrderedDict(), {}, {}
-        for group, topic, queue_ids in snapshot or ():
-            if not group:
-                self.topics[topic] = len(queue_ids) > 1
-            else:
-                (self._subscribed if self._row_of(group, topic) else self._queues)[group, topic] = set(queue_ids)
-        self._queue_count = sum(map(len, self._queues.values()))
 
 
 class OffsetTable:
     """Replicated consumer offsets by (group, topic) and queue. The last write wins, as in RocketMQ."""
 
     __slots__ = (
+        "_capacities",
         "_committed",
         "_delta",
         "_in_flight",
         "_readers",
+        "_width_of",
         "_writable",
+        "capacity",
         "former",
         "groups",
         "moves",
@@ -146,7 +59,12 @@ class OffsetTable:
         "on_moving",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, groups: Collection[str] = (), width_of: Callable[[str], int] = lambda _topic: 0) -> None:
+        """`groups` are the consumer groups that exist, and `width_of` returns the number of a topic's open queues."""
+        self._width_of = width_of
+        self._capacities: dict[str, int] = {}
+        self.capacity = 0
+        """How many offsets there are once each row has one in every open queue of its topic."""
         self._committed: dict[str, dict[str, dict[int, int]]] = {}
         """The offsets by group, topic and queue id. No dict in it is empty."""
         self._writable: dict[str, dict[str, dict[int, int]]] = {}
@@ -155,7 +73,7 @@ class OffsetTable:
         """By topic, the groups that have a row for it, and whether that has an offset or only markers."""
         self.groups = SortedNames()
         """The groups that have a row."""
-        self.former = FormerOffsets(self.row_of)
+        self.former = FormerOffsets(groups)
         self.moves = QueueMoves()
         """Every offset is translated with these before it is stored."""
         self._delta: dict[tuple[str, str, int], int] = {}
@@ -207,13 +125,11 @@ class OffsetTable:
 
     def is_former(self, group: str, topic: str, queue_id: int) -> bool:
         """Return whether the group's consumers may still be at an offset of a deleted topic of the same name."""
-        if self.former.topics.get(topic) and not self.has_begun(group, topic, queue_id):
-            return True  # its row may have been evicted
         return self.former.has(group, topic, queue_id)
 
-    def was_recreated(self, topic: str) -> bool:
-        """Return whether a topic of this name has been deleted before."""
-        return topic in self.former.topics
+    def was_recreated(self, group: str, topic: str) -> bool:
+        """Return whether the group may have read a deleted topic of this name."""
+        return self.former.was_deleted(group, topic)
 
     def has_unlogged(self, group: str, topic: str, queue_id: int) -> bool:
         """Return whether an update of this consumer offset has been received but is not committed yet."""
@@ -434,7 +350,16 @@ class OffsetTable:
         if topic not in topics:
             topics[topic] = {}
             self._readers.setdefault(topic, {})[group] = False
+            self.update_capacity([topic])
         return topics[topic]
+
+    def update_capacity(self, topics: Iterable[str]) -> None:
+        """Call this when the groups or the queues of these topics have changed."""
+        for topic in topics:
+            self.capacity -= self._capacities.pop(topic, 0)
+            if groups := self._readers.get(topic):
+                self._capacities[topic] = len(groups) * self._width_of(topic)
+                self.capacity += self._capacities[topic]
 
     def _put_row(self, group: str, topic: str, queues: Mapping[int, int]) -> None:
         self._writable_row(group, topic).update(queues)
@@ -472,6 +397,7 @@ class OffsetTable:
                     self._writable.pop(group, None)
                 passed[group] = {queue_id for queue_id, offset in left[group].pop(topic).items() if offset > 0}
             self.former.add(topic, passed)
+        self.update_capacity(names)
         if emptied := [group for group, topics in left.items() if not topics]:
             for group in emptied:
                 del self._committed[group]
@@ -487,11 +413,12 @@ class OffsetTable:
             del self._readers[topic][group]
             if not self._readers[topic]:
                 del self._readers[topic]
+        self.update_capacity(topics)
         self._writable.pop(group, None)
         self.groups.discard(group)
         for topic in (topic for topic in topics if topic in kept):
             self._put_row(group, topic, topics[topic])
-        self.former.remove_group(group, topics)
+        self.former.remove_group(group)
         for unlogged in [key for key in self._delta if key[0] == group and key[1] not in kept]:
             del self._delta[unlogged]
 
@@ -510,6 +437,7 @@ class OffsetTable:
         self._committed.clear()
         self._writable.clear()
         self._readers.clear()
+        self._capacities, self.capacity = {}, 0
         self.groups = SortedNames()
         self._delta.clear()
         self._in_flight.clear()

@@ -100,7 +100,8 @@ class ReplicatedTables:
         self.config = config
         self.topics = self.add("topics", TopicTable(config))
         self.groups = self.add("groups", GroupTable(config))
-        self.offsets = OffsetTable()
+        self.offsets = OffsetTable(self.groups.committed, self.topics.width_of)
+        self.topics.on_changed.append(self.offsets.update_capacity)
         self.moves = self.add("moves", self.offsets.moves)  # it must apply a move before the offsets do
         self.add("offsets", self.offsets)
         self.add("former_offsets", self.offsets.former)

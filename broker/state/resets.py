@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import chain, count
 from typing import Any, Final
 
-from broker.state.offsets import FORMER_MAX
+from broker.state.former_offsets import FORMER_MAX
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_leases import Owner
 from broker.state.table import LazyRows, Operation, QueueRows, deletions

@@ -91,6 +91,11 @@ def has_hold(attributes: Mapping[str, str]) -> bool:
     return "true" in (WORK_QUEUE.of(attributes), HOLD_UNREAD.of(attributes))
 
 
+def open_queues(config: TopicConfig) -> int:
+    """Return how many of a topic's queues can be read or written. Any further ones are *closed*."""
+    return max(config.read_queue_nums, config.write_queue_nums)
+
+
 def owner_of(topic: str) -> str | None:
     """Return the consumer group of a retry topic, which reads it from the start even without an offset."""
     return topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0] if topic.startswith(RETRY_TOPIC_PREFIX) else None
@@ -289,6 +294,10 @@ class TopicTable(ConfigTable[TopicConfig]):
     def starting_with(self, prefix: str) -> list[str]:
         """Return the names with a prefix, including those with an uncommitted change."""
         return [*self.names.starting_with(prefix), *(name for name in self.pending_keys() if name.startswith(prefix))]
+
+    def width_of(self, name: str) -> int:
+        """Return the `open_queues` of a committed topic, or 0."""
+        return 0 if (config := self.get(name)) is None else open_queues(config)
 
     def attributes_of(self, name: str) -> dict[str, str]:
         """Return a topic's committed attributes. A topic that does not exist has none."""

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from broker.state.offsets import FormerOffsets
+from broker.state.former_offsets import FormerOffsets
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, PULL_SUBSCRIPTION, PULL_SUSPEND, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
@@ -288,49 +288,54 @@ async def test_queues_that_come_back_continue_where_they_were(rig: ProcessorRig)
     assert bodies(pull(rig, 2, queueId=3)) == [b"old 2", b"new 0"]
 
 
-async def test_deleted_topics_are_remembered_within_bounds(rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.state.offsets.FORMER_MAX", 10)
+def test_the_record_of_deletions_is_bounded_for_each_group_and_for_deleted_groups(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("broker.state.former_offsets.FORMER_MAX", 10)
+    former = FormerOffsets({"quiet", "busy"})
+    former.add("T", {"quiet": {0, 65_534}})
     for number in range(30):
-        rig.create_topic(f"T{number}")
-        fill(rig, f"T{number}", 1)
-        commit(rig, 1, f"T{number}")
-        rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": f"T{number}"})
-    assert len(rig.state.offsets.former.snapshot()) == 20
-    assert [rig.state.offsets.was_recreated(f"T{number}") for number in range(30)] == [False] * 20 + [True] * 10
-    await trio.lowlevel.checkpoint()
+        former.add(f"T{number}", {"busy": {0}, f"deleted-{number}": {0}})
+    rows, nbytes = list(former.snapshot()), former.nbytes
+    former.restore(rows)
+    assert (list(former.snapshot()), former.nbytes) == (rows, nbytes)
+    assert ["quiet", "T", [0, 65_534]] in rows and len(rows) == 31
+    for group in "busy", "new":
+        assert [former.was_deleted(group, f"T{number}") for number in range(30)] == [False] * 20 + [True] * 10
+    for group in {group for group, _topic, _queue_ids in rows}:
+        former.remove_group(group)
+    assert former.nbytes == 0
 
 
-async def test_other_deletions_leave_the_redirect_of_a_subscribed_group_due() -> None:
-    former = FormerOffsets(lambda group, _topic: {0: 0} if group == GROUP else {})
+def test_other_deletions_leave_the_redirect_of_a_subscribed_group_due() -> None:
+    former = FormerOffsets({GROUP})
     former.add("T", {GROUP: {0, 1}})
     former.settle(GROUP, "T", 0)
+    assert not former.has(GROUP, "T", 0)
     former.operations()["offsets_former"].apply(1, [[GROUP, "T", 0]])
     former.restore(former.snapshot())
     for number in range(5):
         former.add(f"wide-{number}", {"other": set(range(65_535))})
     assert former.has(GROUP, "T", 0) and former.has(GROUP, "T", 1)
-    assert [former.has("other", f"wide-{number}", 0) for number in range(5)] == [False, True, True, True, True]
-    assert [topic for topic, has_evicted in former.topics.items() if has_evicted] == ["wide-0"]
-
-    former.add("T", {GROUP: set()})  # without offsets, its row can be evicted again
-    for number in range(5):
-        former.add(f"later-{number}", {"other": set(range(65_535))})
-    assert not former.has(GROUP, "T", 0) and former.topics["T"]
 
 
-async def test_the_groups_of_other_deleted_topics_make_no_consumer_skip(
-    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_recreated_first", [False, True])
+async def test_the_deletions_of_other_topics_make_no_consumer_skip(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, is_recreated_first: bool
 ) -> None:
-    monkeypatch.setattr("broker.state.offsets.FORMER_MAX", 10)
-    for topic in "T", "other":
-        rig.create_topic(topic)
-        fill(rig, topic, 2, name="old")
+    monkeypatch.setattr("broker.state.former_offsets.FORMER_MAX", 10)
+    rig.create_topic("T")
+    fill(rig, "T", 2, name="old")
     commit(rig, 2)
-    for number in range(10):
+    rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
+    if is_recreated_first:
+        rig.create_topic("T")
+    for number in range(30):
+        rig.create_topic(other := f"other-{number}")
         rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName": "g%d"}' % number)
-        commit(rig, 1, "other", consumerGroup=f"g{number}")
-    for topic in "T", "other":
-        remake(rig, topic)
+        commit(rig, 1, other, consumerGroup=f"g{number}")
+        rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": other})
+    rig.create_topic("T")
     fill(rig, "T", 3)
     next_leads(rig)
     rig.state.offsets.former.restore(rig.state.offsets.former.snapshot())

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from broker.access.catalog import OFFSET_BYTES
 from broker.consume.sessions import Report
 from broker.pop.revive import PopReviver
 from broker.shares import KeyedShares, Reserve, Shares
@@ -267,17 +268,57 @@ async def test_stored_filters_leave_a_share(tmp_path: Path, monkeypatch: pytest.
         assert table.filter_bytes == 0
 
 
-async def test_the_queues_of_a_recreated_topic_count_towards_the_catalog(
+async def test_the_record_of_deleted_topics_counts_towards_the_catalog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker.access.catalog.CATALOG_BYTES", 1_000_000)
     monkeypatch.setattr("broker.access.catalog.MEASURE_S", 0)
     async with secured(tmp_path) as rig:
         former, catalog = rig.broker().state.offsets.former, rig.broker().access._catalog
-        former.add(T, {G: set(range(65_535))})
         assert not catalog.is_full()
-        former.settle(G, T, 0)
+        former.add(T, {G: set(range(65_535))})
         assert catalog.is_full()
+        former.remove_group(G)
+        assert not catalog.is_full()
+
+
+@pytest.mark.parametrize("how", ["one heartbeat", "one commit each", "widening"])
+async def test_offsets_count_towards_the_catalog_before_they_are_stored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    monkeypatch.setattr("broker.access.catalog.CATALOG_BYTES", 1_000_000)
+    topics, width = [f"{T}-{number}" for number in range(20)], 2_000
+
+    def resize(topic: str, queues: int) -> Request:
+        request = create_topic(topic)
+        fields = {"readQueueNums": queues, "writeQueueNums": queues}
+        return request._replace(ext=request.ext | fields | {"attributes": "+hold.unread=true"})
+
+    async with secured(tmp_path) as rig:
+        rig.set_users(user("tenant", f"All Topic:{T}*", f"All Group:{G}*"))
+        for topic in topics:
+            await rig.ok("tenant", resize(topic, 1 if how == "widening" else width))
+        if how == "one heartbeat":
+            requests = [heartbeat("c", {G: topics})]
+        elif how == "one commit each":
+            requests = [commit(topic, G) for topic in topics]
+        else:
+            await rig.ok("tenant", heartbeat("c", {G: topics}))
+            await rig.settle()
+            requests = [resize(topic, width) for topic in topics]
+        remarks = [(await rig.ask("tenant", request)).remark or "" for request in requests]
+        assert "CATALOG_BYTES" in remarks[-1]
+        await rig.settle()
+        offsets = rig.broker().state.offsets
+        assert offsets.count() <= offsets.capacity <= 1.25 * 1_000_000 / OFFSET_BYTES
+        await rig.ok("other", commit(U, H))
+
+        capacity = offsets.capacity
+        offsets.restore(list(offsets.snapshot()))
+        assert offsets.capacity == capacity
+        await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": G, "cleanOffset": True}))
+        await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": U}))
+        assert offsets.capacity == 0
 
 
 def reply(client_id: str, number: int = 0) -> Request:

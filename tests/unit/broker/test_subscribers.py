@@ -20,6 +20,7 @@ from tests.support.client.drains import release
 from tests.support.client.jobs import HELD, WORK, declare, expire, fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, secured_cluster, unreachable, whole_cluster
 from tests.support.env import wait_until
+from tests.support.security import SECRETS, access_config
 
 
 async def lags(mq):
@@ -104,6 +105,47 @@ async def test_a_group_that_is_deleted_in_one_raft_group_holds_up_only_its_topic
         assert node.state.holds.are_subscribers_known("later")
         await wait_until(lambda: holds.polled_to("own", 0) == 3, limit=learned_by - trio.current_time())
         assert node.state.offsets.query("careless", "own", 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("topic_sizes.TOPIC_OFFSETS", 2_500), ("catalog.CATALOG_BYTES", 360_000)], ids=["topic", "all"]
+)
+async def test_subscriptions_from_another_raft_group_keep_to_the_limits_and_skip_nothing(
+    tmp_path, monkeypatch, limit, value
+):
+    access, groups = access_config(tmp_path), [f"g{number}" for number in range(6)]
+    async with (
+        whole_cluster(tmp_path, access=access) as (mq, namesrv, first),
+        second_raft_group(tmp_path, namesrv, access=access, secrets=SECRETS) as second,
+    ):
+        node = second.nodes["n0"]
+        holds = node.state.holds
+        await mq.admin.create_topic("other", queues=1, attributes=WORK)
+        await mq.admin.create_group("others", topics=["other"])
+        for name, queues in ("broker-a", 1), ("broker-b", 1_000):
+            await mq.admin.create_topic("jobs", queues=queues, attributes=WORK, raft_groups=[name])
+        await wait_until(lambda: holds.are_subscribers_known("jobs"), limit=3 * POLL_S)
+        monkeypatch.setattr(f"broker.access.{limit}", value)
+        for group in groups:
+            await mq.admin.create_group(group)
+            fields = {"consumerGroup": group, "topic": "jobs", "queueId": 0, "commitOffset": 0}
+            await mq.admin.call(first.address("n0"), RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+        for topic in "jobs", "other":
+            await store(node, topic, 3)
+        await wait_until(lambda: holds.polled_to("other", 0) == 3, limit=3 * POLL_S)
+        learned = sorted(holds.subscribers("jobs"))
+        assert 0 < len(learned) <= 3 and node.state.offsets.count() < 3_100
+        assert [holds.awaits_poll(topic) for topic in ("jobs", "other")] == [True, False]
+
+        for group in learned:
+            assert len(await finish_all(mq, group, pop=True)) == 3
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 3)
+        for group in groups[:-1]:
+            await mq.admin.delete_group(group)
+        monkeypatch.setattr(f"broker.access.{limit}", 10 * value)
+        await wait_until(lambda: not holds.awaits_poll("jobs"), limit=3 * POLL_S + JUST_DELETED_S)
+        assert len(await finish_all(mq, groups[-1], pop=True)) == 3
 
 
 @pytest.mark.parametrize(("attributes", "lag"), [({}, 1), (HELD, 4)], ids=["plain", "held"])

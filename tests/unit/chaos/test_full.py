@@ -13,8 +13,8 @@ from attrs import evolve
 from click.testing import CliRunner
 
 from broker.remoting.consumer import ConsumerProcessor
+from broker.state.former_offsets import FormerOffsets
 from broker.state.machine import BrokerState
-from broker.state.offsets import FormerOffsets
 from broker.state.staging import Staging
 from chaos import commands
 from chaos.commands import chaos_group
