@@ -105,6 +105,15 @@ def old_offsets_logged(patch: Any) -> None:
     patch.setattr(BrokerState, "role_changed", begin)
 
 
+def contended_queues(patch: Any) -> None:
+    """Keep the ordered consumers at work, and replace them often, so that they ask for queues that are in use.
+
+    A lock that is granted twice shows only if its first holder is processing a message at that moment.
+    """
+    patch.setattr(ordered, "WORK_S", 2.0)
+    patch.setattr(ordered, "LIFE_S", 4.0)
+
+
 def locks_forgotten(patch: Any) -> None:
     """Injected bug: A new leader treats all queue locks of ordered consumers as expired."""
 
@@ -112,7 +121,7 @@ def locks_forgotten(patch: Any) -> None:
         self._leases = {}
 
     patch.setattr(QueueLocks, "leading", leading)
-    patch.setattr(ordered, "WORK_S", 0.1)  # the bug shows only if a lock's holder is at work during a failover
+    contended_queues(patch)
 
 
 def leases_ignored(patch: Any) -> None:
@@ -148,7 +157,8 @@ def partitions_not_healed(patch: Any) -> None:
 
 LONG = {"fault_seconds": 12.0}
 ORDERED = {"workloads": ("ordered",), **LONG}
-FREQUENT_KILLS = {"kinds": ("kill",), "fault_interval": 0.25, "fault_seconds": 8.0, "rate": 30.0}
+# Transfers change the leader without an outage, and expose forgotten locks several times as often as kills do.
+ORDERED_TRANSFERS = {**ORDERED, "kinds": ("transfer",), "fault_interval": 0.5, "fault_seconds": 30.0, "rate": 15.0}
 INJECTED = (
     InjectedBug(names_not_judged, 0, "File name too long", {"kinds": ("kill",), "group_letters": GROUP_LENGTH_MAX}),
     InjectedBug(known_keys_repeated, 0, "was sent again on purpose", {"kinds": ("kill",), "fault_interval": 3.0}),
@@ -163,12 +173,7 @@ INJECTED = (
     InjectedBug(queue_as_wished, 3, "puts a message into queue", {"kinds": ("retry queues", "resize")}),
     InjectedBug(offsets_not_replicated, 0, "acknowledged was", {"kinds": ("kill",)}),
     InjectedBug(old_offsets_logged, 4, "acknowledged was", {"kinds": ("kill", "transfer"), **LONG}),
-    InjectedBug(
-        locks_forgotten,
-        2,
-        "hand-overs",
-        {**ORDERED, **FREQUENT_KILLS},
-    ),
+    InjectedBug(locks_forgotten, 0, "hand-overs", ORDERED_TRANSFERS),
     InjectedBug(leases_ignored, 1, "hand-overs", {"kinds": ("kill",), **ORDERED}),
     InjectedBug(keys_not_made_again, 0, "by its key", {"kinds": ("kill",), **LONG}),
     InjectedBug(leads_from_the_start, 2, "is registered as the leader", {"kinds": ("kill",)}),

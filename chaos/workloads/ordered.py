@@ -16,6 +16,9 @@ THINGS: Final = 16
 """The number of sharding keys."""
 BUILDERS: Final = 3
 WORK_S: Final = 0.01
+"""The mean time to process a message while the producers run."""
+DRAIN_WORK_S: Final = 0.01
+"""The same afterwards. It is separate, so that a run with slow consumers still finishes its backlog in time."""
 LIFE_S: Final = 12.0
 """The mean lifetime of a consumer."""
 AWAY_S: Final = 2.0
@@ -73,7 +76,7 @@ class Ordered(Workload):
                 history.add(Received(history.now(), name, number, group, topic, queue, message.queue_offset))
                 is_done = False
                 try:
-                    await self.context.clock.sleep(rng.expovariate(1 / WORK_S))
+                    await self.context.clock.sleep(rng.expovariate(1 / (WORK_S if self.is_busy else DRAIN_WORK_S)))
                     is_done = True
                 finally:  # a killed consumer also stops processing
                     history.add(Acknowledging(history.now(), name, number, group))

@@ -18,6 +18,7 @@ from broker.state.machine import BrokerState
 from broker.state.staging import Staging
 from chaos import commands
 from chaos.commands import chaos_group
+from chaos.selftest.brokers import contended_queues, locks_forgotten
 from chaos.selftest.catalogue import OF_PROGRAMS, look_for
 from chaos.selftest.cores import MessagesNotHeld
 from chaos.selftest.injection import InjectedBug, small
@@ -297,6 +298,15 @@ def test_go_consumers_that_never_leave_get_the_responses_that_a_frozen_follower_
     (bug,) = (each for each in OF_PROGRAMS if each.inject.__name__ == "late_receive_confirms")
     result = run_plan(small(bug.first, **bug.changes))
     assert result.ok and result.counts["pauses"], result.violation
+
+
+@pytest.mark.slow
+def test_a_contended_queue_has_one_worker_through_leadership_transfers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is the run that exposes `locks_forgotten`, so its violation there has no other cause."""
+    (bug,) = (each for each in OF_PROGRAMS if each.inject is locks_forgotten)
+    contended_queues(monkeypatch)
+    result = run_plan(small(bug.first, **bug.changes))
+    assert result.ok, result.violation
 
 
 # Injected bugs
