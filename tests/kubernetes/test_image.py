@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3600), needs("buildah", "
 
 
 def test_the_build_fails_if_the_compiler_does(tmp_path: Path) -> None:
-    images.build_stand_ins()
     dockerfile = shutil.copytree(ROOT / "deploy" / "docker", tmp_path / "docker") / "Dockerfile"
     dockerfile.write_text(dockerfile.read_text().replace("COPY . .\n", "COPY . .\nENV CC=false\n"))
     with pytest.raises(subprocess.CalledProcessError) as raised:

@@ -158,7 +158,9 @@ def _control_group(name: str) -> Iterator[Path]:
 @contextmanager
 def running_node() -> Iterator[Node]:
     """Start a node that has the images of the sandbox and of HAProxy, and remove it at the end."""
-    images.build_stand_ins()
+    stand_ins = (images.SANDBOX, images.HAPROXY)
+    for image in stand_ins:
+        images.build_stand_in(image)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="quorate-node-")))
         os.chown(folder, _ROOT_UID, _ROOT_UID)
@@ -180,7 +182,7 @@ def running_node() -> Iterator[Node]:
             return (folder / "log" / "kubelet.log").exists()
 
         wait_for(has_started, WITHIN_S, "the API server", 0.5)
-        for image in (images.SANDBOX, images.HAPROXY):
+        for image in stand_ins:
             node.load_image(image)
         for event in ("create", "condition=Ready"):
             node.output(f"kubectl wait node/node1 --for {event} --timeout 5m")
