@@ -13,27 +13,35 @@ A subscription that cannot be stored yet *defers* its topic, for which alone tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
 from heapq import nsmallest
+from itertools import batched, filterfalse
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-import trio
 
 from broker.cluster.raft_groups import ExpectedRaftGroups, log_if_upgraded
+from broker.cluster.subscription_list import (
+    AFTER_ALL,
+    NAMES_PER_REQUEST,
+    Subscribed,
+    SubscribedList,
+    SubscriptionLister,
+    retention_of,
+)
 from broker.peer_versions import GAINED_TOPICS_SINCE, LATEST_STARTS_SINCE, RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
-from broker.state.claims import ANY_TOPIC
-from broker.state.offsets import ROWS_PER_ENTRY
+from broker.service import Failure
 from broker.state.proposer import is_committed
 from broker.state.topics import has_hold, is_subscribable
+from broker.steps import PART_ROWS, Pacer
 from dledger.wake_up import WakeUp
-from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_BYTES, RESERVE_TIME, WORK_QUEUE
-from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, TopicConfig, decode_body
+from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
+from quorate.remoting.bodies import BrokerData, TopicConfig, decode_body
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import RemotingError, ResponseError
-from quorate.remoting.paging import AFTER, NEXT, Page
+from quorate.remoting.paging import AFTER, NEXT
 
 if TYPE_CHECKING:
     from broker.cluster.registration import Registration
@@ -49,47 +57,55 @@ JUST_DELETED_S: Final = 60.0
 _HOLDS: Final = WORK_QUEUE.name, HOLD_UNREAD.name
 _INHERITED: Final = *_HOLDS, RESERVE_TIME.name
 """A new topic inherits only what makes it keep more. An inherited limit could delete its messages."""
-RETENTION_ATTRIBUTES: Final = *_INHERITED, RESERVE_BYTES.name
 TOPICS_PER_ENTRY: Final = 1_000
-CLAIMS_PER_POLL: Final = 100
-"""The number of claimed topics, and of new ones, that one poll asks about."""
+_NAMES_PER_STEP: Final = 8 * PART_ROWS
+_OPERATION_ROWS: Final = 8
+"""What a log entry or a new subscription costs, compared with examining a known subscription."""
 _NO_ROOM: Final = (
     "no room for subscriptions from another Raft group (TOPIC_OFFSETS, GROUP_TOPICS or CATALOG_BYTES), so these topics "
     "keep their held messages and a drain waits: delete unused consumer groups, or subscribe them as an administrator"
 )
 
 
-class Subscribed(Body):
-    """A consumer group, and the topics to which it subscribes."""
-
-    config: SubscriptionGroupConfig
-    topics: list[str]
-    held: Sequence[str] = ()
-    """Those of the topics that are held."""
+_Configs = dict[str, TopicConfig | None]
+"""Topics with their configurations at the start of a poll. What it learns is void for one that changes meanwhile."""
 
 
-class SubscribedList(Body):
-    """The response to LIST_SUBSCRIPTIONS."""
+class _Changes:
+    """Logs what a poll learns, and waits for the commit after each part of the work.
 
-    version: str = ""
-    """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
-    groups: Sequence[Subscribed] = ()
-    closed_ms: int = 0
-    """When this Raft group was closed to clients, or 0. It has gained no subscription since."""
-    is_released: bool = False
-    """Whether this Raft group's drain has finished. It may have missed changes since, so its listing does not count."""
-    unheld: Sequence[str] = ()
-    """Those of the request's `claimed` topics that are missing or not held."""
-    attributes: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    """The `RETENTION_ATTRIBUTES` of the request's `new` topics that exist, and of some unconfirmed ones."""
+    A wait for each entry would let one user's many groups, or a busy event loop, prolong the poll for all.
+    """
 
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self._term = state.term
+        self._rows = 0
+        self._has_failed = False
 
-def _retention_of(config: TopicConfig) -> dict[str, str]:
-    return {name: config.attributes[name] for name in RETENTION_ATTRIBUTES if name in config.attributes}
+    def propose(self, ops: list[tuple[Any, ...]]) -> None:
+        if ops:
+            self._rows += _OPERATION_ROWS
+            self._state.proposer.propose_ops(ops, self._logged)
+
+    def _logged(self, failure: Failure | None) -> None:
+        self._has_failed |= failure is not None
+
+    async def count(self, rows: int) -> None:
+        self._rows += rows
+        if self._rows >= PART_ROWS:
+            await self.commit()
+
+    async def commit(self) -> bool:
+        """Wait for the changes and the buffered offsets. Return False if any change of this poll has failed."""
+        self._rows, state = 0, self._state
+        if not await is_committed(state.proposer.log_offsets) or state.term != self._term:
+            self._has_failed = True
+        return not self._has_failed
 
 
 class SubscriptionExchange:
-    """Lists this Raft group's subscriptions, and learns those of the others.
+    """Learns the subscriptions of the other Raft groups. Its `lister` responds to their polls.
 
     `may_learn(group, topic)` returns whether the tables have room for another one's subscriber. `has_start(topic)`
     returns whether this Raft group can tell where it starts, and `adopt(group, topic)` buffers the offsets of that
@@ -114,11 +130,7 @@ class SubscriptionExchange:
         self._limit_start = limit_start
         self._is_subscribable = partial(is_subscribable, state.config)
         self._clock = state.env.clock
-        self._started_ms = self._clock.wall_ms()
-        """Part of the `version`, because a Raft group repeats its terms after a restore."""
-        self._serial = 0
-        self._serials: dict[str, int] = {}
-        """The value of `_serial` at each group's latest new subscription."""
+        self.lister = SubscriptionLister(state)
         self._versions: dict[str, str] = {}
         """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
         self._deleted: dict[str, float] = {}
@@ -126,7 +138,6 @@ class SubscriptionExchange:
         """The topics that this poll has deferred: those of just deleted groups, and those in `_full`."""
         self._full: set[str] = set()
         """The topics in which this poll has found no room for a subscription."""
-        self._rng = state.env.rng("broker.subscriptions")
         self._new: set[str] = set()
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
         self._polled_at = 0
@@ -141,69 +152,20 @@ class SubscriptionExchange:
         self.raft_groups = ExpectedRaftGroups(state, self._wake_up.notify)
         state.on_leading.append(self._began_leading)
         state.proposer.after_topic = self._gaining
-        state.offsets.on_moving.append(self._offset_moving)
-        state.offsets.on_begun_elsewhere.append(self._list_again)
         state.on_groups_changed.append(self._groups_changed)
         state.on_topics_changed.append(self._topics_changed)
         state.tables.claims.on_changed.append(lambda _group: self._wake_up.notify())
         state.on_role.append(lambda *_: self._poll_all())
 
-    # --------------------------------------------------------------------------------------------------------- listing
-
-    def _offset_moving(self, group: str, _topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
-        if not distance:
-            self._list_again(group)
-
-    def _list_again(self, group: str) -> None:
-        self._serial = self._serials[group] = self._serial + 1
-
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:
-            if name not in self._serials or self._state.groups.get(name) is None:
+            if self.lister.group_changed(name):
                 self._versions = {}  # what the others have listed of it is not stored
-            self._list_again(name)
             if self._state.groups.get(name) is None:
-                del self._serials[name]
                 self._deleted[name] = self._clock.monotonic()
 
     def was_just_deleted(self, group: str) -> bool:
         return group in self._deleted and self._clock.monotonic() < self._deleted[group] + JUST_DELETED_S
-
-    @property
-    def version(self) -> str:
-        return f"{self._state.raft.group_uuid} {self._state.term} {self._started_ms} {self._serial}"
-
-    def unheld(self, topics: Iterable[str]) -> list[str]:
-        holds = self._state.holds
-        return [each for each in topics if not (holds.topics if each == ANY_TOPIC else holds.may_hold(each))]
-
-    def listing(self, claimed: str | None, new: str | None) -> SubscribedList:
-        """Return a listing without its groups. The arguments are the names of the topics that the poller asks about."""
-        limit, state = 2 * CLAIMS_PER_POLL, self._state
-        claims, names = ((each or "").split(maxsplit=limit)[:limit] for each in (claimed, new))
-        configs = map(state.topics.get_pending, [*names, *self._some_unconfirmed()])
-        return SubscribedList(
-            version=self.version,
-            unheld=self.unheld(claims),
-            closed_ms=state.topics.closed_ms,
-            is_released=state.topics.is_released,
-            attributes={each.topic_name: _retention_of(each) for each in configs if each is not None},
-        )
-
-    def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
-        """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
-        state, (leader, _, serial) = self._state, since[:200].rpartition(" ")
-        known = int(serial) if leader == self.version.rpartition(" ")[0] and serial.isdecimal() else -1
-        for group in page.take(state.groups.names.after(page.after)) if known != self._serial else ():
-            config = state.groups.get(group) if self._serials.get(group, 0) > known else None
-            topics = (
-                [] if config is None else list(filter(self._is_subscribable, state.offsets.subscriptions_of(group)))
-            )
-            if config is not None and topics:
-                add(Subscribed(config=config, topics=topics, held=[each for each in topics if each in state.holds]))
-            yield
-
-    # -------------------------------------------------------------------------------------------------------- learning
 
     def _topics_changed(self, names: list[str]) -> None:
         if deleted := {name for name in names if self._state.topics.get(name) is None}:
@@ -211,8 +173,7 @@ class SubscriptionExchange:
             self._versions = {}  # others may still hold them
         if names := [name for name in names if self._is_subscribable(name) and self._state.topics.get(name)]:
             self._new.update(filter(self._has_start, names) if self._state.is_ready_leader else ())
-            self._serial += 1  # their hold may have changed
-            self._serials |= {group: self._serial for name in names for group in self._state.holds.subscribers(name)}
+            self.lister.topics_changed(names)
             self._poll_all()
 
     def _gaining(self, config: TopicConfig) -> list[tuple[Any, ...]]:
@@ -231,7 +192,7 @@ class SubscriptionExchange:
             ops.append(("topic_inherits", topic))
         elif old and may_inherit and not (old.attributes.keys() - config.attributes.keys()).isdisjoint(_HOLDS):
             ops.append(("attributes_known", [topic]))  # or it would inherit the removed one
-        if _retention_of(config) != ({} if old is None else _retention_of(old)):
+        if retention_of(config) != ({} if old is None else retention_of(old)):
             ops.append(("retention_unconfirmed", topic))
         return ops
 
@@ -263,14 +224,14 @@ class SubscriptionExchange:
 
     async def _poll(self, registration: Registration) -> bool:
         """Learn the subscriptions of all other Raft groups. Return False if a topic is still waiting for some."""
-        state, others, versions, term = self._state, self.raft_groups, self._versions, self._state.term
-        waiting = (state.holds.topics.keys() - state.tables.known.topics) | state.tables.gained.topics
-        unknown = {name: state.topics.get(name) for name in sorted(waiting)}
-        new, position, stored = self._new.copy(), state.committed_position, state.tables.put_messages
-        claimed = self.unheld(sorted({topic for row in state.tables.claims.committed.values() for topic in row}))
-        unheld = set(self._rng.sample(claimed, min(len(claimed), CLAIMS_PER_POLL)))
-        heirs = {name: state.topics.get(name) for name in nsmallest(CLAIMS_PER_POLL, state.tables.inheriting.topics)}
-        agreed = {name: state.topics.get(name) for name in self._some_unconfirmed()}
+        state, others, term, tables = self._state, self.raft_groups, self._state.term, self._state.tables
+        unknown = await self._configs_of(state.holds.topics, tables.known.topics)
+        unknown |= await self._configs_of(tables.gained.topics, unknown)
+        heirs = await self._configs_of(tables.inheriting.topics)
+        unheld = set(self.lister.sample(await self._claimed_and_unheld()))
+        agreed = {name: state.topics.get(name) for name in self.lister.sample(tables.unconfirmed.topics)}
+        versions, new = self._versions, self._new.copy()
+        position, stored = state.committed_position, tables.put_messages
         deferred = self._deferred = set()
         reported, self._full = self._full, set()
         try:
@@ -310,44 +271,58 @@ class SubscriptionExchange:
             if is_useful and await log_if_upgraded(state, [("raft_groups_polled", position)]):
                 self._stored_at_poll = stored
         await self._end_claims(unheld - deferred if is_complete else set(), term)
-        for op, asked in (("attributes_known", heirs), ("retention_confirmed", agreed)) if is_complete else ():
-            if same := [name for name, old in asked.items() if state.topics.get_pending(name) is old]:
-                await log_if_upgraded(state, [(op, same)])
-        if is_complete and state.tables.inheriting.topics:
+        if is_complete and not state.raft.older_members(RAFT_GROUPS_SINCE):
+            await self._log_unchanged("attributes_known", heirs, term)
+            await self._log_unchanged("retention_confirmed", agreed, term)
+        if is_complete and tables.inheriting.topics:
             self._wake_up.notify()
-        names = [name for name in unknown if name not in deferred]
-        for at in range(0, len(names), TOPICS_PER_ENTRY):
-            same = [
-                name for name in names[at : at + TOPICS_PER_ENTRY] if state.topics.get_pending(name) is unknown[name]
-            ]
-            if not is_complete or state.term != term:
-                return False
-            is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
-        return is_complete or not unknown
+        return not unknown or (is_complete and await self._log_unchanged("subscribers_known", unknown, term, deferred))
 
-    async def _adopt_known(self, topics: Iterable[str]) -> bool:
+    async def _configs_of(self, topics: Iterable[str], left_out: Container[str] = ()) -> _Configs:
+        configs: _Configs = {}
+        pacer = Pacer(_NAMES_PER_STEP)
+        for part in batched(list(topics), PART_ROWS, strict=False):
+            configs |= {name: self._state.topics.get(name) for name in filterfalse(left_out.__contains__, part)}
+            await pacer.add(len(part))
+        return configs
+
+    async def _claimed_and_unheld(self) -> dict[str, None]:
+        topics: dict[str, None] = {}
+        pacer = Pacer(_NAMES_PER_STEP)
+        for row in list(self._state.tables.claims.committed.values()):
+            topics |= dict.fromkeys(self.lister.unheld(row))
+            await pacer.add(1 + len(row))
+        return topics
+
+    async def _log_unchanged(self, op: str, topics: _Configs, term: int, left_out: Container[str] = ()) -> bool:
+        """Log an operation for those of the topics that have not changed since. Return False if that fails."""
+        state, changes = self._state, _Changes(self._state)
+        for part in batched(topics, TOPICS_PER_ENTRY, strict=False):
+            same = [name for name in part if state.topics.get_pending(name) is topics[name] and name not in left_out]
+            changes.propose([(op, same)] if same and state.term == term else [])
+            if state.term != term or not await changes.commit():
+                return False
+        return True
+
+    async def _adopt_known(self, topics: _Configs) -> bool:
         """Subscribe the groups that earlier polls have shown to newly held topics. Return False if that fails."""
-        state, is_complete = self._state, True
+        state, changes, is_complete = self._state, _Changes(self._state), True
         for topic in filter(state.holds.__contains__, topics):
+            await changes.count(1 + len(state.offsets.readers_of(topic)) // _OPERATION_ROWS)
             absent = (each for each in state.offsets.subscribed_to(topic) if not state.offsets.has_offsets(each, topic))
             for config in filter(None, map(state.groups.get, absent)):
-                is_complete &= await self._learn(Subscribed(config=config, topics=[topic]))
-                is_complete &= await is_committed(state.proposer.log_offsets)
-        return is_complete
-
-    def _some_unconfirmed(self) -> list[str]:
-        """Choose topics to compare. Those that are meant to differ stay unconfirmed, and must not displace others."""
-        topics = self._state.tables.unconfirmed.topics
-        return self._rng.sample(sorted(topics), min(len(topics), CLAIMS_PER_POLL))
+                is_complete &= await self._learn(Subscribed(config=config, topics=[topic]), changes)
+        return (not topics or await changes.commit()) and is_complete
 
     async def _end_claims(self, unheld: set[str], term: int) -> None:
         """End the claims on topics that no other Raft group holds, and those of groups that have left nothing."""
-        state, claims = self._state, self._state.tables.claims
-        for group, row in list(claims.committed.items()):
-            await trio.lowlevel.checkpoint()
-            ended = self.unheld(filter(unheld.__contains__, row)) if state.holds.may_claim(group) else list(row)
+        state, claims, changes = self._state, self._state.tables.claims, _Changes(self._state)
+        for group in list(claims.committed):
+            await changes.count(_OPERATION_ROWS)
+            row = claims.get(group) or {}
+            ended = self.lister.unheld(filter(unheld.__contains__, row)) if state.holds.may_claim(group) else list(row)
             if ended and group not in claims.renewed and state.term == term:
-                await is_committed(partial(state.proposer.propose_op, ("claims_end", group, ended)))
+                changes.propose([("claims_end", group, ended)])
 
     async def _learn_from(
         self,
@@ -355,8 +330,8 @@ class SubscriptionExchange:
         broker: BrokerData,
         versions: dict[str, str],
         unheld: set[str],
-        heirs: Collection[str],
-        agreed: dict[str, TopicConfig | None],
+        heirs: _Configs,
+        agreed: _Configs,
     ) -> bool:
         """Store one Raft group's subscriptions, and its attributes of `heirs`.
 
@@ -368,9 +343,11 @@ class SubscriptionExchange:
         after: str | None = ""
         version, is_complete, has_deferred, closed_ms = "", True, False, 0
         stores_holds = not state.raft.older_members(RAFT_GROUPS_SINCE)
+        changes, asked = _Changes(state), [*agreed, *heirs]
         while after is not None:
             ext = {AFTER: after, "since": versions.get(name, ""), "claimed": " ".join(sorted(unheld))}
-            ext["new"] = "" if after else " ".join([*heirs, *agreed])
+            ext["new"] = " ".join(asked[-NAMES_PER_REQUEST:])
+            del asked[-NAMES_PER_REQUEST:]
             ext["poller"] = "" if state.topics.is_released else state.config.broker_name
             command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
             response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
@@ -382,58 +359,55 @@ class SubscriptionExchange:
             listing = decode_body(response.body, SubscribedList)
             if not version:
                 version, closed_ms = listing.version, listing.closed_ms
-            after = response.ext.get(NEXT)
+            after = response.ext.get(NEXT, AFTER_ALL if asked else None)
             if listing.is_released:
                 await self.raft_groups.note_released(name)
                 return True
             await self.raft_groups.note_running(name)
             unheld.intersection_update(listing.unheld)
-            for topic, attributes in listing.attributes.items():
-                if (config := state.topics.get(topic)) is not None and attributes != _retention_of(config):
+            for topic, attributes in listing.attributes.items() if stores_holds else ():
+                if (config := state.topics.get(topic)) is not None and attributes != retention_of(config):
                     agreed.pop(topic, None)
                     if topic not in state.tables.unconfirmed.topics and not state.topics.is_pending(topic):
-                        await log_if_upgraded(state, [("retention_unconfirmed", topic)])
-                is_complete &= await self._inherit(topic, attributes)
+                        changes.propose([("retention_unconfirmed", topic)])
+                if ops := self._inheritance(topic, attributes):
+                    changes.propose(ops)
+                    await changes.count(len(state.offsets.readers_of(topic)) * state.topics.width_of(topic))
             for each in listing.groups:
-                if await self._learn(each):
+                if await self._learn(each, changes):
                     has_deferred |= not self._full.isdisjoint(each.topics)
-                    is_complete &= await self._claim(each)
+                    # The claim covers the copies from before the topics that only others hold were known here.
+                    unheld_here = filterfalse(state.holds.__contains__, each.held)
+                    changes.propose(state.holds.claim(each.config.group_name, unheld_here))
                 elif each.config.group_name in self._deleted:
                     self._deferred.update(each.topics)
                     has_deferred = True
                 else:
                     is_complete = False
-        is_complete = is_complete and await is_committed(state.proposer.log_offsets)
+        is_complete &= await changes.commit()
         if is_complete and not has_deferred:
             versions[name] = version if stores_holds else ""
-            if len(heirs) < CLAIMS_PER_POLL:
-                self.raft_groups.note_learned(name, closed_ms)
+            self.raft_groups.note_learned(name, closed_ms)
         return is_complete
 
-    async def _inherit(self, topic: str, attributes: dict[str, str]) -> bool:
-        """Give a new topic those of the attributes that it lacks. Return False if that fails."""
+    def _inheritance(self, topic: str, attributes: Mapping[str, str]) -> list[tuple[Any, ...]]:
+        """Return the operations that give a new topic those of the attributes that it lacks."""
         state, config = self._state, self._state.topics.get_pending(topic)
         if config is None or topic not in state.tables.inheriting.topics or not state.holds.keeps_longer(attributes):
-            return True
+            return []
         names = _INHERITED if state.holds.is_long_lived(attributes) else _HOLDS
         gained = {name: text for name, text in attributes.items() if name in names}
         config = msgspec.structs.replace(config, attributes=gained | config.attributes)
-        return state.is_ready_leader and await log_if_upgraded(state, self._topic_operations(config))
+        return self._topic_operations(config) if state.is_ready_leader else []
 
-    async def _claim(self, subscribed: Subscribed) -> bool:
-        """Claim a group's topics that only others hold, for the copies from before that. Return False if that fails."""
-        holds = self._state.holds
-        ops = holds.claim(subscribed.config.group_name, [each for each in subscribed.held if each not in holds])
-        return not ops or await is_committed(partial(self._state.proposer.propose_ops, ops))
-
-    async def _learn(self, subscribed: Subscribed) -> bool:
+    async def _learn(self, subscribed: Subscribed, changes: _Changes) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""
         state, group = self._state, subscribed.config.group_name
         for topic in subscribed.topics:
-            await trio.lowlevel.checkpoint()
+            await changes.count(1 + len(state.queues.pending.get(topic.encode(), ())) // _OPERATION_ROWS)
             if state.topics.get(topic) is None:
                 continue
-            if state.groups.get(group) and state.offsets.has_offsets(group, topic):
+            if (state.groups.get(group) or state.groups.get_pending(group)) and state.offsets.has_offsets(group, topic):
                 self._adopt(group, topic)  # a former leader may have stored only a part of its start
                 continue
             if topic in self._full or not self._may_learn(group, topic):
@@ -442,16 +416,16 @@ class SubscriptionExchange:
                 continue
             has_start = topic in self._new or topic in state.tables.gained.topics or self._has_start(topic)
             if has_start or not state.raft.older_members(LATEST_STARTS_SINCE):
-                if state.groups.get_pending(group) is None:
-                    create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
-                    if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):
-                        return False
-                if not state.is_ready_leader:
+                is_deleted = group in self._deleted or state.groups.is_being_deleted(group)
+                if state.groups.get_pending(group) is None and not is_deleted:
+                    changes.propose([("group_put", subscribed.config)])
+                if state.groups.get_pending(group) is None or not state.is_ready_leader:
                     return False
+                buffered = state.offsets.delta_size
                 if has_start:
                     self._adopt(group, topic)
                 else:
                     self._limit_start(group, topic, state.holds.polled_earlier.get(topic, self._polled_at))
-                if state.offsets.delta_size >= ROWS_PER_ENTRY and not await is_committed(state.proposer.log_offsets):
-                    return False
+                added = state.offsets.delta_size - buffered
+                await changes.count(_OPERATION_ROWS * state.offsets.weight_of(topic) + added // 2)
         return True

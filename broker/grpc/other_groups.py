@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from broker.cluster.forwarding import RETRY_INTERVAL_S
+from broker.cluster.subscription_list import AFTER_ALL
 from broker.grpc.backlog import Backlog, Pending, Withdrawn
 from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
@@ -57,7 +58,6 @@ STALLED_S: Final = 2.5
 """A Raft group that has served no send for this long, which is longer than an election, counts as unavailable."""
 PROBE_S: Final = 10.0
 """An unavailable Raft group is offered one send at this interval, to find out whether it has recovered."""
-_AFTER_ALL: Final = "\x7f"
 _SEND: Final = "SendMessage"
 _ON_OWN_CONNECTION: Final = (*RECEIVING, "QueryRoute", "QueryAssignment")
 
@@ -184,7 +184,7 @@ class _Link:
         """Ask for an empty list of subscriptions, which needs a working leader but takes no user's turn."""
         ping, shared, now = self._ping, self._connection, self._clock.monotonic()
         if ping is None and shared is not None and not shared.is_closed and now - self._unanswered_since > PING_AFTER_S:
-            command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext={AFTER: _AFTER_ALL})
+            command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext={AFTER: AFTER_ALL})
             self._ping = shared.ask(command, self.wake)
         elif ping is not None and (ping.response is not None or ping.lost is not None):
             ping.drop()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker.access.service import Right, weight_of
-from broker.cluster.subscriptions import RETENTION_ATTRIBUTES
+from broker.cluster.subscription_list import RETENTION_ATTRIBUTES
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
 from broker.peer_versions import COMPACTION_SINCE, upgrade_problem

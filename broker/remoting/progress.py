@@ -262,10 +262,11 @@ class ProgressProcessor:
 
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
-        exchange = self._broker.subscriptions
-        exchange.raft_groups.note_poller(request.ext.get("poller") or "")
-        listing = Listing(request, exchange.listing(request.ext.get("claimed"), request.ext.get("new")), "groups")
-        steps = exchange.add_changed(listing, request.ext.get("since") or "", listing.append)
+        exchange, ext = self._broker.subscriptions, request.ext
+        exchange.raft_groups.note_poller(ext.get("poller") or "")
+        body = exchange.lister.listing(ext.get("claimed"), ext.get("new"), is_first=not ext.get(AFTER))
+        listing = Listing(request, body, "groups")
+        steps = exchange.lister.add_changed(listing, ext.get("since") or "", listing.append)
         return self._long.respond_with(request, conn, listing, steps)
 
     # ------------------------------------------------------------------------------------------------------- resets

@@ -67,9 +67,7 @@ class TopicFloors:
 
     def snapshot(self) -> LazyRows:
         floors, purged = self._queues.floors.copy(), self._purged.copy()
-        rows = (
-            [topic, sorted(floors[topic].items()), sorted(purged.get(topic, {}).items())] for topic in sorted(floors)
-        )
+        rows = ([topic, sorted(floors[topic].items()), sorted(purged.get(topic, {}).items())] for topic in floors)
         return LazyRows(len(floors), rows)
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
@@ -116,8 +114,8 @@ class Pins:
         self.count += sum(map(len, self._queues.pins.get(topic, {}).values()))
 
     def snapshot(self) -> LazyRows | None:
-        pins = dict(sorted(self._queues.pins.items()))
-        return LazyRows.of(pins, lambda topic, queues: [topic, self._rows(queues)]) if self.is_enabled else None
+        rows = LazyRows.of(self._queues.pins, lambda topic, queues: [topic, self._rows(queues)])
+        return rows if self.is_enabled else None
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._queues.pins, self.count, self.is_enabled = {}, 0, snapshot is not None

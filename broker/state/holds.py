@@ -570,8 +570,8 @@ class Holds:
 
     def _update_inheriting(self) -> None:
         """Hold or release the new topics, according to whether other Raft groups are known now."""
-        inheriting = self._tables.inheriting.topics
-        self._topics_changed(sorted(inheriting - self.topics.keys() if self.has_other_raft_groups else inheriting))
+        outdated = filterfalse if self.has_other_raft_groups else filter
+        self._topics_changed(list(outdated(self.topics.__contains__, self._tables.inheriting.topics)))
 
     def _may_inherit(self, topic: str) -> bool:
         return topic in self._tables.inheriting.topics and self.has_other_raft_groups

@@ -1,4 +1,7 @@
-"""The replicated tables of what this Raft group has learned from the others (`broker.cluster.subscriptions`)."""
+"""The replicated tables of what this Raft group has learned from the others (`broker.cluster.subscriptions`).
+
+Their topics are in the order of the log, so that neither a checkpoint nor a poll has to sort them.
+"""
 
 from __future__ import annotations
 
@@ -16,34 +19,36 @@ class KnownSubscribers:
     """Holds the names of the existing held topics whose subscribers elsewhere have been learned."""
 
     def __init__(self, configs: TopicTable) -> None:
-        self.topics: set[str] = set()
+        self.topics: dict[str, None] = {}
         self._configs = configs
         configs.on_changed.append(self._forget_unheld)
 
     def _forget_unheld(self, names: list[str]) -> None:
         """Forget deleted and ordinary topics, whose subscribers are not always learned."""
-        self.topics -= {name for name in names if not has_hold(self._configs.attributes_of(name))}
+        for name in names:
+            if name in self.topics and not has_hold(self._configs.attributes_of(name)):
+                del self.topics[name]
 
     def operations(self) -> dict[str, Operation]:
         """["subscribers_known", topics] adds those that are held."""
         return {
             "subscribers_known": Operation(
-                apply=lambda _term, topics: self.topics.update(topics), applied=self._forget_unheld
+                apply=lambda _term, topics: self.topics.update(dict.fromkeys(topics)), applied=self._forget_unheld
             )
         }
 
     def snapshot(self) -> list[str]:
-        return sorted(self.topics)
+        return list(self.topics)
 
     def restore(self, snapshot: list[str] | None) -> None:
-        self.topics = set(snapshot or ())
+        self.topics = dict.fromkeys(snapshot or ())
 
 
 class UnpolledTopics:
     """Holds existing topics about which the other Raft groups have yet to be asked."""
 
     def __init__(self, added: str, polled: str) -> None:
-        self.topics: set[str] = set()
+        self.topics: dict[str, None] = {}
         self.on_changed: Callable[[list[str]], None] = nothing
         self._added, self._polled = added, polled
 
@@ -56,19 +61,20 @@ class UnpolledTopics:
         }
 
     def _add(self, _term: int, name: str) -> None:
-        self.topics.add(name)
+        self.topics[name] = None
         self.on_changed([name])
 
     def _remove(self, names: list[str]) -> None:
-        removed = [name for name in names if name in self.topics]
-        self.topics.difference_update(removed)
+        removed = [name for name in dict.fromkeys(names) if name in self.topics]
+        for name in removed:
+            del self.topics[name]
         self.on_changed(removed)
 
     def snapshot(self) -> list[str]:
-        return sorted(self.topics)
+        return list(self.topics)
 
     def restore(self, snapshot: list[str] | None) -> None:
-        self.topics = set(snapshot or ())
+        self.topics = dict.fromkeys(snapshot or ())
 
 
 class KnownRaftGroups:

@@ -32,7 +32,7 @@ class _GroupValues[V](PendingTable[str, V]):
         }
 
     def snapshot(self) -> dict[str, V]:
-        return dict(sorted(self.committed.items()))
+        return dict(self.committed)
 
     def restore(self, snapshot: dict[str, V] | None) -> None:
         self.committed = dict(snapshot or {})

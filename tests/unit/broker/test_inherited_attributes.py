@@ -6,7 +6,8 @@ import pytest
 import trio
 
 import quorate
-from broker.cluster.subscriptions import CLAIMS_PER_POLL, POLL_S
+from broker.cluster.subscription_list import NAMES_PER_REQUEST
+from broker.cluster.subscriptions import POLL_S
 from broker.consume.task_audit import INTERVAL_S, SUCCESSOR_WAIT_MS
 from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
@@ -152,12 +153,12 @@ async def test_a_dead_letter_topic_is_a_work_queue_in_an_added_raft_group_too(tm
             assert await finish_all(mq, "audit", "%DLQ%g") == [b"x"]
 
 
-async def test_more_topics_than_one_poll_covers_inherit_and_ordinary_ones_are_released(tmp_path):
+async def test_more_topics_than_one_request_covers_inherit_and_ordinary_ones_are_released(tmp_path):
     async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv) as b:
         state = b.nodes["n0"].state
         await mq.admin.create_topic("z", attributes={**HELD, "reserve.time": 1}, raft_groups=["broker-a"])
         async with trio.open_nursery() as nursery:
-            for name in (*(f"t{number}" for number in range(CLAIMS_PER_POLL)), "z"):
+            for name in (*(f"t{number}" for number in range(NAMES_PER_REQUEST)), "z"):
                 nursery.start_soon(update_topic, mq, b, name)
         await wait_until(lambda: not state.tables.inheriting.topics, limit=3 * POLL_S)
         assert state.topics.attributes_of("z") == {"hold.unread": "true"}, "a limit is not inherited"

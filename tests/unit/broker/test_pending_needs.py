@@ -157,7 +157,7 @@ async def test_no_claim_ends_on_a_topic_that_is_becoming_held(tmp_path):
         node = cluster.nodes["n0"]
         await declare(mq, 0, {})
         stage_attribute(node.state, "jobs", "hold.unread")
-        assert node.broker.subscriptions.unheld(["jobs", "other"]) == ["other"]
+        assert node.broker.subscriptions.lister.unheld(["jobs", "other"]) == ["other"]
 
 
 async def test_a_limit_spares_an_open_transaction_before_pins_are_enabled(tmp_path, monkeypatch):

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 import quorate
-from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S, SubscribedList
+from broker.cluster.subscription_list import SubscribedList
+from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S
 from quorate._admin.drain import DrainAdmin
 from quorate.cli.exits import CHECK_FAILED, GAVE_UP_WAITING
 from quorate.remoting.bodies import decode_body
@@ -257,7 +258,7 @@ async def test_a_learned_subscription_of_an_existing_group_is_in_the_next_listin
     async with subscribed_only_in_c(tmp_path) as (mq, _, a, _):
         await mq.admin.create_group("late")
         await trio.sleep(2 * POLL_S)
-        since = a.nodes["n0"].broker.subscriptions.version
+        since = a.nodes["n0"].broker.subscriptions.lister.version
         await mq.pull_consumer("late").commit(queue_of("c"), 1)
         await trio.sleep(2 * POLL_S)
         assert await listed_since(mq, a, since) == {"late": ["jobs"]}
@@ -266,7 +267,7 @@ async def test_a_learned_subscription_of_an_existing_group_is_in_the_next_listin
 async def test_a_listing_is_whole_if_its_version_is_from_a_term_that_a_restore_has_repeated(tmp_path):
     async with whole_cluster(tmp_path) as (mq, _, a):
         await declare(mq, 0, WORK, "g")
-        since, term = a.nodes["n0"].broker.subscriptions.version, a.nodes["n0"].state.term
+        since, term = a.nodes["n0"].broker.subscriptions.lister.version, a.nodes["n0"].state.term
         await restart(a)
         node = a.nodes["n0"]
         await wait_until(lambda: node.state.is_ready_leader)
