@@ -10,7 +10,7 @@ or above it count as open. Open transactions below the boundary are listed indiv
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, filterfalse, groupby, islice, repeat
+from itertools import chain, dropwhile, filterfalse, groupby, islice, repeat, takewhile
 from typing import Any, Final
 
 from broker.state.table import LazyRows, Operation, Partitions
@@ -159,11 +159,11 @@ class TransactionTable:
             yield transaction
         yield from range(self.frontier, end)
 
-    def open_now(self, end: int) -> tuple[int, Iterator[int]]:
-        """Return the number of ids that `open_before` yields now, and those ids. The table may change meanwhile."""
-        parts, others = [part for part in self.checks.share() if next(iter(part)) < end], range(self.frontier, end)
-        count = sum(map(len, parts[:-1])) + sum(each < end for part in parts[-1:] for each in part)
-        return count + len(others), chain(islice(chain.from_iterable(parts), count), others)
+    def open_between(self, start: int, end: int) -> Iterator[int]:
+        """Return the ids from `start` on that `open_before` yields now. The table may change meanwhile."""
+        parts = [part for part in self.checks.share() if next(iter(part)) + PARTITION_IDS > start]
+        listed = takewhile(end.__gt__, dropwhile(start.__gt__, chain.from_iterable(parts)))
+        return chain(listed, range(max(start, self.frontier), end))
 
     def open_after(self, transaction: int, end: int, limit: int) -> list[int]:
         """Return the ids of the oldest `limit` open transactions that lie between the ids `transaction` and `end`."""

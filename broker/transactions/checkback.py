@@ -10,9 +10,8 @@ An answer that is not in the log yet is lost with its leader. So a leader gives 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter
 from collections.abc import Sequence
-from itertools import chain, filterfalse, islice
+from itertools import islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -22,7 +21,9 @@ from broker.access.service import real_topic
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
+from broker.steps import Pacer
 from broker.storage.records import Record, find_property, int_or_zero
+from broker.transactions.backlog import Backlog
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
 from broker.transactions.resolve import Decision, TransactionResolver
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC
@@ -37,9 +38,8 @@ SCAN_S: Final = 1.0
 STEP: Final = 64
 """Number of open transactions that the leader checks back on in one batch, before it pauses."""
 STEP_BYTES: Final = 256 * 1024
-_LOOK_BYTES: Final = 32
 _READ_BYTES: Final = 1_024
-"""What looking at a transaction, and reading it, count towards `STEP_BYTES` besides its half message."""
+"""What reading a transaction counts towards `STEP_BYTES` besides its half message."""
 SHARE_OF_ROUND: Final = 0.5
 """When many transactions are open, their check-backs are spread over this fraction of the check interval.
 
@@ -135,34 +135,41 @@ class CheckBackScheduler:
         self._runs = self._state.runs
         self._rounds = self._table.rounds
         self._next_s = 0.0
-        self._checked_to = 0
-        """The transactions from this id on have had no part in a round of this node."""
+        self._scan_s = max(0.001, min(SCAN_S, self._interval_s / 4, self._timeout_s / 4))
+        self._backlog = Backlog()
+        self._pause_s = 0.0
+        """What each transaction of the current round adds to the pause after its batch."""
         self._asked_last: set[int] = set()
         """The open transactions whose last allowed check-back was sent under this leader."""
-        state.on_role.append(lambda *_role: self._asked_last.clear())
+        state.on_role.append(self._forget_leadership)
+
+    def _forget_leadership(self, *_role: object) -> None:
+        self._asked_last.clear()
+        self._backlog = Backlog()
 
     async def run(self) -> None:
         """Track new half messages and, on the leader, send check-backs periodically. Runs until cancelled."""
         clock = self._state.env.clock
-        scan_s = min(SCAN_S, self._interval_s / 4, self._timeout_s / 4)
         while True:
-            now = clock.monotonic()
+            now, tick = clock.monotonic(), next_tick(clock, self._scan_s)
             self._scan(now)
             await self._log_reported()
             await self._resolver.settle_postponed()
             await self._reset_answered()
             await self._advance_frontier()
-            if now >= self._next_s and self._state.is_ready_leader:
-                await self._check_all(now)
-                self._rounds = self._table.rounds
-                self._next_s = now + self._interval_s
-            await clock.sleep_until(next_tick(clock, max(scan_s, 0.001)))
+            if self._state.is_ready_leader:
+                await self._add_to_backlog(now)
+                if now >= self._next_s:
+                    await self._begin_round(now)
+                await self._check_all()
+            await clock.sleep_until(tick)
 
     def _scan(self, now: float) -> None:
         state = self._state
         if not state.raft.is_serving or self._runs != state.runs:
             self._runs = state.runs
             self._ages.forget()
+            self._backlog = Backlog()
             self._rounds = self._table.rounds
             if not state.raft.is_serving:
                 return
@@ -202,39 +209,36 @@ class CheckBackScheduler:
             if not await self._is_logged([(table.frontier + UNLISTED_MAX, 0)]):
                 return
 
-    async def _check_all(self, now: float) -> None:
-        """Send a check-back for each open transaction that is old enough, in batches with pauses between them."""
-        self._asked_last = set(filter(self._table.is_open, self._asked_last))
-        end = self._ages.end_before(now, self._timeout_s)
-        count, transactions = self._table.open_now(end)
-        first = await self._first_of_each_topic(range(self._checked_to, end)) if count > STEP else {}
-        self._checked_to, transactions = end, chain(first, filterfalse(first.__contains__, transactions))
-        pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, count))
-        for at in range(0, count, STEP):
-            if at:
-                await self._state.env.clock.sleep(0 if at < len(first) else pause_s)
-                await self._resolver.settle_postponed()
-                await self._advance_frontier()
-            if not self._state.is_ready_leader:
+    async def _add_to_backlog(self, now: float) -> None:
+        """Read the topics of the open transactions that have become old enough, for up to one scan interval."""
+        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(STEP_BYTES)
+        until = clock.monotonic() + self._scan_s
+        for transaction in self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s)):
+            half = await self._resolver.read(transaction)
+            backlog.add(transaction, real_topic(half) if half else "")
+            await pacer.add(_READ_BYTES + (half.size if half else 0))
+            if clock.monotonic() >= until:
                 return
-            rest: Sequence[int] = list(islice(transactions, STEP))
+
+    async def _begin_round(self, now: float) -> None:
+        """Begin a round even if the last one is unfinished, because a large backlog can take many intervals."""
+        self._next_s = now + self._interval_s
+        self._asked_last = set(filter(self._table.is_open, self._asked_last))
+        count = await self._backlog.begin_round(self._table.is_open, self._sender.access_control)
+        self._pause_s = min(PAUSE_MAX_S / STEP, self._interval_s * SHARE_OF_ROUND / max(1, count))
+
+    async def _check_all(self) -> None:
+        """Continue the round for up to one scan interval, in batches with pauses between them."""
+        clock = self._state.env.clock
+        until = clock.monotonic() + self._scan_s
+        while self._state.is_ready_leader and (batch := list(islice(self._backlog.round, STEP))):
+            rest: Sequence[int] = batch
             while rest:
                 rest = await self._check(rest)
-
-    async def _first_of_each_topic(self, new: range) -> dict[int, None]:
-        """Return up to `STEP` open transactions of each topic, one of each in turn. They go ahead of any backlog."""
-        by_rank: list[list[int]] = [[] for _ in range(STEP)]
-        counts: Counter[str] = Counter()
-        nbytes = 0
-        for transaction in range(max(new.start, next(self._table.open_before(new.stop), new.stop)), new.stop):
-            half = await self._resolver.read(transaction) if self._table.is_open(transaction) else None
-            if half is not None and counts[topic := real_topic(half)] < STEP:
-                by_rank[counts[topic]].append(transaction)
-                counts[topic] += 1
-            if (nbytes := nbytes + _LOOK_BYTES + (_READ_BYTES + half.size if half else 0)) >= STEP_BYTES:
-                nbytes = 0
-                await trio.lowlevel.checkpoint()
-        return dict.fromkeys(chain.from_iterable(by_rank))
+            self._rounds = self._table.rounds
+            await clock.sleep(self._pause_s * len(batch))
+            if clock.monotonic() >= until:
+                return
 
     async def _check(self, transactions: Sequence[int]) -> Sequence[int]:
         """Send a check-back for each of `transactions` that is old enough.

@@ -63,6 +63,7 @@ class CheckBackSender:
         self._resolver = resolver
         self._clients = clients
         self._access = access
+        self.access_control = access.control
         self._grpc = grpc
         self._relayed: deque[CheckBack] = deque(maxlen=RELAYED_MAX)
         self._reported: dict[int, int] = {}

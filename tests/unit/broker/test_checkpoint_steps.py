@@ -136,8 +136,9 @@ def test_open_transactions_are_listed_across_partitions() -> None:
     table.check_invariants()
     for end in 0, 8, size, 2 * size + 1, 3 * size + 1, 4 * size:
         expected = sorted(set(range(end)).difference(settled))
-        count, ids = table.open_now(end)
-        assert (count, list(ids), list(table.open_before(end))) == (len(expected), expected, expected)
+        assert list(table.open_before(end)) == expected
+        for start in 0, 7, size - 1, 2 * size + 1, 3 * size + 5:
+            assert list(table.open_between(start, end)) == [each for each in expected if each >= start]
     assert table.count_open(4 * size) == len(expected)
 
 

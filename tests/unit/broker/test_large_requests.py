@@ -420,9 +420,8 @@ async def test_open_transactions_are_listed_in_steps(tmp_path: Path, monkeypatch
         table = rig.broker(rig.follower).state.transactions
         await wait_until(lambda: table.frontier >= 7, limit=3)
         assert table.count_open(10) == 10 and not table.rounds and not any(table.checks.values())
-        count, transactions = table.open_now(10**12)
-        assert count == 10**12 and list(islice(transactions, 12)) == list(range(12))
-        assert list(table.open_now(2)[1]) == [0, 1]
+        assert list(islice(table.open_between(0, 10**12), 12)) == list(range(12))
+        assert list(table.open_between(0, 2)) == [0, 1]
 
 
 async def test_many_pulls_expire_in_steps(nursery: trio.Nursery) -> None:

@@ -17,6 +17,7 @@ from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
 from broker.state.topics import HALF_TOPIC
 from broker.timers.delay_service import DelayService
+from broker.transactions.checkback import CheckBackScheduler
 from dledger.driver.applier import Applier
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
@@ -581,15 +582,45 @@ async def test_a_full_second_is_remembered_among_many_others(tmp_path: Path, mon
         assert not await accepted(rig, lambda _n: at_once)
 
 
-async def test_a_first_check_back_does_not_wait_for_another_topics_backlog(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize(("topics", "who", "own_topic"), [(1, "root", f"{T}-own"), (1, "other", U), (64, "other", U)])
+async def test_check_backs_keep_their_interval_beside_a_backlog(
+    tmp_path: Path, monkeypatch, topics: int, who: str, own_topic: str
+) -> None:
     monkeypatch.setattr("broker.transactions.checkback.STEP", 2)
-    async with secured(tmp_path, transaction_check_interval_ms=30_000) as rig:
+    interval_s, backlog, send_check_backs = 2, 64, CheckBackScheduler._send
+
+    async def send_slowly(*arguments):
+        await trio.sleep(interval_s / 8)  # the backlog takes four intervals
+        return await send_check_backs(*arguments)
+
+    def asked() -> list[int]:
+        return [int(request.ext["tranStateTableOffset"]) for _via, request in rig.pushed]
+
+    monkeypatch.setattr(CheckBackScheduler, "_send", send_slowly)
+    async with secured(tmp_path, transaction_check_interval_ms=interval_s * 1000, transaction_timeout_ms=100) as rig:
+        names = [f"{T}-{number}" for number in range(topics)]
+        for name in [*names, own_topic]:
+            await rig.ok("root", create_topic(name))
         await rig.ok("root", heartbeat("client", {}, "PG"))
-        for topic in [T] * LIMIT + [U]:
-            await rig.half(topic)
-        await wait_until(lambda: len(rig.pushed) > LIMIT, limit=60)
-        asked = [int(request.ext["tranStateTableOffset"]) for _via, request in rig.pushed]
-        assert asked == [0, LIMIT, *range(1, LIMIT)]
+        for name in names * (backlog // topics):
+            await rig.half(name, "topic-owner")
+        await wait_until(asked)
+        await rig.half(own_topic, who)
+        times = []
+        for count in range(1, 7):
+            await wait_until(lambda count=count: asked().count(backlog) == count, limit=1.5 * interval_s)
+            times.append(trio.current_time())
+        assert times[-1] - times[0] == pytest.approx(5 * interval_s, rel=0.25)
+        # Each round continues where the last one was cut short.
+        await wait_until(lambda: len(set(asked())) > backlog, limit=2 * interval_s)
+
+
+async def test_ended_transactions_leave_the_backlog_of_check_backs(tmp_path: Path) -> None:
+    async with secured(tmp_path, transaction_check_interval_ms=1_000, transaction_timeout_ms=100) as rig:
+        half, backlog = await rig.half(), rig.broker().check_back_scheduler._backlog
+        await wait_until(lambda: backlog._by_topic, limit=1)
+        await rig.ok("root", end_transaction(half))
+        await wait_until(lambda: not backlog._by_topic and not backlog._taken, limit=2)
 
 
 async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, monkeypatch) -> None:
