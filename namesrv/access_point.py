@@ -23,6 +23,7 @@ from namesrv.access import NamesrvAccess
 from namesrv.config import NamesrvConfig
 from namesrv.relay import Place, Relay
 from namesrv.route_manager import RouteManager
+from namesrv.wakeups import Wakeup, Wakeups
 from quorate._limits import (
     GRPC_CLIENT_TOPICS,
     GRPC_METADATA_BYTES,
@@ -48,7 +49,7 @@ from quorate.grpc.signature import Signature, identify
 from quorate.grpc.status import status_response, stream_error
 from quorate.grpc.wire import exceeds_metadata_limit
 from quorate.remoting.command import Command
-from quorate.remoting.connection import Connection
+from quorate.remoting.connection import Connection, Limits
 from quorate.remoting.errors import BodyError
 from quorate.remoting.pool import RemotingClient
 from quorate.remoting.time_slices import SOFT_LIMIT_S, USER_WAKEUPS_MAX, TimeSlices
@@ -61,7 +62,10 @@ TIMEOUT_S: Final = 5.0
 POLL_TIMEOUT_S: Final = 33.0
 """The same for a long poll. The first broker gets two thirds of it, which covers the longest wait."""
 RIGHTS_PER_STEP: Final = 10_000
+STREAMS_PER_STEP: Final = 250
 
+_READ_BYTES: Final = 128 * 1024
+"""The most that is read from a broker in one step, in which all of those responses and check-backs are decoded."""
 _RIGHT_BYTES: Final = 128
 """The memory for one of a stream's rights, apart from its name."""
 _TOO_MANY: Final = "too many calls wait for a broker: try again later"
@@ -108,8 +112,8 @@ class _Stream:
     rights_bytes: int = 0
     user: User | None = None
     """The user's entry when `rights` were last checked."""
-    outdated: trio.Event = field(factory=trio.Event)
-    """Set when the client sends new settings, or the stream ends."""
+    outdate: Callable[[], None] = lambda: None
+    """Ends the renewals of the stream's latest settings."""
 
 
 class AccessPoint:
@@ -136,8 +140,10 @@ class AccessPoint:
         self._access = access
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
         prove = self._prove if config.secrets.accepted else None
-        self._client = RemotingClient(env, log=log, on_connect=prove, on_request=self._pushed)
-        self._relay = Relay(env, routes, self._client, slices)
+        limits = Limits(read_bytes=_READ_BYTES)
+        self._client = RemotingClient(env, log=log, on_connect=prove, on_request=self._pushed, limits=limits)
+        self._wakeups = Wakeups(env.clock, slices)
+        self._relay = Relay(env, routes, self._client, self._wakeups)
         self._nursery: trio.Nursery
         # Separate budgets keep routes available however many clients send or wait for messages.
         self._waits = _Budget(GRPC_RELAYED_WAITS)
@@ -153,7 +159,7 @@ class AccessPoint:
         """The open Telemetry streams, by call id."""
         self._noting: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._rights_bytes, self._must_recheck = Shares(), trio.Event()
-        access.control.on_changed.append(self._rights_changed)
+        access.control.on_changed.append(lambda: self._must_recheck.set())
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connections to brokers, and run the relayed calls, until cancelled."""
@@ -306,11 +312,15 @@ class AccessPoint:
         """Relay a long poll, and end it at the broker if the client stops waiting, so that it takes no message."""
         if call.is_done:
             return
+
+        def cancel() -> None:
+            _note_loss(call)  # the client's next receive may arrive before this task resumes
+            self._wakeups.call(_user_of(call), scope.cancel, is_urgent=True)  # it can still take a message
+
         with trio.CancelScope() as scope:
-            call.on_cancel = scope.cancel
+            call.on_cancel = cancel
             await self._ask(call, relayed)
         if scope.cancelled_caught:
-            _note_loss(call)
             self._relay.cancel(relayed, _user_of(call))
 
     # ---------------------------------------------------------------------------------------------- Telemetry streams
@@ -323,10 +333,11 @@ class AccessPoint:
         serve: Callable[[Call, RelayedCall], Awaitable[None]] = self._ask
         budget = self._budgets[TELEMETRY]
         if relayed.sender.is_proxied:
-            stream.outdated.set()
-            stream.outdated = trio.Event()
+            stream.outdate()
+            outdated = Wakeup(self._wakeups, _user_of(call))
+            stream.outdate = outdated.set
             relayed = replace(relayed, call_id=call_id)
-            serve, budget = partial(self._renew, stream.outdated), self._waits
+            serve, budget = partial(self._renew, outdated), self._waits
 
         async def note_and_serve(call: Call, relayed: RelayedCall) -> None:
             # One message of each user in each pass of the event loop.
@@ -339,13 +350,10 @@ class AccessPoint:
 
         self._start(call, relayed, budget, note_and_serve)
 
-    async def _renew(self, outdated: trio.Event, call: Call, relayed: RelayedCall) -> None:
+    async def _renew(self, outdated: Wakeup, call: Call, relayed: RelayedCall) -> None:
         """Open a stream at the leader of every Raft group, and repeat that, which also reaches new leaders."""
         await self._ask(call, relayed)
-        while True:
-            with self._clock.move_on_after(RENEW_S):
-                await outdated.wait()
-                break
+        while not await outdated.wait(RENEW_S):
             await self._ask_all_groups(call, relayed, lambda _responses: None)
         if call.is_done:
             self._relay.cancel(relayed, _user_of(call))
@@ -360,7 +368,7 @@ class AccessPoint:
 
     def _forget(self, call_id: int) -> None:
         stream = self._streams.pop(call_id)
-        stream.outdated.set()
+        stream.outdate()
         if stream.principal is not None:
             self._rights_bytes.add(stream.principal.user, -stream.rights_bytes)
 
@@ -385,15 +393,8 @@ class AccessPoint:
             stream.rights, stream.rights_bytes = rights, stream.rights_bytes + growth
         return has_room
 
-    def _rights_changed(self) -> None:
-        """End the streams whose user is gone or has a new key, and have the rights of the others checked."""
-        self._must_recheck.set()
-        for stream in list(self._streams.values()):
-            if (principal := stream.principal) is not None and (reason := self._access.control.revocation(principal)):
-                self._revoke(stream.call, principal, reason)
-
     async def _recheck_rights(self) -> None:
-        """End the streams that have lost a right that they rely on, in steps."""
+        """End the streams whose user is gone, has a new key, or has lost a right that they rely on, in steps."""
         control, checked = self._access.control, 0
         for stream in list(self._streams.values()):
             if (principal := stream.principal) is None or stream.call.is_done:
@@ -401,9 +402,10 @@ class AccessPoint:
             former, stream.user = stream.user, control.user(principal.user)
             rights = stream.rights if former != stream.user else ()
             with self._failures.request(TELEMETRY, stream.call.connection.peer_text):
-                if reason := next(filter(None, (control.denial(principal, *right) for right in rights)), None):
+                denials = filter(None, (control.denial(principal, *right) for right in rights))
+                if reason := control.revocation(principal) or next(denials, None):
                     self._revoke(stream.call, principal, reason)
-            if (checked := checked + len(rights)) >= RIGHTS_PER_STEP:
+            if (checked := checked + max(len(rights), RIGHTS_PER_STEP // STREAMS_PER_STEP)) >= RIGHTS_PER_STEP:
                 checked = 0
                 await trio.lowlevel.checkpoint()
 

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Final
+from itertools import islice
+from typing import Final, cast
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
 
 from namesrv.route_manager import RouteManager
+from namesrv.wakeups import Wakeup, Wakeups
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVING
 from quorate.grpc.relay import RelayedCall, cancel_request, decode_responses, relay_request
 from quorate.grpc.status import status_response
 from quorate.remoting.bodies import BrokerData
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.command import Command
+from quorate.remoting.connection import Connection
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemotingError
 from quorate.remoting.pool import RemotingClient
-from quorate.remoting.time_slices import TimeSlices
+from quorate.remoting.time_slices import USER_WAKEUPS_MAX
 from quorate.runtime.env import Env
 
 ATTEMPTS: Final = 3
@@ -57,11 +63,13 @@ class Place:
 class Relay:
     """Sends calls to the brokers in `routes`, over the connections of `client`."""
 
-    def __init__(self, env: Env, routes: RouteManager, client: RemotingClient, slices: TimeSlices) -> None:
+    def __init__(self, env: Env, routes: RouteManager, client: RemotingClient, wakeups: Wakeups) -> None:
         self._clock = env.clock
         self._routes = routes
         self._client = client
-        self._slices = slices
+        self._wakeups = wakeups
+        self._lines: WeakValueDictionary[tuple[str, str], OrderedDict[Wakeup, None]] = WeakValueDictionary()
+        """The calls that wait until they can write to a broker, by its address and the connection's owner."""
 
     def brokers_for(self, topic: str, broker_name: str = "") -> list[str]:
         """Return the addresses of the Raft group `broker_name`, or else of the brokers that have the topic, or of all.
@@ -98,21 +106,18 @@ class Relay:
             # A broker that has gone silent must leave time to ask another one.
             share_s = left_s if address == addresses[-1] else left_s * 2 / 3
             try:
-                former = self._client.connection(address, owner := _owner(call, user))
-                connection = await self._client.connect(address, timeout=share_s, owner=owner)
-                if user and connection is not former:  # thousands of calls may have waited for the dial
-                    await self._slices.wait(user)
-                if connection.is_behind:
-                    with self._clock.move_on_after(share_s if is_repeatable else left_s):
-                        await connection.wait_writable()
-                timeout_s = min(share_s if is_repeatable else left_s, deadline - self._clock.monotonic())
+                limit_s = share_s if is_repeatable else left_s
+                connection = self._client.connection(address, owner := _owner(call, user))
+                if connection is None or connection.is_closed or connection.is_behind:
+                    connection = await self._connect(address, owner, user, share_s, limit_s)
+                timeout_s = min(limit_s, deadline - self._clock.monotonic())
                 if timeout_s <= 0 or connection.is_behind:
                     problem = f"the call timed out before it reached the broker at {address}"
                     continue
                 request = relay_request(replace(call, timeout_s=timeout_s), user)
                 if place is not None:
                     place.writes_to(address)
-                response = await connection.request(request, timeout_s)
+                response = await self._request(connection, request, user, timeout_s)
                 if response.code == ResponseCode.SUCCESS:
                     return decode_responses(bytes(response.body))
             except RemotingError as error:
@@ -127,6 +132,37 @@ class Relay:
             else:
                 problem = f"the broker at {address} rejected the call: {response.remark}"
         return [status_response(pb.Code.HA_NOT_AVAILABLE, f"{problem}. Check the cluster with `quorate status`.")]
+
+    async def _connect(self, address: str, owner: str, user: str, dial_s: float, drain_s: float) -> Connection:
+        """Wait for a connection, and then for room in its buffer. Raises ConnectFailed.
+
+        The end of either wait wakes all of its tasks at once, so only the first calls in line take part.
+        """
+        line, deadline = self._lines.setdefault((address, owner), OrderedDict()), self._clock.monotonic() + dial_s
+        line[wakeup := Wakeup(self._wakeups, user)] = None
+        try:
+            if len(line) > USER_WAKEUPS_MAX and not await wakeup.wait(dial_s):
+                raise ConnectFailed("too many calls wait for the connection")
+            connection = await self._client.connect(address, timeout=deadline - self._clock.monotonic(), owner=owner)
+            with self._clock.move_on_after(drain_s):
+                await connection.wait_writable()
+            return connection
+        finally:
+            del line[wakeup]
+            for admitted in islice(line, USER_WAKEUPS_MAX - 1, USER_WAKEUPS_MAX):
+                admitted.set()
+
+    async def _request(self, connection: Connection, request: Command, user: str, timeout_s: float) -> Command:
+        """Like `Connection.request`, but the call continues in its user's turn."""
+        wakeup = Wakeup(self._wakeups, user)
+        asked = connection.ask(request, cast("trio.Event", wakeup))  # a connection only calls `set`
+        try:
+            await wakeup.wait(timeout_s)
+        finally:
+            asked.drop()
+        if asked.response is None:
+            raise RemotingError(asked.lost or f"timed out after {timeout_s:g} s")
+        return asked.response
 
     def cancel(self, call: RelayedCall, user: str) -> None:
         """End a long poll or a stream at whichever brokers have it."""

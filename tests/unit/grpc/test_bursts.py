@@ -171,7 +171,7 @@ async def test_a_name_server_writes_no_further_call_for_a_broker_that_is_behind(
 ) -> None:
     async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
         client = await rig.connect(NAME_SERVER, headers_of("root"))
-        with patch.object(Connection, "request", autospec=True, side_effect=Connection.request) as written:
+        with patch.object(Connection, "ask", autospec=True, side_effect=Connection.ask) as written:
             await client.call("SendMessage", send_request())
         (connection,) = (each.args[0] for each in written.call_args_list if each.args[1].code == RequestCode.GRPC_CALL)
         request, unsent = send_request(body=bytes(3_000_000)), []
@@ -430,7 +430,7 @@ async def test_a_name_server_begins_a_users_burst_of_calls_in_turns(tmp_path: Pa
     async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
         client, relayed = await rig.connect(NAME_SERVER, headers_of("consumer")), Relayed(monkeypatch)
         limit = 2 * USER_WAKEUPS_MAX
-        with at_most_per_pass(limit, Relay, "brokers_for"), at_most_per_pass(limit, Connection, "request"):
+        with at_most_per_pass(limit, Relay, "brokers_for"), at_most_per_pass(limit, Connection, "ask"):
             await end_together(client, "ReceiveMessage", [receive_request().SerializeToString()] * 500)
             await wait_until(lambda: relayed.count("ReceiveMessage") == 500, limit=1)
 
