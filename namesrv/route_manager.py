@@ -378,14 +378,14 @@ class RouteManager:
                 del self._clusters[group.cluster]
 
     def _drop_queues(self, broker_name: str, topics: Iterable[str]) -> None:
-        count_before = len(self._topics)
+        gone = []
         for topic in topics:
             queues = self._topics[topic]
             queues.pop(broker_name, None)
             if not queues:
                 del self._topics[topic]
-        if len(self._topics) < count_before:
-            self._names.retain(self._topics)
+                gone.append(topic)
+        self._names.discard_all(gone)
 
     # -------------------------------------------------------------------------------------------------------- liveness
 

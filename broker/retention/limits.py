@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
+from itertools import compress, filterfalse
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -107,7 +108,12 @@ class TopicRetention:
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
         self._purges = self._outdated = 0
+        state.topics.on_deleted.append(self._topics_deleted)
         state.on_leading.insert(0, self._began_leading)  # after any other entry, the Raft group would look old
+
+    def _topics_deleted(self, names: set[str]) -> None:
+        for name in names:
+            self._checked_at.pop(name, None)
 
     def _began_leading(self) -> None:
         """Record in a new Raft group's first entry that it has the current default of `delete_when_full`."""
@@ -248,12 +254,13 @@ class TopicRetention:
     async def _hide_finished(self, *, is_short: bool = False) -> bool:
         """Hide what the work queues' groups have finished, and end unneeded pins. Return whether that is committed."""
         state, holds, hider = self._state, self._state.holds, self._hider
-        work_queues = [topic for topic, is_work_queue in holds.topics.items() if is_work_queue]
+        work_queues = list(compress(holds.topics, holds.topics.values()))
 
         async def ends(topic: str) -> Floors:
             return hider.ends(topic) if holds.is_work_queue(topic) else {}
 
-        is_whole = await self._raise(dict.fromkeys((*work_queues, *state.queues.pins)), ends, is_finished=True)
+        pinned = list(filterfalse(holds.is_work_queue, state.queues.pins))
+        is_whole = await self._raise(work_queues + pinned, ends, is_finished=True)
         if not self.may_compact or not (limit := state.raft.trim_limit()):
             return is_whole
         letters = await self._letters.floors(limit)
@@ -299,8 +306,7 @@ class TopicRetention:
 
     async def _apply_topic_limits(self) -> None:
         state = self._state
-        topics = dict.fromkeys((*state.queues.floors, *sorted(state.holds.long_lived)))
-        self._checked_at = {topic: at for topic, at in self._checked_at.items() if topic in topics or topic == _LOG}
+        topics = [*state.queues.floors, *filterfalse(state.queues.floors.__contains__, state.holds.long_lived)]
         await self._raise(topics, self._beyond_limits)
 
     def _is_due(self, topic: str, hours: float) -> bool:

@@ -26,7 +26,7 @@ class RetentionUsage:
     def _preferred_bytes(self) -> int:
         """The size of the topics that the log's size limit takes last, or never."""
         holds = self._state.holds
-        return sum(self._sizes.get(topic, 0) for topic in holds.long_lived.union(holds.topics))
+        return sum(nbytes for topic, nbytes in self._sizes.items() if topic in holds or topic in holds.long_lived)
 
     def of_age(self, topic: str, age_ms: int) -> float:
         hours = RESERVE_TIME.of(self._state.topics.attributes_of(topic))

@@ -122,7 +122,7 @@ class Holds:
         """The oldest of them, and its store time if that could be read."""
         self.trimmed: set[str] = set()
         """The topics that, at the last `refresh`, would have needed a message before the start of the log."""
-        self.long_lived: set[str] = set()
+        self.long_lived: dict[str, None] = {}
         """The topics whose `reserve.time` exceeds the log's. No trim deletes their messages unless it is forced."""
         self.started: dict[str, dict[int, int]] = {}
         """By work queue and queue id, the lowest start that was chosen lately. It may not be committed yet."""
@@ -192,7 +192,7 @@ class Holds:
         self.popping.clear()
         self.uncorrected.clear()
         self.polled_at, self.polled_earlier = 0, {}
-        self.topics, self.found, self.oldest, self.long_lived = {}, {}, None, set()
+        self.topics, self.found, self.oldest, self.long_lived = {}, {}, None, {}
         self.note_needed(0)
         self._topics_changed(list(self._tables.topics.committed))
 
@@ -214,9 +214,9 @@ class Holds:
         for name in names:
             attributes = self._tables.topics.attributes_of(name)
             if not self.is_long_lived(attributes):
-                self.long_lived.discard(name)
+                self.long_lived.pop(name, None)
             elif name not in self.long_lived:
-                self.long_lived.add(name)
+                self.long_lived[name] = None
                 self.note_needed(0)
             is_work_queue = WORK_QUEUE.of(attributes) == "true"
             if not (has_hold(attributes) or self._may_inherit(name)):
@@ -749,7 +749,7 @@ class Holds:
                 (group, topic, queue_id), offset = needed
                 yield from add(topic, {queue_id: (offset, group)}, is_held=False)
             yield
-        for topic in sorted(self.long_lived):
+        for topic in list(self.long_lived):
             yield from add(topic, dict.fromkeys(self._queues.queues_of(topic), (0, None)), is_held=False)
         # The due times of trimmed timer messages are unknown, so only the logged start shows which were delivered.
         waiting = self._undelivered(tables.timers.begin[0])

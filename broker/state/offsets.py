@@ -398,10 +398,9 @@ class OffsetTable:
                 passed[group] = {queue_id for queue_id, offset in left[group].pop(topic).items() if offset > 0}
             self.former.add(topic, passed)
         self.update_capacity(names)
-        if emptied := [group for group, topics in left.items() if not topics]:
-            for group in emptied:
-                del self._committed[group]
-            self.groups.retain(self._committed)
+        for group in (emptied := [group for group, topics in left.items() if not topics]):
+            del self._committed[group]
+        self.groups.discard_all(emptied)
         deleted = set(names)
         for unlogged in [key for key in self._delta if key[1] in deleted]:
             del self._delta[unlogged]

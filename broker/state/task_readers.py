@@ -63,21 +63,10 @@ def _bytes_in(histories: Iterable[list[list[Any]]]) -> int:
     )
 
 
-def _copied(table: dict[str, dict[Any, Any]]) -> dict[str, dict[Any, Any]]:
-    return {name: rows.copy() for name, rows in table.items()}
-
-
-def _unshared(*tables: dict[str, Any]) -> list[Any]:
-    """Copy the dicts of a snapshot that `TaskReaders` modifies."""
-    filters, credits, checked, deleted_ms, *others = tables
-    credited = {topic: _copied(groups) for topic, groups in credits.items()}
-    return [_copied(filters), credited, _copied(checked), deleted_ms.copy(), *map(_copied, others)]
-
-
 class TaskReaders:
     """Holds rows only for existing topics, and for groups that exist or have left their offsets.
 
-    Snapshots share the lists of filters and credits, so those are replaced, and never modified.
+    Snapshots share all but the outermost dicts. So values are replaced, and modified only after `_unshare`.
     """
 
     def __init__(self, groups: GroupTable, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable) -> None:
@@ -100,6 +89,7 @@ class TaskReaders:
         """By former work queue and queue id, how far all groups had come at its end, until `checked_to` is there."""
         self.deleted_ms: dict[str, int] = {}
         """By topic, when a group that has left its offsets there was last deleted."""
+        self._unshared: set[str] = set()
 
     def is_filtered(self, topic: str) -> bool:
         """Return whether all subscribers may pass a task unread: by filters, or because they were moved past it."""
@@ -206,6 +196,7 @@ class TaskReaders:
             self.unchecked[topic] = left
 
     def _add_filter(self, _term: int, group: str, topic: str, filters: Filters, is_deployed: bool, *ends: int) -> None:
+        self._unshare(topic)
         groups = self._filters.setdefault(topic, {})
         former_bytes = _bytes_in([groups.get(group, [])])
         rows = groups[group] = groups.get(group, [[[], {}]]).copy()
@@ -249,6 +240,7 @@ class TaskReaders:
         if filters and chars_of(filters) > room:
             filters = None
         kept = min(CREDITS_KEPT, max(2, TOPIC_CREDITS // offsets))
+        self._unshare(topic)
         queues = self._credits.get(topic, {}).get(group, {})
         for at, start, end, excluded in ranges:
             if not (rows := queues.get(at)):
@@ -269,17 +261,18 @@ class TaskReaders:
 
     def _acknowledged(self, _term: int, group: str, topic: str, queue_id: int, _pop_ms: int, offset: int) -> None:
         """Credit a task of an ordered pop to the former filter that matched it, now that it is finished."""
-        rows = (queues := self._credits.get(topic, {}).get(group, {})).get(queue_id, [])
+        rows = self._credits.get(topic, {}).get(group, {}).get(queue_id, [])
         for index, (start, end, filters, excluded) in enumerate(rows):
             if filters is not None and (at := bisect_left(excluded, offset)) < len(excluded) and excluded[at] == offset:
-                rows = queues[queue_id] = rows.copy()
+                self._unshare(topic)
+                rows = self._credits[topic][group][queue_id] = rows.copy()
                 rows[index] = [start, end, filters, excluded[:at] + excluded[at + 1 :]]
                 return  # no later one applies to this offset now
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
-        self._checked.setdefault(topic, {}).update((queue_id, offset) for queue_id, offset in rows)
+        checked = self._checked[topic] = self._checked.get(topic, {}) | {row[0]: row[1] for row in rows}
         self._keep_unchecked(topic, self.unchecked.pop(topic, {}))
-        checked = self._checked[topic]
+        self._unshare(topic)
         for queues in self._credits.get(topic, {}).values():
             for queue_id, kept in queues.items():
                 if kept and min(map(_END, kept)) <= (low := checked.get(queue_id, 0)):
@@ -289,21 +282,35 @@ class TaskReaders:
 
     def _group_deleted(self, _term: int, group: str, clean: bool, wall_ms: int) -> None:
         self.deleted_ms |= dict.fromkeys(self._offsets.topics_of(group), wall_ms)
-        for topic in (*self._filters, *self._credits) if clean else ():
+        tables = (self._filters, self._credits) if clean else ()
+        for topic in [topic for table in tables for topic, groups in table.items() if group in groups]:
+            self._unshare(topic)
             if rows := self._filters.get(topic, {}).pop(group, None):
                 self.filter_bytes -= _bytes_in([rows])
             self._credits.get(topic, {}).pop(group, None)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         self.filter_bytes -= _bytes_in(self._filters.get(topic, {}).values())
+        self._unshared.discard(topic)
         for table in (self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked):
             table.pop(topic, None)
 
+    def _unshare(self, topic: str) -> None:
+        """Call this before modifying a topic's dicts, which a snapshot may share."""
+        if topic not in self._unshared:
+            self._unshared.add(topic)
+            if topic in self._filters:
+                self._filters[topic] = self._filters[topic].copy()
+            if topic in self._credits:
+                self._credits[topic] = {group: queues.copy() for group, queues in self._credits[topic].items()}
+
     def snapshot(self) -> list[Any]:
-        return _unshared(self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked)
+        self._unshared = set()
+        tables = self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked
+        return [table.copy() for table in tables]
 
     def restore(self, snapshot: list[Any] | None) -> None:
-        tables = _unshared(*snapshot or [{}] * 6)
+        self._unshared, tables = set(), [table.copy() for table in snapshot or [{}] * 6]
         self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked = tables
         self.filter_bytes = _bytes_in(chain.from_iterable(map(dict.values, self._filters.values())))
 

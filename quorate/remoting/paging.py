@@ -10,7 +10,8 @@ A listing is sorted by name. A name that exists throughout appears exactly once,
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from itertools import filterfalse
 from typing import Final
 
 from quorate._limits import FRAME_BYTES, PAGE_BYTES, PAGE_ROWS
@@ -86,9 +87,13 @@ class SortedNames:
         if self._names[at : at + 1] == [name]:
             del self._names[at]
 
-    def retain(self, kept: Container[str]) -> None:
-        """Remove all names that are not in `kept`. For many names, this is much faster than `discard`."""
-        self._names = [name for name in self._names if name in kept]
+    def discard_all(self, names: Collection[str]) -> None:
+        """Each `discard` moves the later names, so for many names it is faster to build the list again."""
+        if len(names) > _NAMES_AT_ONCE:
+            self._names = list(filterfalse(set(names).__contains__, self._names))
+            return
+        for name in names:
+            self.discard(name)
 
     def at(self, start: int = 0, stop: int | None = None) -> list[str]:
         """Return the names from position `start` to just before position `stop`."""
