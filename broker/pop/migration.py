@@ -10,7 +10,7 @@ neither loses nor duplicates a message.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -222,10 +222,13 @@ class RetryMigration:
                 elif queues:
                     yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: Mapping[str, str]) -> Iterator[_Unread | None]:
+    def _unread_by_pops(self, popping: Iterable[tuple[str, str] | None]) -> Iterator[_Unread | None]:
         """Yield each pull retry queue with messages whose group only pops."""
-        for name, user in popping.items():
+        for each in popping:
             yield None
+            if each is None:
+                continue
+            name, user = each
             group = self._clients.consumer_group(name)
             if group is not None and retry_topic(name) in group.subscriptions:
                 continue

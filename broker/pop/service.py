@@ -8,7 +8,7 @@ expires (`revive.py`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -55,7 +55,7 @@ from broker.state.retry_topics import holds_pull_retries, retry_topics_of
 from broker.state.task_readers import Filters
 from broker.state.topics import open_queues
 from broker.stats import BrokerStats
-from broker.steps import PART_ROWS
+from broker.steps import PART_ROWS, by_weight
 from broker.turns import WAIT_MAX_S
 from quorate._limits import (
     ATTEMPT_ID_CHARS,
@@ -71,6 +71,8 @@ from quorate.remoting.codes import PERM_READ, RETRY_TOPIC_PREFIX, SQL92
 from quorate.remoting.names import validate_group, validate_size, validate_topic
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
+_ROWS_AT_ONCE: Final = 16
+"""How many of the remembered filters are checked for expiry before the caller may pause."""
 POP_TERMS_MAX: Final = 4 * TERMS_SCANNED_MAX
 """Bounds the work of one pop's filter in all queues together."""
 MESSAGES_MAX: Final = 32
@@ -237,14 +239,26 @@ class PopService:
         self.early_pops = 0
         """How many pops were logged before all of their messages were committed."""
 
-    def groups_since(self, moment: float) -> dict[str, str]:
-        """Return the user of each group that has popped since the monotonic time `moment`, and forget the others."""
-        self._popped_at = {group: last for group, last in self._popped_at.items() if last[0] >= moment}
-        recent = ((key, {each: at for each, at in row.items() if at >= moment}) for key, row in self._filters.items())
-        self._filters = {key: row for key, row in recent if row}
-        logged = self._state.tables.task_readers.filter_of
-        self._unused_filters = {key: row for key, row in self._unused_filters.items() if logged(*key)}
-        return {group: user for group, (_at, user) in self._popped_at.items()}
+    def groups_since(self, moment: float) -> Iterator[tuple[str, str] | None]:
+        """Yield each group that has popped since the monotonic time `moment` with its user, and forget the others.
+
+        Yields None wherever the caller may pause.
+        """
+        for key, pause in by_weight(list(self._filters), lambda _key: 1, _ROWS_AT_ONCE):
+            yield from pause
+            if (row := self._filters.get(key)) is not None and min(row.values(), default=-math.inf) < moment:
+                self._filters[key] = {each: at for each, at in row.items() if at >= moment}
+                if not self._filters[key]:
+                    del self._filters[key]
+        for key, pause in by_weight(list(self._unused_filters), lambda _key: 1, _ROWS_AT_ONCE):
+            yield from pause
+            if not self._state.tables.task_readers.filter_of(*key):
+                self._unused_filters.pop(key, None)
+        for group in list(self._popped_at):
+            at, user = self._popped_at[group]
+            if at < moment:
+                del self._popped_at[group]
+            yield None if at < moment else (group, user)
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
         """Pop messages, waiting up to `request.wait_ms`. A waiting pop is dropped if its caller disconnects."""

@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol
 
 import trio
@@ -422,13 +423,14 @@ class QueueTable:
 
     def snapshot(self) -> QueuesSnapshot:
         """Describe every queue for a checkpoint, in one pass. Call this after `flush`."""
-        bounds, starts, checksums = found = QueuesSnapshot([], [], [])
-        for queue in self:
-            bounds.append((queue.topic, queue.queue_id, queue.min_offset, queue.max_offset, queue.last_position))
-            starts.append(queue.start_position)
+        queues, checksums = self.all(), []
+        for queue in queues:
+            if queue.settled_to < self.trimmed_to:
+                self._settle(queue)
             if queue.checksums and queue.min_offset < queue.tail_offset:
                 checksums.append((queue.topic, queue.queue_id, queue.checksums_from, bytes(queue.checksums)))
-        return found
+        bounds = map(attrgetter("topic", "queue_id", "min_offset", "max_offset", "last_position"), queues)
+        return QueuesSnapshot(list(bounds), [queue.start_position for queue in queues], checksums)
 
     def restore_start_positions(self, bounds: list[list[Any]], positions: list[int]) -> None:
         for (topic, queue_id, *_rest), position in zip(bounds, positions, strict=False):

@@ -618,7 +618,7 @@ async def test_users_take_turns_to_move_their_retries_and_wide_topics_are_scanne
         return False
 
     with (
-        patch.object(mover, "_pops", Mock(groups_since=lambda _time: {"wide": "", "narrow": ""})),
+        patch.object(mover, "_pops", Mock(groups_since=lambda _time: [("wide", ""), ("narrow", "")])),
         patch.object(mover, "_move", side_effect=move) as moved,
         at_most_per_pass(PART_CALLS, mover, "_next_offset"),
         rig.env.clock.move_on_after(1.5 * migration.SCAN_INTERVAL_S),
