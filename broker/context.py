@@ -215,7 +215,9 @@ class BrokerContext:
         self.requesters = Requesters(clients, access)
         count_dead = partial(count_dead_letter, state, self.stats)
         may_send = access.may_send if access.is_enforcing else None
-        self.sends = SendService(state, loop, due_times, self.send_counters, self.requesters.note, count_dead, may_send)
+        self.sends = SendService(
+            state, loop, due_times, self.send_counters, self.requesters.note, count_dead, may_send, access.check_width
+        )
         self.quotas = self.sends.quotas
         self.send_backs = SendBackService(state, due_times, clients, self.subscribers, self.stats, self.jobs, access)
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)

@@ -111,6 +111,8 @@ GRPC_SESSIONS_BYTES: Final = 64 * 1024 * 1024
 
 TOPIC_OFFSETS: Final = 65_536
 """A topic's queues times its consumer groups, as far as users other than administrators add to either."""
+RAFT_GROUP_QUEUES: Final = 131_072
+"""The queues of all topics of a Raft group, as far as users other than administrators add to them."""
 GROUP_TOPICS: Final = 10_000
 """The topics in which a consumer group has offsets, as far as users other than administrators add to them."""
 TOPIC_QUEUES: Final = 65_535

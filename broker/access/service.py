@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.access.catalog import Catalog, new_subscriptions
 from broker.access.catalog import Right as Right
-from broker.access.topic_sizes import TopicSizes
+from broker.access.topic_sizes import QueueCount, TopicSizes
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.retry_topics import may_hold_pull_retries, pop_readers_of
 from broker.state.task_readers import Filters
@@ -80,6 +80,7 @@ class AccessService:
         self._state = state
         self._catalog = Catalog(state)
         self._sizes = TopicSizes(state)
+        self._queue_count = QueueCount(state)
         self._owners: OrderedDict[str, tuple[str, float]] = OrderedDict()
         """Maps a client id to its user and the monotonic time at which that claim expires. The oldest comes first."""
         self._owned: Counter[str] = Counter()
@@ -133,11 +134,12 @@ class AccessService:
         return self._excess("", [(Action.SUB, Kind.GROUP, group), (Action.SUB, Kind.TOPIC, topic)]) is None
 
     def check_width(self, principal: Principal | None, topic: str, queues: int) -> Failure | None:
-        """Check that the principal may give a topic this many queues, in view of its consumer groups."""
+        """Check that the principal may give a topic this many queues, in view of its groups and of other topics."""
         principal = principal or _NOBODY
         if not self.is_on or self.control.is_super(principal):
             return None
         excess = self._sizes.widening_denial(principal.user, topic, queues)
+        excess = excess or self._queue_count.denial(principal.user, topic, queues)
         excess = excess or self._catalog.widening_denial(principal.user, topic, queues)
         return None if excess is None else self._reject(principal, excess)
 

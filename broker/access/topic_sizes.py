@@ -1,6 +1,7 @@
 """Bounds each topic's queues times its groups, with which the cost of a purge, a reset or a conversion grows.
 
-Also bounds each group's topics, with which the cost of its deletion grows.
+Also bounds each group's topics, with which the cost of its deletion grows, and the queues of all topics. A queue takes
+memory only once it has a message, but a send to an existing queue must not be rejected for that.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 from broker.access.catalog import CREATION_S, Subscription
 from broker.shares import Reserve
 from broker.state.groups import DEFAULT_GROUPS
-from broker.state.topics import open_queues
-from quorate._limits import GROUP_TOPICS, TOPIC_OFFSETS
+from broker.state.topics import open_queues, owner_of
+from quorate._limits import GROUP_TOPICS, RAFT_GROUP_QUEUES, TOPIC_OFFSETS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 if TYPE_CHECKING:
@@ -129,6 +130,48 @@ class TopicSizes:
             index[name].remove(other)
             if not index[name]:
                 del index[name]
+
+
+class QueueCount:
+    """Decides whether a user may add queues to the Raft group."""
+
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self._monotonic = state.env.clock.monotonic
+        self._reserve = Reserve()
+        self._admitted: dict[str, int] = {}
+        """By topic, the queues that it may be about to get. A list of topics is admitted before any is logged."""
+        self._admitted_total, self._admitted_until = 0, 0.0
+        state.on_topics_changed.append(self._topics_changed)
+
+    def _topics_changed(self, names: list[str]) -> None:
+        self._admitted_total -= sum(self._admitted.pop(name, 0) for name in names)
+
+    def denial(self, user: str, name: str, queues: int) -> str | None:
+        """Admit this number of queues for a topic. Return an error message if the further ones do not fit."""
+        topics, now = self._state.topics, self._monotonic()
+        if now >= self._admitted_until:
+            self._admitted, self._admitted_total, self._admitted_until = {}, 0, now + CREATION_S
+        # A retry topic may be created at any later time, so only the reserve can count its further queues until then.
+        group = None if topics.get(name) else owner_of(name)
+        added = queues - (1 if group else topics.width_of(name)) - self._admitted.get(name, 0)
+        if added <= 0:
+            return None
+        if not group and topics.queue_count + self._admitted_total + added <= RAFT_GROUP_QUEUES:
+            self._admitted[name] = self._admitted.get(name, 0) + added
+            self._admitted_total += added
+            return None
+        counts = partial(self._counts, name, queues, group, now + CREATION_S)
+        if self._reserve.take(user, RAFT_GROUP_QUEUES, (name, queues), counts, added):
+            return None
+        return (
+            f"User:{user} cannot give the topic {name} {queues} queues, because it has used up its share of the queues "
+            "of this Raft group (RAFT_GROUP_QUEUES): choose fewer, delete unused topics, or ask an administrator."
+        )
+
+    def _counts(self, name: str, queues: int, group: str | None, until: float) -> bool:
+        state = self._state
+        return self._monotonic() < until or state.topics.width_of(name) >= queues or bool(state.groups.get(group or ""))
 
 
 def _too_large(user: str, topic: str, addition: str, step: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -11,6 +11,7 @@ from broker.produce.request import IncomingSend, RestartSend, SendRequest
 from broker.service import NOT_LEADER, ErrorCode, Failure, failure_before_logging
 from broker.shares import Shares, user_of
 from broker.state.groups import retry_topic_config
+from broker.state.topics import open_queues
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -19,6 +20,8 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
+CheckWidth = Callable[[Principal | None, str, int], Failure | None]
+"""Checks that a principal may give a topic this many queues."""
 SEND_BYTES: Final = 1_024
 """The estimated memory that a waiting send uses in addition to its body and properties."""
 RELEASED_SENDS: Final = 1_024
@@ -34,7 +37,8 @@ class ParkedSends:
     Once the topic is ready, each parked send is passed to the `send` callback.
     """
 
-    def __init__(self, state: BrokerState, send: RestartSend) -> None:
+    def __init__(self, state: BrokerState, send: RestartSend, check_width: CheckWidth | None) -> None:
+        self._check_width = check_width
         self._state = state
         self._config = state.config
         self._send = send
@@ -69,6 +73,9 @@ class ParkedSends:
             if config is None:
                 message = f"topic[{name}] not exist, apply first please!\nCreate it, or allow automatic creation."
                 send.done(Failure(ErrorCode.TOPIC_NOT_FOUND, message))
+                return True
+            if self._check_width and (denied := self._check_width(send.caller.principal, name, open_queues(config))):
+                send.done(denied)
                 return True
         nbytes, user = self._size(send), user_of(send.caller.principal)
         has_place = self._count.room(user, self._config.max_parked_sends)

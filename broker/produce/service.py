@@ -25,7 +25,7 @@ from broker.produce.deferral import Deferral
 from broker.produce.destinations import HALF, HALF_RESERVE_BYTES, Destinations
 from broker.produce.duplicates import Duplicates
 from broker.produce.native import FastSends
-from broker.produce.pending_topics import ParkedSends
+from broker.produce.pending_topics import CheckWidth, ParkedSends
 from broker.produce.plain import PlainSender
 from broker.produce.policy import SendPolicy, invalid_size
 from broker.produce.properties import PropertyCompleter
@@ -74,7 +74,7 @@ class SendService:
 
     Calls `on_send(caller, topic, properties)` for each send that it receives, and `on_dead_letter(topic, properties)`
     for each message that it has stored in a dead-letter topic because its retries are exhausted.
-    `may_send(principal, topic)` is given if access control is enforced.
+    `may_send(principal, topic)` is given if access control is enforced. `check_width` validates a new topic.
     """
 
     def __init__(
@@ -86,6 +86,7 @@ class SendService:
         on_send: Callable[[Caller, str, bytes], None] | None = None,
         on_dead_letter: Callable[[bytes, bytes], None] | None = None,
         may_send: Callable[[Principal | None, str], bool] | None = None,
+        check_width: CheckWidth | None = None,
     ) -> None:
         self._state = state
         self._config = state.config
@@ -103,7 +104,7 @@ class SendService:
         """The size limit for a client's own properties."""
         self._validator = SendValidator(state, due_times)
         self.deferral = Deferral(state, due_times, self._validator, self.max_properties)
-        self.parked = ParkedSends(state, self.process)
+        self.parked = ParkedSends(state, self.process, check_width)
         self._destinations = Destinations(state, due_times, self.completer)
         self.duplicates = Duplicates(state, loop, self.process)
         self.plain_topics: dict[str, SendPolicy] = {}

@@ -165,7 +165,7 @@ class FirstSendConfig(TopicConfig):
 class TopicTable(ConfigTable[TopicConfig]):
     """Replicated table of topic configurations, by topic name."""
 
-    __slots__ = ("_closing", "closed_ms", "first_sends", "is_draining", "is_released")
+    __slots__ = ("_closing", "closed_ms", "first_sends", "is_draining", "is_released", "queue_count")
 
     def __init__(self, config: BrokerConfig) -> None:
         super().__init__(TopicConfig, "topic_name", default_topics(config))
@@ -179,6 +179,8 @@ class TopicTable(ConfigTable[TopicConfig]):
         """Whether the other Raft groups have learned all that they need from this closed one."""
         self._closing = 0
         """The number of uncommitted operations that close the Raft group."""
+        self.queue_count = sum(map(open_queues, self.committed.values()))
+        """The open queues of all topics."""
 
     @property
     def is_closed(self) -> bool:
@@ -275,7 +277,9 @@ class TopicTable(ConfigTable[TopicConfig]):
             del sends[next(iter(sends))]
 
     def apply_change(self, term: int, name: str, wall_ms: int) -> None:
+        self.queue_count -= self.width_of(name)
         super().apply_change(term, name, wall_ms)
+        self.queue_count += self.width_of(name)
         if name not in self.committed:
             self.first_sends.pop(name, None)
 
@@ -287,6 +291,7 @@ class TopicTable(ConfigTable[TopicConfig]):
     def restore(self, snapshot: dict[str, Any] | None) -> None:
         super().restore(snapshot)
         further = snapshot or {}
+        self.queue_count = sum(map(open_queues, self.committed.values()))
         self.first_sends = dict(further.get("first_sends", {}))
         self.is_draining, self.is_released = further.get("draining", False), further.get("released", False)
         self.closed_ms, self._closing = further.get("closed_ms", 0), 0

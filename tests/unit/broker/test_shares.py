@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -320,6 +321,39 @@ async def test_offsets_count_towards_the_catalog_before_they_are_stored(
         await rig.ok("root", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": G, "cleanOffset": True}))
         await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": U}))
         assert offsets.capacity == 0
+
+
+@pytest.mark.parametrize("how", ["create", "list", "widen", "send", "retry queues"])
+async def test_empty_queues_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.RAFT_GROUP_QUEUES", limit := 8_000)
+    names, wide = [f"{T}-{number}" for number in range(30)], {"readQueueNums": 500, "writeQueueNums": 500}
+
+    def changed(request: Request, **fields: object) -> Request:
+        return request._replace(ext=request.ext | fields)
+
+    async with secured(tmp_path) as rig:
+        rig.set_users(*(user(name, f"All Topic:{T}*", f"All Group:{G}*") for name in ("tenant", "second")))
+        requests = [changed(create_topic(name), **wide) for name in names]
+        if how == "list":
+            body = {"topicConfigList": [{"topicName": name, **wide} for name in names]}
+            requests = [Request(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, json.dumps(body).encode())]
+        elif how == "widen":
+            requests = [*map(create_topic, names), *requests]
+        elif how == "send":
+            await rig.ok("tenant", changed(create_topic(T), **wide, perm=7))
+            requests = [changed(send(name), c=T, d=500) for name in names]
+        elif how == "retry queues":
+            bodies = (json.dumps({"groupName": f"{G}{name}", "retryQueueNums": 500}).encode() for name in names)
+            requests = [Request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body) for body in bodies]
+        responses = [await rig.ask("tenant", request) for request in requests]
+        assert "RAFT_GROUP_QUEUES" in responses[-1].remark
+        assert how == "list" or responses[0].code == ResponseCode.SUCCESS
+        await rig.ok("second", send(f"{T}-new"))
+        await rig.ok("root", requests[-1])
+        await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": f"{T}-new"}))
+        topics = rig.broker().state.topics
+        assert topics.queue_count == sum(map(topics.width_of, topics.committed))
+        assert how == "list" or topics.queue_count <= 1.25 * limit
 
 
 def reply(client_id: str, number: int = 0) -> Request:
