@@ -7,8 +7,8 @@ calls whose deadline has passed.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Container, Mapping
+from contextlib import asynccontextmanager
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -35,7 +35,7 @@ from quorate.grpc.signature import SENDER_HEADERS
 from quorate.remoting.connection import Connection
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.server import ServerResources
-from quorate.remoting.time_slices import SOFT_LIMIT_S
+from quorate.remoting.time_slices import HARD_LIMIT_S, SOFT_LIMIT_S
 from quorate.runtime.env import Buffer
 
 LARGE_BYTES_AT_ONCE: Final = 16 * 1024 * 1024
@@ -592,19 +592,24 @@ class GrpcServer:
         self._wake_at = self._clock.monotonic()
         self._woken = trio.Event()
 
-    @contextmanager
-    def open(self, connection: Connection) -> Iterator[GrpcConnection]:
+    @asynccontextmanager
+    async def open(self, connection: Connection) -> AsyncIterator[GrpcConnection]:
         """Serve gRPC on `connection` while the caller reads from it. Afterwards, close it and cancel its calls."""
         opened = GrpcConnection(self, connection)
         self.handler.on_open(opened)
         self._connections[opened] = None
         try:
             yield opened
+            self.slices.begin(self.monotonic())
+            if opened.open_calls and self.slices.spent > HARD_LIMIT_S:  # a process closes all its connections at once
+                await self.slices.wait(connection.turn)
         finally:
+            began = self.monotonic()
             del self._connections[opened]
             opened.close("server stopped")
             opened.cancel_calls()
             self.handler.on_close(opened)
+            self.slices.spent += self.monotonic() - began
 
     def wake_by(self, deadline: float) -> None:
         """Make sure that the server looks for expired calls at the monotonic time `deadline`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -56,7 +56,7 @@ class ServerResources:
 class GrpcService(Protocol):
     """Serves a server's HTTP/2 connections. `quorate.grpc.server.GrpcServer` implements it."""
 
-    def open(self, connection: Connection) -> AbstractContextManager[Receiver]: ...
+    def open(self, connection: Connection) -> AbstractAsyncContextManager[Receiver]: ...
 
     def on_read_done(self) -> None: ...
 
@@ -255,7 +255,7 @@ class _Server:
             self._grpc = server, reader = self._grpc or await self._start_grpc()
         # A connection with an open call is never closed as idle, so TCP has to detect a client host that has died.
         give_up_after(stream, self._limits.idle_s)
-        with server.open(connection) as calls:
+        async with server.open(connection) as calls:
             await self._exchange(stream, calls, first, reader, server.on_read_done)
 
     async def _start_grpc(self) -> tuple[GrpcService, SharedReader | None]:

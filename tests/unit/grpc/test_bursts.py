@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -26,6 +27,7 @@ from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import arrivals
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import CANCEL, RelayedCall
+from quorate.grpc.server import Call
 from quorate.grpc.signature import AUTHORIZATION, DATE, identify
 from quorate.grpc.wire import field
 from quorate.remoting.codes import RequestCode
@@ -114,6 +116,19 @@ async def test_expiry_pauses_between_connections(env: Env) -> None:
         clock.jump(6)
         await wait_until(lambda: steps.counts.total() == 2)
         assert list(steps.counts.values()) == [1, 1]
+
+
+async def test_connections_that_close_together_cancel_their_calls_in_turns(env: Env) -> None:
+    async with echo_server(env) as server, AsyncExitStack() as stack:
+        clock = trio.lowlevel.current_clock()
+        for _ in range(40):
+            (await stack.enter_async_context(connect(env, server.address))).start("Hold", b"")
+        await wait_until(lambda: len(server.held) == 40)
+        with at_most_per_pass(8, Call, "cancel"):
+            for call in server.held:
+                call.on_cancel = lambda: clock.jump(SOFT_LIMIT_S)
+                call.connection.close("test")
+            await wait_until(lambda: all(call.is_done for call in server.held))
 
 
 async def test_large_acknowledgements_are_served_one_by_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
