@@ -11,8 +11,10 @@ A consumer group is assumed to have an old offset in these cases:
   have done so before its first pull.
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
+- The group broadcasts, and its members had subscribed to the topic at this node. This covers a change of leader. The
+  leader ends it for all nodes with a marker in the offset table, once no connected member needs a redirect.
 
-The first two cases are tracked in the Raft log, and the third only in memory. They take a group's word for all of its
+The first two cases are tracked in the Raft log, and the others only in memory. They take a group's word for all of its
 members, so a consumer that sends the id of its latest reset is also checked by that (`broker.state.resets.ResetIds`).
 
 A follower that is cut off from the leader does not learn of the deletion. A consumer that reaches only that follower
@@ -64,6 +66,8 @@ class RecreatedTopics:
         self._pull_offsets = pull_offsets
         self._has_deleted = False
         self._pulled: RecentRows[Key, None] = RecentRows(PULLED_MAX)
+        self._broadcast: RecentRows[tuple[str, str], None] = RecentRows(PULLED_MAX)
+        """Each (broadcasting group, deleted topic)."""
         self._positioned: RecentRows[tuple[Key, str], None] = RecentRows(POSITIONED_MAX)
         """The consumers whose offset is known to be valid for the recreated topic.
 
@@ -89,6 +93,9 @@ class RecreatedTopics:
         ).items():
             for key in keys[-PULLED_MAX:]:
                 self._pulled.put(user, key, None)
+        for group in self._clients.consumer_groups():
+            for topic in group.subscriptions.keys() & topics if group.message_model == "BROADCASTING" else ():
+                self._broadcast.put(self._clients.shares.user_of(group.name), (group.name, topic), None)
 
     def _owner(self, group: str, caller: Caller) -> str:
         """Return the owner of the consumer offset that `caller` uses.
@@ -108,10 +115,12 @@ class RecreatedTopics:
         if self._offsets.is_former(*key):
             return True
         if key in self._pulled:
-            if not self._offsets.has_begun(*key):
+            if owner or not self._offsets.has_begun(*key):
                 return True
             self._pulled.pop(key)
-        return not owner and self._has_never_asked(key)
+        if owner:
+            return key[:2] in self._broadcast and not self._offsets.has_begun(*key)
+        return self._has_never_asked(key)
 
     def _still_former(self, rows: list[OffsetRow]) -> list[tuple[Any, ...]]:
         """Return the operations that keep a redirect due, although a subscription or a clone stores these offsets."""
@@ -141,10 +150,21 @@ class RecreatedTopics:
 
     def note_pull(self, key: Key, caller: Caller, offset: int, low: int) -> None:
         """Record that a consumer needs no redirect, if it has gone to a valid start by itself."""
-        if offset == low and key in self._pulled and self._owner(key[0], caller):
-            self.mark_positioned(*key, caller)
+        if (key in self._pulled or key[:2] in self._broadcast) and self._owner(key[0], caller):
+            if offset == low:
+                self.mark_positioned(*key, caller)
+            self._end_broadcast(key)
         elif key in self._told and (offset <= low or offset == self._told.get(key)) and self._state.is_ready_leader:
             self._started(key, caller)
+
+    def _end_broadcast(self, key: Key) -> None:
+        """Keep later leaders from redirecting a broadcasting group's members again, once none needs it."""
+        offsets, group = self._offsets, self._clients.consumer_group(key[0])
+        if group is None or not self._state.is_ready_leader or offsets.has_begun(*key) or offsets.has_unlogged(*key):
+            return
+        is_done = all((key, member.client_id) in self._positioned for member in group.members.values())
+        if is_done and self._exists(*key[1:]) and self._state.groups.get_pending(key[0]) is not None:
+            offsets.begin(*key)
 
     def asked(self, key: Key, caller: Caller, offset: int | None, *, is_stock: bool) -> None:
         """Record that `caller` has queried the group's offset in this queue, and is told `offset`.

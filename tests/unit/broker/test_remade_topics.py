@@ -149,11 +149,11 @@ async def test_another_leader_and_a_restart_know_it(rig: ProcessorRig, tmp_path:
     assert bodies(pull(rig, 3)) == [b"new 3", b"new 4"]
 
 
-def beat(rig: ProcessorRig, conn: RigConnection, client: str, model: str) -> None:
+def beat(rig: ProcessorRig, conn: RigConnection, client: str, model: str, subscriptions: str = "") -> None:
     body = (
         f'{{"clientID":"{client}","consumerDataSet":[{{"groupName":"{GROUP}","consumeType":"CONSUME_PASSIVELY",'
-        f'"messageModel":"{model}","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","subscriptionDataSet":[]}}],'
-        '"producerDataSet":[]}'
+        f'"messageModel":"{model}","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET",'
+        f'"subscriptionDataSet":[{subscriptions}]}}],"producerDataSet":[]}}'
     )
     assert rig.ask(RequestCode.HEART_BEAT, {}, body.encode(), conn=conn).code == ResponseCode.SUCCESS
 
@@ -248,6 +248,24 @@ async def test_where_every_member_reads_everything_each_is_moved(rig: ProcessorR
     for conn in members:
         assert pull(rig, 3, conn=conn).ext["nextBeginOffset"] == "0"
         assert bodies(pull(rig, 3, conn=conn)) == [b"new 3", b"new 4"]
+
+
+async def test_a_node_that_has_served_no_pull_moves_each_broadcasting_member_once(rig: ProcessorRig) -> None:
+    rig.create_topic("T")
+    members = [RigConnection(("127.0.0.1", 50_000 + number)) for number in range(2)]
+    for number, conn in enumerate(members):
+        beat(rig, conn, f"c{number}", "BROADCASTING", '{"topic":"T","subString":"*"}')
+    remake(rig)
+    fill(rig, "T", 5)
+    for conn in members:
+        rig.state.proposer.log_offsets()
+        rig.group.commit()
+        assert pull(rig, 3, conn=conn).ext["nextBeginOffset"] == "0"
+        assert len(bodies(pull(rig, 0, conn=conn))) == 5
+    next_leads(rig)
+    for conn in members:
+        assert bodies(pull(rig, 3, conn=conn)) == [b"new 3", b"new 4"]
+    assert not rig.state.offsets.has_offsets(GROUP, "T")
 
 
 async def test_a_follower_lets_it_wait_for_a_leader(rig: ProcessorRig) -> None:
