@@ -64,25 +64,33 @@ class Catalog:
         self._state = state
         self._monotonic = state.env.clock.monotonic
         self._reserve = Reserve()
-        self._measured_at, self._nbytes = -math.inf, 0
+        self._measured_at, self._nbytes, self._queues = -math.inf, 0, 0
         self._admitted: dict[Hashable, int] = {}
         """The additions since the last measurement, with their bytes."""
 
     def is_full(self) -> bool:
+        self._measure()
+        return self._nbytes >= CATALOG_BYTES
+
+    def used_queues(self) -> int:
+        self._measure()
+        return self._queues
+
+    def _measure(self) -> None:
         state, now = self._state, self._monotonic()
         if now >= self._measured_at + MEASURE_S:
             self._measured_at, self._admitted = now, {}
             waiting = (len(each.groups) * state.topics.width_of(name) for name, each in state.holds.waiting.items())
             offsets = state.offsets.capacity + sum(waiting)
+            self._queues = sum(map(len, state.queues.pending.values()))
             self._nbytes = (
                 NAME_BYTES * (len(state.topics.committed) + len(state.groups.committed))
-                + QUEUE_BYTES * sum(map(len, state.queues.pending.values()))
+                + QUEUE_BYTES * self._queues
                 + LOCK_BYTES * state.locks.count
                 + OFFSET_BYTES * max(offsets, state.offsets.count())  # closed queues keep their offsets
                 + state.offsets.former.nbytes
                 + state.tables.task_readers.filter_bytes
             )
-        return self._nbytes >= CATALOG_BYTES
 
     def _admit(self, offsets: Mapping[Any, int]) -> bool:
         """Count these numbers of offsets until the next measurement, unless they would exceed the limit."""

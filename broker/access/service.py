@@ -139,7 +139,7 @@ class AccessService:
         if not self.is_on or self.control.is_super(principal):
             return None
         excess = self._sizes.widening_denial(principal.user, topic, queues)
-        excess = excess or self._queue_count.denial(principal.user, topic, queues)
+        excess = excess or self._queue_count.denial(principal.user, topic, queues, self._catalog.used_queues())
         excess = excess or self._catalog.widening_denial(principal.user, topic, queues)
         return None if excess is None else self._reject(principal, excess)
 

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
-from itertools import filterfalse, repeat
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
 
 from broker.access.catalog import CREATION_S, Subscription
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from quorate.remoting.bodies import TopicConfig
 
 ADMITTED_MAX: Final = 65_536
+EXPIRED_AT_ONCE: Final = 1_024
 QUEUES_MIN: Final = 16
 """A narrower topic counts as this wide, because a group costs as much as several of its offsets."""
 CLOSED_AT_ONCE: Final = 8_192
@@ -39,6 +40,8 @@ class TopicSizes:
         self._state = state
         self._monotonic = state.env.clock.monotonic
         self._reserve = Reserve()
+        self._built_in = {group: Reserve() for group in DEFAULT_GROUPS}
+        """All users share these groups, so each has a reserve of topics."""
         self._admitted: OrderedDict[tuple[str, str], float] = OrderedDict()
         """Each (group, topic) that may be about to get its first offset, and until when it counts. Oldest first."""
         self._by_topic: dict[str, set[str]] = {}
@@ -46,6 +49,7 @@ class TopicSizes:
         self._with_closed: dict[str, dict[tuple[str, str], int]] = {}
         """By user, those of them whose topic is held and has closed queues, with the number of these."""
         state.topics.on_deleted.append(self._topics_deleted)
+        state.offsets.on_new_row.append(self._forget)
 
     def _topics_deleted(self, names: set[str]) -> None:
         """End the admissions to these topics, because their successors may be wider."""
@@ -54,6 +58,7 @@ class TopicSizes:
 
     def denial(self, user: str, new: Iterable[Subscription]) -> str | None:
         """Admit the groups that are new to a topic. Return an error message if one does not fit."""
+        self._expire()
         for group, topic in new:
             key = group, topic.topic_name
             if not self._is_starting(key) and (excess := self._excess(user, key, topic)) is not None:
@@ -68,12 +73,16 @@ class TopicSizes:
 
     def _excess(self, user: str, key: tuple[str, str], topic: TopicConfig) -> str | None:
         (group, name), queues = key, self._width(topic)
-        if not (name.startswith(RETRY_TOPIC_PREFIX) or group in DEFAULT_GROUPS or self._has_room(group)):
+        count = self._state.offsets.count_topics(group) + len(self._by_group.get(group, ()))
+        exists = partial(self._counts, key)
+        is_full = count >= GROUP_TOPICS and not name.startswith(RETRY_TOPIC_PREFIX)
+        reserve = self._built_in.get(group)
+        if is_full and not (reserve and reserve.take(user, GROUP_TOPICS, key, exists, total=count)):
             return (
                 f"User:{user} cannot give the consumer group {group} another topic, because it has {GROUP_TOPICS} "
                 "(GROUP_TOPICS): use another group, or ask an administrator."
             )
-        total, exists = queues * self._groups(name, TOPIC_OFFSETS // queues - 1), partial(self._counts, key)
+        total = queues * self._groups(name)
         if total + queues > TOPIC_OFFSETS and not self._reserve.take(user, TOPIC_OFFSETS, key, exists, queues, total):
             return _too_large(user, name, "another group", "delete unused groups")
         used = self._state.queues.queues_of(name) if name in self._state.holds else ()
@@ -87,9 +96,10 @@ class TopicSizes:
 
     def widening_denial(self, user: str, name: str, queues: int) -> str | None:
         """Return an error message if a topic has too many groups to grow to this number of queues."""
+        self._expire()
         topic = self._state.topics.get_pending(name)
         is_wider = topic is not None and queues > self._width(topic)
-        if is_wider and queues * self._groups(name, 0) > TOPIC_OFFSETS:
+        if is_wider and queues * self._groups(name) > TOPIC_OFFSETS:
             return _too_large(user, name, f"{queues} queues", "choose fewer")
         return None
 
@@ -100,32 +110,23 @@ class TopicSizes:
         spanned = max(used, default=0) // QUEUES_MIN
         return max(open_queues(topic), len(used), spanned, QUEUES_MIN)
 
-    def _groups(self, topic: str, exact_above: int) -> int:
-        """Count a topic's groups. A result of at most `exact_above` may be too high."""
-        offsets, admitted = self._state.offsets, self._by_topic.get(topic, set())
-        if len(offsets.readers_of(topic)) + len(admitted) > exact_above:
-            now = self._monotonic()
-            for key in [(group, topic) for group in admitted]:
-                if self._admitted[key] <= now or offsets.row_of(*key):
-                    self._forget(key)
-        return len(offsets.readers_of(topic)) + len(admitted)
+    def _groups(self, topic: str) -> int:
+        return len(self._state.offsets.readers_of(topic)) + len(self._by_topic.get(topic, ()))
 
-    def _has_room(self, group: str) -> bool:
-        """Return whether a group may get another topic."""
-        stored, admitted = self._state.offsets.count_topics(group), self._by_group.get(group, set())
-        if stored + len(admitted) >= GROUP_TOPICS:
-            for key in list(filterfalse(self._is_starting, zip(repeat(group), admitted))):
-                self._forget(key)
-        return stored + len(admitted) < GROUP_TOPICS
+    def _expire(self) -> None:
+        now = self._monotonic()
+        for key in list(takewhile(lambda key: self._admitted[key] <= now, islice(self._admitted, EXPIRED_AT_ONCE))):
+            self._forget(key)
 
     def _is_starting(self, key: tuple[str, str]) -> bool:
-        return self._monotonic() < self._admitted.get(key, -math.inf) and not self._state.offsets.row_of(*key)
+        return self._monotonic() < self._admitted.get(key, -math.inf)
 
     def _counts(self, key: tuple[str, str]) -> bool:
         return self._is_starting(key) or bool(self._state.offsets.row_of(*key))
 
     def _forget(self, key: tuple[str, str]) -> None:
-        del self._admitted[key]
+        if self._admitted.pop(key, None) is None:
+            return
         for index, name, other in (self._by_group, key[0], key[1]), (self._by_topic, key[1], key[0]):
             index[name].remove(other)
             if not index[name]:
@@ -147,8 +148,11 @@ class QueueCount:
     def _topics_changed(self, names: list[str]) -> None:
         self._admitted_total -= sum(self._admitted.pop(name, 0) for name in names)
 
-    def denial(self, user: str, name: str, queues: int) -> str | None:
-        """Admit this number of queues for a topic. Return an error message if the further ones do not fit."""
+    def denial(self, user: str, name: str, queues: int, used: int) -> str | None:
+        """Admit this number of queues for a topic. Return an error message if the further ones do not fit.
+
+        `used` is the number of queues that have had a message. They keep their memory even if they are closed.
+        """
         topics, now = self._state.topics, self._monotonic()
         if now >= self._admitted_until:
             self._admitted, self._admitted_total, self._admitted_until = {}, 0, now + CREATION_S
@@ -157,21 +161,23 @@ class QueueCount:
         added = queues - (1 if group else topics.width_of(name)) - self._admitted.get(name, 0)
         if added <= 0:
             return None
-        if not group and topics.queue_count + self._admitted_total + added <= RAFT_GROUP_QUEUES:
+        count = max(topics.queue_count, used)
+        if not group and count + self._admitted_total + added <= RAFT_GROUP_QUEUES:
             self._admitted[name] = self._admitted.get(name, 0) + added
             self._admitted_total += added
             return None
-        counts = partial(self._counts, name, queues, group, now + CREATION_S)
+        counts = partial(self._counts, name, group, now + CREATION_S)
         if self._reserve.take(user, RAFT_GROUP_QUEUES, (name, queues), counts, added):
             return None
         return (
-            f"User:{user} cannot give the topic {name} {queues} queues, because it has used up its share of the queues "
-            "of this Raft group (RAFT_GROUP_QUEUES): choose fewer, delete unused topics, or ask an administrator."
+            f"User:{user} cannot give the topic {name} {queues} queues in {self._state.config.broker_name}, which has "
+            f"{count} of {RAFT_GROUP_QUEUES} (RAFT_GROUP_QUEUES), because it has used up its share: choose fewer or "
+            "another Raft group, delete unused topics, or ask an administrator."
         )
 
-    def _counts(self, name: str, queues: int, group: str | None, until: float) -> bool:
+    def _counts(self, name: str, group: str | None, until: float) -> bool:
         state = self._state
-        return self._monotonic() < until or state.topics.width_of(name) >= queues or bool(state.groups.get(group or ""))
+        return self._monotonic() < until or bool(state.topics.get(name) or state.groups.get(group or ""))
 
 
 def _too_large(user: str, topic: str, addition: str, step: str) -> str:

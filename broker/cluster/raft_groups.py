@@ -10,8 +10,9 @@ an operator declares it gone, or when its drain ends, which takes three steps:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import RAFT_GROUPS_SINCE, upgrade_problem
@@ -45,6 +46,8 @@ class ExpectedRaftGroups:
         """The expected Raft groups that the name servers lacked at the last poll."""
         self._learned: dict[str, int] = {}
         """The `closed_ms` of each closed Raft group from which nothing is left to learn."""
+        self.no_room = ""
+        """What to do about the subscriptions that the last poll could not store, if there are any."""
         self._undoing_until_s = 0.0
         """Until then, no poll forgets a Raft group, because its `is_released` may be about to end."""
         self._table.on_forgetting = self._forgetting
@@ -89,6 +92,18 @@ class ExpectedRaftGroups:
         """Expect a listed Raft group that does not respond, so that followers wait for it too."""
         if name not in self._table.forgotten:
             await self.note_running(name)
+
+    def note_no_room(self, groups: Mapping[str, str]) -> None:
+        """Record, by topic, a consumer group whose subscription does not fit into this Raft group's tables."""
+        state, before = self._state, self.no_room
+        examples = ", ".join(f"{group} to {topic}" for topic, group in islice(groups.items(), 3))
+        self.no_room = examples and (
+            f"{state.config.broker_name} has no room (TOPIC_OFFSETS, GROUP_TOPICS or CATALOG_BYTES) for subscriptions "
+            f"from other Raft groups, such as {examples}: delete unused consumer groups, or as an administrator, run "
+            "`quorate group create GROUP --topic TOPIC` for each group of those topics"
+        )
+        if self.no_room and self.no_room != before:
+            state.log.warning("some topics keep their held messages, and a drain cannot finish", reason=self.no_room)
 
     def note_learned(self, name: str, closed_ms: int) -> None:
         """Record that a Raft group's listing is stored whole."""
@@ -170,8 +185,9 @@ class ExpectedRaftGroups:
             state.proposer.after_in_flight(done)
             return
         self._poll_soon()
+        step = self.no_room or f"keep both running, let it reach {name}"
         text = f"{state.config.broker_name} has yet to learn the holds and subscriptions of {name}"
-        done(Failure(ErrorCode.UNAVAILABLE, f"{text}: keep both running, let it reach {name}, and try again"))
+        done(Failure(ErrorCode.UNAVAILABLE, f"{text}: {step}, and try again"))
 
     def _propose(self, op: tuple[Any, ...], done: Done) -> None:
         if problem := upgrade_problem(self._state.raft, RAFT_GROUPS_SINCE, "forget a Raft group"):

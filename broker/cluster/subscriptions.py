@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
-from heapq import nsmallest
 from itertools import batched, filterfalse
 from typing import TYPE_CHECKING, Any, Final
 
@@ -61,11 +60,6 @@ TOPICS_PER_ENTRY: Final = 1_000
 _NAMES_PER_STEP: Final = 8 * PART_ROWS
 _OPERATION_ROWS: Final = 8
 """What a log entry or a new subscription costs, compared with examining a known subscription."""
-_NO_ROOM: Final = (
-    "no room for subscriptions from another Raft group (TOPIC_OFFSETS, GROUP_TOPICS or CATALOG_BYTES), so these topics "
-    "keep their held messages and a drain waits: delete unused consumer groups, or subscribe them as an administrator"
-)
-
 
 _Configs = dict[str, TopicConfig | None]
 """Topics with their configurations at the start of a poll. What it learns is void for one that changes meanwhile."""
@@ -136,8 +130,8 @@ class SubscriptionExchange:
         self._deleted: dict[str, float] = {}
         self._deferred: set[str] = set()
         """The topics that this poll has deferred: those of just deleted groups, and those in `_full`."""
-        self._full: set[str] = set()
-        """The topics in which this poll has found no room for a subscription."""
+        self._full: dict[str, str] = {}
+        """By topic, the first group for whose subscription this poll has found no room."""
         self._new: set[str] = set()
         """The topics that have been new since the last complete poll, which any subscriber reads from their start."""
         self._polled_at = 0
@@ -233,7 +227,7 @@ class SubscriptionExchange:
         versions, new = self._versions, self._new.copy()
         position, stored = state.committed_position, tables.put_messages
         deferred = self._deferred = set()
-        reported, self._full = self._full, set()
+        self._full = {}
         try:
             brokers = dict((await registration.cluster()).broker_addr_table)
         except RemotingError:
@@ -259,8 +253,8 @@ class SubscriptionExchange:
             state.holds.unpolled_from = None  # an outage may last for days, which a new group should not replay
         is_complete &= not others.missing
         state.holds.is_poll_failing = not is_complete
-        if unreported := self._full - reported:
-            state.log.warning(_NO_ROOM, topics=nsmallest(10, unreported))
+        if is_complete or self._full:
+            others.note_no_room(self._full)
         earlier = {name: state.holds.polled_position(name) for name in deferred}
         state.holds.polled_earlier = earlier if is_complete else state.holds.polled_earlier | earlier
         if is_complete:
@@ -375,7 +369,7 @@ class SubscriptionExchange:
                     await changes.count(len(state.offsets.readers_of(topic)) * state.topics.width_of(topic))
             for each in listing.groups:
                 if await self._learn(each, changes):
-                    has_deferred |= not self._full.isdisjoint(each.topics)
+                    has_deferred |= not self._full.keys().isdisjoint(each.topics)
                     # The claim covers the copies from before the topics that only others hold were known here.
                     unheld_here = filterfalse(state.holds.__contains__, each.held)
                     changes.propose(state.holds.claim(each.config.group_name, unheld_here))
@@ -411,7 +405,7 @@ class SubscriptionExchange:
                 self._adopt(group, topic)  # a former leader may have stored only a part of its start
                 continue
             if topic in self._full or not self._may_learn(group, topic):
-                self._full.add(topic)
+                self._full.setdefault(topic, group)
                 self._deferred.add(topic)
                 continue
             has_start = topic in self._new or topic in state.tables.gained.topics or self._has_start(topic)

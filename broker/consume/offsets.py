@@ -41,7 +41,7 @@ from broker.state.open_starts import ANYONE
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
 from broker.state.topics import open_queues, owner_of
-from broker.steps import PART_ROWS, Steps, in_parts, lazy_parts
+from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts, lazy_parts
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
@@ -460,9 +460,14 @@ class OffsetService:
         return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first")
 
     def has_start(self, topic: str) -> bool:
-        """Return whether any group would start at the topic's first messages, whatever its members' setting."""
+        """Return whether any group would start at the topic's first messages, whatever its members' setting.
+
+        A topic with messages in very many queues counts as old, because examining them would take too long.
+        """
         state = self._state
-        return topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
+        if topic in state.holds or len(state.queues.pending.get(topic.encode(), ())) > PART_CALLS:
+            return topic in state.holds
+        return all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
 
     def resume_offset(self, group: str, topic: str, queue_id: int, low: int, high: int) -> int:
         """Return the offset at which a consumer should continue after it has pulled beyond the end of the queue.

@@ -193,10 +193,11 @@ def held_by(broker: BrokerContext) -> dict[str, Any] | None:
     if holds.oldest is None or sizes is None:
         return None
     (position, topic, group, _queue_id, _offset), store_ms = holds.oldest
-    obstacle = None
+    obstacle, others = None, broker.subscriptions.raft_groups
     if group is None and (holds.awaits_poll(topic) or not holds.are_subscribers_known(topic)):
         obstacle = "they count as unread until all Raft groups have reported the topic's consumer groups"
-        obstacle += "".join(f"; {name} is down" for name in sorted(broker.subscriptions.raft_groups.missing))
+        obstacle += "".join(f"; {name} is down" for name in sorted(others.missing))
+        obstacle += f"; {others.no_room}" if others.no_room and topic in holds.polled_earlier else ""
     age_ms = None if store_ms is None else max(0, broker.env.clock.wall_ms() - store_ms)
     usage = RetentionUsage(broker.state, sizes)
     by_size = max(usage.of_log_size(topic, position), sum(usage.of_topic_size(topic, position)))

@@ -13,6 +13,7 @@ their operations, and `checkpoints` saves and loads the state.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,7 @@ from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
 from broker.state.replicated import ReplicatedTables
 from broker.state.staging import PendingEntries, Staged, Staging
+from broker.steps import Steps, in_parts
 from broker.storage.consume_queue import QueueTable
 from broker.storage.dedup import DedupFiles, DedupWindow
 from broker.storage.indexes import Indexes
@@ -41,6 +43,7 @@ from broker.storage.records import (
 from broker.storage.store_files import StoreFiles
 from dledger.group import EntryView, RaftGroup, Role
 from quorate.access.config import AccessMode
+from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.message import host_to_bytes
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
@@ -300,21 +303,23 @@ class BrokerState:
         """
         if not self.raft.is_serving:
             return  # old entries are being replayed
-        queues = self.queues
-        for topic in topics:
-            config = self.topics.get(topic)
-            if config is None:
-                continue
-            closed = [queue_id for queue_id in queues.queues_of(topic) if queue_id >= config.read_queue_nums]
-            unread = sum(queues.max_offset(topic, queue_id) - queues.min_offset(topic, queue_id) for queue_id in closed)
-            if unread:
-                self.log.warning(
-                    "a topic has fewer read queues now, and messages beyond them: "
-                    "give it more until these are consumed",
-                    topic=topic,
-                    read_queues=config.read_queue_nums,
-                    messages=unread,
-                )
+        for config in filter(None, map(self.topics.get, topics)):
+            used = self.queues.queues_of(config.topic_name)
+            if closed := used[bisect_left(used, config.read_queue_nums) :]:
+                self.steps.once(("unread", config.topic_name), self._count_unread(config, closed))
+
+    def _count_unread(self, config: TopicConfig, closed: list[int]) -> Steps[None]:
+        topic, unread = config.topic_name, 0
+        for part, pause in in_parts(closed):
+            yield from pause
+            unread += sum(high - low for low, high in (self.queues.offsets_of(topic, at) for at in part))
+        if unread:
+            self.log.warning(
+                "a topic has fewer read queues now, and messages beyond them: give it more until these are consumed",
+                topic=topic,
+                read_queues=config.read_queue_nums,
+                messages=unread,
+            )
 
     def _forget_files(self, topics: list[str]) -> None:
         """Request a checkpoint if one of `topics` was deleted.

@@ -57,6 +57,7 @@ class OffsetTable:
         "on_begun_elsewhere",
         "on_buffered",
         "on_moving",
+        "on_new_row",
     )
 
     def __init__(self, groups: Collection[str] = (), width_of: Callable[[str], int] = lambda _topic: 0) -> None:
@@ -81,6 +82,8 @@ class OffsetTable:
         """The offsets that uncommitted entries set for each (group, topic, queue id), oldest first."""
         self.on_begun_elsewhere: list[Callable[[str], None]] = []
         """Called with a group whose `latest_start` in a topic is being applied."""
+        self.on_new_row: list[Callable[[tuple[str, str]], None]] = []
+        """Called with the (group, topic) of each new row."""
         self.on_buffered: list[Callable[[], None]] = []
         """Called when an update has been buffered, which must be written to the log soon."""
         self.on_moving: list[Callable[[str, str, int, int, bool], None]] = []
@@ -351,6 +354,8 @@ class OffsetTable:
             topics[topic] = {}
             self._readers.setdefault(topic, {})[group] = False
             self.update_capacity([topic])
+            for listener in self.on_new_row:
+                listener((group, topic))
         return topics[topic]
 
     def update_capacity(self, topics: Iterable[str]) -> None:

@@ -32,6 +32,7 @@ from broker.storage.queue_repair import Log, UnitsLost, is_transient
 from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT_BYTES
 from dledger.wake_up import WakeUp
+from quorate.remoting.paging import SortedNames
 from quorate.runtime.env import Files
 
 SETTLED_AT_ONCE: Final = 64
@@ -104,6 +105,7 @@ class QueueTable:
         self._flush_bytes = flush_bytes
         self.ahead: dict[QueueState, tuple[int, bytes]] = {}
         """Read-ahead cache: maps each recently read queue to (first cached queue offset, encoded index entries)."""
+        self._names = SortedNames()
         self._topics: dict[str, dict[int, QueueState]] = {}
         self.pending: dict[bytes, dict[int, QueueState]] = {}
         """All queues by topic and queue id, as they will be once every uncommitted log entry is applied."""
@@ -173,6 +175,8 @@ class QueueTable:
 
     def _show(self, queue: QueueState) -> None:
         queue.visible = True
+        if queue.topic not in self._topics:
+            self._names.add(queue.topic)
         self._topics.setdefault(queue.topic, {})[queue.queue_id] = queue
 
     def stage_delete(self, topic: bytes) -> None:
@@ -199,6 +203,7 @@ class QueueTable:
             self._long.pop(queue, None)
             queue.tail = b""
         self._topics.pop(topic, None)
+        self._names.discard(topic)
         self.files.drop_folder(folder_name(topic))
 
     # ------------------------------------------------------------------------------------------------------ reading
@@ -233,10 +238,10 @@ class QueueTable:
         return sorted(self._topics.get(topic, ()))
 
     def topics(self) -> list[str]:
-        return sorted(self._topics)
+        return self._names.at()
 
     def __iter__(self) -> Iterator[QueueState]:
-        for topic in sorted(self._topics):
+        for topic in self._names.at():
             queues = self._topics[topic]
             for queue_id in sorted(queues):
                 queue = queues[queue_id]
@@ -274,7 +279,7 @@ class QueueTable:
 
     def some(self, topics: int, queues: int = 2_048) -> Iterator[QueueState]:
         """Yield an evenly spaced sample of at most `topics` topics, and of about `queues` of their queues at most."""
-        names = sorted(self._topics)[:: -(-len(self._topics) // topics) or 1]
+        names = self._names.at()[:: -(-len(self._topics) // topics) or 1]
         spacing = -(-sum(len(self._topics[topic]) for topic in names) // queues) or 1
         for topic in names:
             for queue_id in sorted(self._topics[topic])[::spacing]:
@@ -423,7 +428,8 @@ class QueueTable:
 
     def snapshot(self) -> QueuesSnapshot:
         """Describe every queue for a checkpoint, in one pass. Call this after `flush`."""
-        queues, checksums = self.all(), []
+        queues = [each[at] for each in map(self._topics.__getitem__, self._names.at()) for at in sorted(each)]
+        checksums = []
         for queue in queues:
             if queue.settled_to < self.trimmed_to:
                 self._settle(queue)
@@ -667,6 +673,7 @@ class QueueTable:
             for queue in queues.values():
                 queue.gone = True
         self._topics.clear()
+        self._names = SortedNames()
         self.pending.clear()
         self._deleting.clear()
         self._dirty.clear()

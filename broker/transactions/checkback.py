@@ -21,7 +21,7 @@ from broker.access.service import real_topic
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
-from broker.steps import Pacer
+from broker.steps import PART_ROWS, Pacer
 from broker.storage.records import Record, find_property, int_or_zero
 from broker.transactions.backlog import Backlog
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
@@ -38,8 +38,6 @@ SCAN_S: Final = 1.0
 STEP: Final = 64
 """Number of open transactions that the leader checks back on in one batch, before it pauses."""
 STEP_BYTES: Final = 256 * 1024
-_READ_BYTES: Final = 1_024
-"""What reading a transaction counts towards `STEP_BYTES` besides its half message."""
 SHARE_OF_ROUND: Final = 0.5
 """When many transactions are open, their check-backs are spread over this fraction of the check interval.
 
@@ -211,12 +209,11 @@ class CheckBackScheduler:
 
     async def _add_to_backlog(self, now: float) -> None:
         """Read the topics of the open transactions that have become old enough, for up to one scan interval."""
-        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(STEP_BYTES)
+        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(PART_ROWS)
         until = clock.monotonic() + self._scan_s
         for transaction in self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s)):
-            half = await self._resolver.read(transaction)
-            backlog.add(transaction, real_topic(half) if half else "")
-            await pacer.add(_READ_BYTES + (half.size if half else 0))
+            backlog.add(transaction, await self._resolver.topic_of(transaction))
+            await pacer.add()
             if clock.monotonic() >= until:
                 return
 

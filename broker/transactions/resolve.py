@@ -25,7 +25,7 @@ from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failur
 from broker.shares import Reserve
 from broker.state.reader import LARGE_RECORD_BYTES
 from broker.state.topics import HALF_TOPIC
-from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record
+from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record, without_body
 from broker.transactions.postponed import PostponedDecisions
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.config import AccessMode
@@ -150,6 +150,13 @@ class TransactionResolver:
         """Return a transaction's decoded half message, or None if it cannot be read right now."""
         data = await self.read_encoded(transaction)
         return decode_record(data) if data is not None else None
+
+    async def topic_of(self, transaction: int) -> str:
+        """Return the unverified topic of a transaction, or "". A body is read only if the message is not in memory."""
+        position, read = self.position_of(transaction), self._state.raft.read
+        data = None if position is None else without_body(lambda at, size: bytes(read(position + at, size) or b""))
+        half = await self.read(transaction) if data is None else decode_record(data)
+        return "" if half is None else real_topic(half)
 
     async def read_encoded(self, transaction: int) -> bytes | None:
         """Return a transaction's half message, or None if it cannot be read right now.

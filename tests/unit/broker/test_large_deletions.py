@@ -347,9 +347,46 @@ async def test_a_groups_topics_are_limited(tmp_path: Path, monkeypatch) -> None:
         for request in (commit(topics[0]), commit(f"%RETRY%{G}"), commit(topics[-1], f"{G}-source")):
             await rig.ok("tenant", request)
         await rig.ok("root", commit(topics[-1]))
-        rig.set_users(user("tools", f"Sub Topic:{T}*", "Sub Group:TOOLS_CONSUMER"))
+
+
+async def test_each_user_has_a_share_of_a_built_in_groups_topics(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.GROUP_TOPICS", limit := 40)
+    topics = [f"{T}-{number}" for number in range(limit + 10)]
+    async with secured(tmp_path) as rig:
+        rig.set_users(*(user(name, f"Sub Topic:{T}*", "Sub Group:TOOLS_CONSUMER") for name in ("first", "second")))
         for topic in topics:
-            await rig.ok("tools", commit(topic, "TOOLS_CONSUMER"))
+            await rig.ok("root", create_topic(topic))
+        responses = [await rig.ask("first", commit(topic, "TOOLS_CONSUMER")) for topic in topics]
+        assert responses[limit].code == ResponseCode.SUCCESS and "GROUP_TOPICS" in responses[-1].remark
+        await rig.ok("second", commit(topics[-1], "TOOLS_CONSUMER"))
+
+
+async def test_a_full_group_is_rejected_without_examining_its_admissions(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.GROUP_TOPICS", limit := 200)
+    topics = [f"{T}-{number}" for number in range(limit + 1)]
+    async with secured(tmp_path) as rig:
+        access = rig.broker().access
+        for topic in topics:
+            await rig.ok("root", create_topic(topic))
+        assert all(access.may_learn(G, topic) for topic in topics[:-1])
+        with lines_per_pass() as lines:
+            assert not access.may_learn(G, topics[-1])
+        assert sum(lines) < limit
+        await trio.sleep(CREATION_S)  # on virtual time, until the admissions expire
+        assert access.may_learn(G, topics[-1])
+
+
+async def test_a_change_of_a_wide_topic_examines_its_queues_in_steps(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        state, request, count = rig.broker().state, create_topic(T), 3 * PART_ROWS
+        await rig.ok("root", request._replace(ext=request.ext | {"readQueueNums": count, "writeQueueNums": count}))
+        sends = [rig.in_background("root", send()._replace(ext=send().ext | {"e": at})) for at in range(count)]
+        await wait_until(lambda: all(sends))
+        assert len(state.queues.queues_of(T)) == count
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with at_most_per_pass(2 * PART_ROWS, state.queues, "get"):
+            await rig.ok("root", request)
+            await rig.settle()
 
 
 async def test_a_list_that_converts_topics_with_many_groups_is_logged_in_parts(tmp_path: Path) -> None:

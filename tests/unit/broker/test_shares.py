@@ -16,6 +16,7 @@ from broker.consume.sessions import Report
 from broker.pop.revive import PopReviver
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
+from broker.state.reader import MessageReader
 from broker.state.topics import HALF_TOPIC
 from broker.timers.delay_service import DelayService
 from broker.transactions.checkback import CheckBackScheduler
@@ -356,6 +357,25 @@ async def test_empty_queues_leave_a_share(tmp_path: Path, monkeypatch: pytest.Mo
         assert how == "list" or topics.queue_count <= 1.25 * limit
 
 
+async def test_closed_queues_count_while_they_have_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.RAFT_GROUP_QUEUES", limit := 1_600)
+    monkeypatch.setattr("broker.access.catalog.MEASURE_S", 0)
+    async with secured(tmp_path) as rig:
+        rig.set_users(user("tenant", f"All Topic:{T}*"))
+        for name in (f"{T}-{number}" for number in range(8)):
+            narrow = create_topic(name)
+            wide = narrow._replace(ext=narrow.ext | {"readQueueNums": 400, "writeQueueNums": 400})
+            if (response := await rig.ask("tenant", wide)).code != ResponseCode.SUCCESS:
+                break
+            sends = [
+                rig.in_background("tenant", send(name)._replace(ext=send(name).ext | {"e": n})) for n in range(400)
+            ]
+            await wait_until(lambda sends=sends: all(sends))
+            await rig.ok("tenant", narrow)
+        assert "RAFT_GROUP_QUEUES" in response.remark
+        assert 400 <= len(rig.broker().state.queues.all()) <= limit
+
+
 def reply(client_id: str, number: int = 0) -> Request:
     properties = f"REPLY_TO_CLIENT\x01{client_id}\x02CORRELATION_ID\x01{number}\x02TTL\x0160000\x02"
     return send(REPLY_TOPIC, properties)._replace(code=RequestCode.SEND_REPLY_MESSAGE_V2)
@@ -647,6 +667,15 @@ async def test_check_backs_keep_their_interval_beside_a_backlog(
         assert times[-1] - times[0] == pytest.approx(5 * interval_s, rel=0.25)
         # Each round continues where the last one was cut short.
         await wait_until(lambda: len(set(asked())) > backlog, limit=2 * interval_s)
+
+
+async def test_the_backlog_of_check_backs_reads_no_body(tmp_path: Path) -> None:
+    async with secured(tmp_path, transaction_timeout_ms=100) as rig:
+        backlog = rig.broker().check_back_scheduler._backlog
+        with patch.object(MessageReader, "read_message", autospec=True) as read:
+            await rig.half()
+            await wait_until(lambda: backlog.end, limit=1)
+        assert list(backlog._by_topic) == [T] and not read.called
 
 
 async def test_ended_transactions_leave_the_backlog_of_check_backs(tmp_path: Path) -> None:

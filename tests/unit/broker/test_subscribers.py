@@ -136,6 +136,7 @@ async def test_subscriptions_from_another_raft_group_keep_to_the_limits_and_skip
         learned = sorted(holds.subscribers("jobs"))
         assert 0 < len(learned) <= 3 and node.state.offsets.count() < 3_100
         assert [holds.awaits_poll(topic) for topic in ("jobs", "other")] == [True, False]
+        assert f"such as {groups[len(learned)]} to jobs" in node.broker.subscriptions.raft_groups.no_room
 
         for group in learned:
             assert len(await finish_all(mq, group, pop=True)) == 3
@@ -146,6 +147,7 @@ async def test_subscriptions_from_another_raft_group_keep_to_the_limits_and_skip
         monkeypatch.setattr(f"broker.access.{limit}", 10 * value)
         await wait_until(lambda: not holds.awaits_poll("jobs"), limit=3 * POLL_S + JUST_DELETED_S)
         assert len(await finish_all(mq, groups[-1], pop=True)) == 3
+        assert not node.broker.subscriptions.raft_groups.no_room
 
 
 @pytest.mark.parametrize(("attributes", "lag"), [({}, 1), (HELD, 4)], ids=["plain", "held"])
