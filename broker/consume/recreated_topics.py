@@ -11,10 +11,10 @@ A consumer group is assumed to have an old offset in these cases:
   have done so before its first pull.
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
-- The group broadcasts, and its members had subscribed to the topic at this node. This covers a change of leader. The
-  leader ends it for all nodes with a marker in the offset table, once no connected member needs a redirect.
+- The group broadcasts, and had members with the topic at its deletion. A marker in the offset table ends this for a
+  queue, once no connected member needs a redirect there.
 
-The first two cases are tracked in the Raft log, and the others only in memory. They take a group's word for all of its
+The third case is tracked only in memory, and the others in the Raft log. They take a group's word for all of its
 members, so a consumer that sends the id of its latest reset is also checked by that (`broker.state.resets.ResetIds`).
 
 A follower that is cut off from the leader does not learn of the deletion. A consumer that reaches only that follower
@@ -25,12 +25,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE
 from broker.service import Caller
 from broker.shares import RecentRows, user_of
-from broker.state.offsets import IN_PARTS, LATEST_START
+from broker.state.former_offsets import BROADCASTS
+from broker.state.offsets import IN_PARTS, LATEST_START, ROWS_PER_ENTRY
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
@@ -66,8 +68,6 @@ class RecreatedTopics:
         self._pull_offsets = pull_offsets
         self._has_deleted = False
         self._pulled: RecentRows[Key, None] = RecentRows(PULLED_MAX)
-        self._broadcast: RecentRows[tuple[str, str], None] = RecentRows(PULLED_MAX)
-        """Each (broadcasting group, deleted topic)."""
         self._positioned: RecentRows[tuple[Key, str], None] = RecentRows(POSITIONED_MAX)
         """The consumers whose offset is known to be valid for the recreated topic.
 
@@ -77,6 +77,7 @@ class RecreatedTopics:
         """The latest responses to queries that may only have measured the lag."""
         state.topics.on_deleted.append(self._deleted)
         state.proposer.after_offsets = self._still_former
+        state.proposer.after_deletions = self._note_broadcasting
 
     def __bool__(self) -> bool:
         return self._has_deleted or self._offsets.has_former
@@ -93,9 +94,16 @@ class RecreatedTopics:
         ).items():
             for key in keys[-PULLED_MAX:]:
                 self._pulled.put(user, key, None)
-        for group in self._clients.consumer_groups():
-            for topic in group.subscriptions.keys() & topics if group.message_model == "BROADCASTING" else ():
-                self._broadcast.put(self._clients.shares.user_of(group.name), (group.name, topic), None)
+
+    def _note_broadcasting(self, topics: set[str]) -> list[tuple[Any, ...]]:
+        """Return the operations that record the broadcasting groups of topics that are being deleted."""
+        groups = (group for group in self._clients.consumer_groups() if group.message_model == "BROADCASTING")
+        keys = ([group.name, topic, BROADCASTS] for group in groups for topic in group.subscriptions.keys() & topics)
+        rows = [] if self._state.raft.older_members(FORMER_OFFSETS_SINCE) else list(islice(keys, ROWS_PER_ENTRY))
+        return [("offsets_former", rows)] if rows else []
+
+    def _has_broadcast(self, key: Key) -> bool:
+        return self._offsets.is_former(*key[:2], BROADCASTS) and not self._offsets.has_begun(*key)
 
     def _owner(self, group: str, caller: Caller) -> str:
         """Return the owner of the consumer offset that `caller` uses.
@@ -118,9 +126,7 @@ class RecreatedTopics:
             if owner or not self._offsets.has_begun(*key):
                 return True
             self._pulled.pop(key)
-        if owner:
-            return key[:2] in self._broadcast and not self._offsets.has_begun(*key)
-        return self._has_never_asked(key)
+        return self._has_broadcast(key) if owner else self._has_never_asked(key)
 
     def _still_former(self, rows: list[OffsetRow]) -> list[tuple[Any, ...]]:
         """Return the operations that keep a redirect due, although a subscription or a clone stores these offsets."""
@@ -150,7 +156,7 @@ class RecreatedTopics:
 
     def note_pull(self, key: Key, caller: Caller, offset: int, low: int) -> None:
         """Record that a consumer needs no redirect, if it has gone to a valid start by itself."""
-        if (key in self._pulled or key[:2] in self._broadcast) and self._owner(key[0], caller):
+        if (key in self._pulled or self._has_broadcast(key)) and self._owner(key[0], caller):
             if offset == low:
                 self.mark_positioned(*key, caller)
             self._end_broadcast(key)
@@ -160,7 +166,8 @@ class RecreatedTopics:
     def _end_broadcast(self, key: Key) -> None:
         """Keep later leaders from redirecting a broadcasting group's members again, once none needs it."""
         offsets, group = self._offsets, self._clients.consumer_group(key[0])
-        if group is None or not self._state.is_ready_leader or offsets.has_begun(*key) or offsets.has_unlogged(*key):
+        is_due = self._state.is_ready_leader and self._has_broadcast(key) and not offsets.has_unlogged(*key)
+        if group is None or not is_due:
             return
         is_done = all((key, member.client_id) in self._positioned for member in group.members.values())
         if is_done and self._exists(*key[1:]) and self._state.groups.get_pending(key[0]) is not None:

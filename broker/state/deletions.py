@@ -368,4 +368,5 @@ def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], 
             done(failure_of(error))
             return
         ops += [("topic_fence", topic, position) for topic in existing]
+        ops += state.proposer.after_deletions(set(existing))
     state.proposer.propose_ops(ops, done)

@@ -19,19 +19,28 @@ FORMER_MAX: Final = 10_000
 """How many of its latest deleted topics a group remembers. Also bounds the deleted topics and groups on record."""
 ROW_BYTES, QUEUE_BYTES = 300, 16
 """The estimated cost of a group's row for a topic, and of each queue up to its highest one, also in a checkpoint."""
+BROADCASTS: Final = -3
+"""In place of a queue id: the group's members kept their own offsets. It is the lowest id, and the first bit."""
+_IDS: Final = range(BROADCASTS, TOPIC_QUEUES)
+"""Only an imported offset can have another queue id."""
 _NO_TOPICS: Final[Mapping[str, int]] = {}
 
 
 def _bitmap_of(queue_ids: Collection[int]) -> int:
-    """Unlike a sum of shifted bits, this takes linear time. Only an imported offset can exceed `TOPIC_QUEUES`."""
-    digits = bytearray(b"0") * (min(max([0, *queue_ids]), TOPIC_QUEUES) + 1)
-    for queue_id in filter(range(len(digits)).__contains__, queue_ids):
-        digits[~queue_id] = ord("1")
+    """Unlike a sum of shifted bits, this takes linear time."""
+    valid = list(filter(_IDS.__contains__, queue_ids))
+    digits = bytearray(b"0") * (max(valid, default=0) - BROADCASTS + 1)
+    for queue_id in valid:
+        digits[BROADCASTS - 1 - queue_id] = ord("1")
     return int(digits, 2)
 
 
+def _bit_of(queue_id: int) -> int:
+    return 1 << queue_id - BROADCASTS if queue_id in _IDS else 0
+
+
 def _queue_ids_of(bitmap: int) -> list[int]:
-    return [digit.start() for digit in re.finditer("1", f"{bitmap:b}"[::-1])]
+    return [digit.start() + BROADCASTS for digit in re.finditer("1", f"{bitmap:b}"[::-1])]
 
 
 def _bytes_of(bitmap: int | None) -> int:
@@ -56,7 +65,7 @@ class FormerOffsets:
         return bool(self._topics or self._rows)
 
     def has(self, group: str, topic: str, queue_id: int) -> bool:
-        return queue_id >= 0 and bool(self._rows.get(group, _NO_TOPICS).get(topic, 0) >> queue_id & 1)
+        return bool((bitmap := self._rows.get(group, _NO_TOPICS).get(topic)) and bitmap & _bit_of(queue_id))
 
     def has_read(self, group: str, topic: str) -> bool:
         return topic in self._rows.get(group, _NO_TOPICS)
@@ -91,23 +100,27 @@ class FormerOffsets:
         if self.has(group, topic, queue_id):
             topics = self._rows[group]
             self.nbytes -= _bytes_of(topics[topic])
-            topics[topic] ^= 1 << queue_id
+            topics[topic] ^= _bit_of(queue_id)
             self.nbytes += _bytes_of(topics[topic])
 
     def remove_group(self, group: str) -> None:
         self.nbytes -= sum(map(_bytes_of, self._rows.pop(group, _NO_TOPICS).values()))
 
     def operations(self) -> dict[str, Operation]:
-        """["offsets_former", [[group, topic, queue id]]] follows first "offsets" that no consumer has learned yet."""
+        """["offsets_former", [[group, topic, queue id]]] follows first "offsets" that no consumer has learned yet.
+
+        With `BROADCASTS`, it follows a "topic_del".
+        """
         return {"offsets_former": Operation(apply=self._keep)}
 
     def _keep(self, _term: int, keys: list[list[Any]]) -> None:
         for group, topic, queue_id in keys:
-            self._merge(group, topic, 1 << queue_id if 0 <= queue_id <= TOPIC_QUEUES else 0)
+            self._merge(group, topic, _bit_of(queue_id))
 
     def snapshot(self) -> LazyRows:
         """Return the rows [group, topic, queue ids]. A topic's own row has the group ""."""
-        groups, copies = ["", *self._rows], [dict.fromkeys(self._topics, 1), *map(dict.copy, self._rows.values())]
+        groups = ["", *self._rows]
+        copies = [dict.fromkeys(self._topics, _bit_of(0)), *map(dict.copy, self._rows.values())]
         rows = (
             ([group, topic, _queue_ids_of(bitmap)] for topic, bitmap in topics.items())
             for group, topics in zip(groups, copies, strict=True)

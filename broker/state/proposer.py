@@ -54,6 +54,8 @@ class Proposer:
         self._in_flight = in_flight
         self._discard = discard
         self._when_registered = when_registered
+        self.after_deletions: Callable[[set[str]], list[tuple[Any, ...]]] = lambda _topics: []
+        """Returns the operations that follow the deletion of these topics in its entry."""
         self.after_offsets: Callable[[list[OffsetRow]], list[tuple[Any, ...]]] = lambda _rows: []
         """Returns the operations that follow offsets which the broker may have chosen, in the same entry."""
         self.after_topic: Callable[[TopicConfig], list[tuple[Any, ...]]] = lambda _config: []

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from broker.state.former_offsets import FormerOffsets
+from broker.state.former_offsets import BROADCASTS, FormerOffsets
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, PULL_SUBSCRIPTION, PULL_SUSPEND, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
@@ -257,6 +257,7 @@ async def test_a_node_that_has_served_no_pull_moves_each_broadcasting_member_onc
         beat(rig, conn, f"c{number}", "BROADCASTING", '{"topic":"T","subString":"*"}')
     remake(rig)
     fill(rig, "T", 5)
+    rig.state.offsets.former.restore(rig.state.offsets.former.snapshot())
     for conn in members:
         rig.state.proposer.log_offsets()
         rig.group.commit()
@@ -311,13 +312,13 @@ def test_the_record_of_deletions_is_bounded_for_each_group_and_for_deleted_group
 ) -> None:
     monkeypatch.setattr("broker.state.former_offsets.FORMER_MAX", 10)
     former = FormerOffsets({"quiet", "busy"})
-    former.add("T", {"quiet": {0, 65_534}})
+    former.add("T", {"quiet": {BROADCASTS, 0, 65_534, 2**31 - 1}})
     for number in range(30):
         former.add(f"T{number}", {"busy": {0}, f"deleted-{number}": {0}})
     rows, nbytes = list(former.snapshot()), former.nbytes
     former.restore(rows)
     assert (list(former.snapshot()), former.nbytes) == (rows, nbytes)
-    assert ["quiet", "T", [0, 65_534]] in rows and len(rows) == 31
+    assert ["quiet", "T", [BROADCASTS, 0, 65_534]] in rows and len(rows) == 31
     for group in "busy", "new":
         assert [former.was_deleted(group, f"T{number}") for number in range(30)] == [False] * 20 + [True] * 10
     for group in {group for group, _topic, _queue_ids in rows}:
