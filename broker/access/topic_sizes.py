@@ -77,7 +77,8 @@ class TopicSizes:
         exists = partial(self._counts, key)
         is_full = count >= GROUP_TOPICS and not name.startswith(RETRY_TOPIC_PREFIX)
         reserve = self._built_in.get(group)
-        if is_full and not (reserve and reserve.take(user, GROUP_TOPICS, key, exists, total=count)):
+        # Another Raft group has admitted a subscription that has no user here.
+        if is_full and not (reserve and (not user or reserve.take(user, GROUP_TOPICS, key, exists))):
             return (
                 f"User:{user} cannot give the consumer group {group} another topic, because it has {GROUP_TOPICS} "
                 "(GROUP_TOPICS): use another group, or ask an administrator."

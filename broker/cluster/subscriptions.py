@@ -404,7 +404,7 @@ class SubscriptionExchange:
             if (state.groups.get(group) or state.groups.get_pending(group)) and state.offsets.has_offsets(group, topic):
                 self._adopt(group, topic)  # a former leader may have stored only a part of its start
                 continue
-            if topic in self._full or not self._may_learn(group, topic):
+            if not self._may_learn(group, topic):
                 self._full.setdefault(topic, group)
                 self._deferred.add(topic)
                 continue

@@ -12,7 +12,7 @@ A consumer group is assumed to have an old offset in these cases:
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
 - The group broadcasts, and had members with the topic at its deletion. A marker in the offset table ends this for a
-  queue, once no connected member needs a redirect there.
+  queue, once no connected member has needed a redirect there for as long as an absent client takes to expire.
 
 The third case is tracked only in memory, and the others in the Raft log. They take a group's word for all of its
 members, so a consumer that sends the id of its latest reset is also checked by that (`broker.state.resets.ResetIds`).
@@ -68,6 +68,8 @@ class RecreatedTopics:
         self._pull_offsets = pull_offsets
         self._has_deleted = False
         self._pulled: RecentRows[Key, None] = RecentRows(PULLED_MAX)
+        self._all_moved_at: RecentRows[Key, float] = RecentRows(POSITIONED_MAX)
+        """The monotonic time since which no connected member of a broadcasting group has needed a redirect."""
         self._positioned: RecentRows[tuple[Key, str], None] = RecentRows(POSITIONED_MAX)
         """The consumers whose offset is known to be valid for the recreated topic.
 
@@ -86,6 +88,8 @@ class RecreatedTopics:
         self._has_deleted = True
         for key in [key for key, _offset in self._told.items() if key[1] in topics]:
             self._told.pop(key)
+        for key in [key for key, _time in self._all_moved_at.items() if key[1] in topics]:
+            self._all_moved_at.pop(key)
         for entry in [entry for entry, _none in self._positioned.items() if entry[0][1] in topics]:
             self._positioned.pop(entry)
         pulled = [key for key in self._pull_offsets if key[1] in topics]
@@ -159,18 +163,23 @@ class RecreatedTopics:
         if (key in self._pulled or self._has_broadcast(key)) and self._owner(key[0], caller):
             if offset == low:
                 self.mark_positioned(*key, caller)
-            self._end_broadcast(key)
+            self._end_broadcast(key, caller)
         elif key in self._told and (offset <= low or offset == self._told.get(key)) and self._state.is_ready_leader:
             self._started(key, caller)
 
-    def _end_broadcast(self, key: Key) -> None:
+    def _end_broadcast(self, key: Key, caller: Caller) -> None:
         """Keep later leaders from redirecting a broadcasting group's members again, once none needs it."""
         offsets, group = self._offsets, self._clients.consumer_group(key[0])
         is_due = self._state.is_ready_leader and self._has_broadcast(key) and not offsets.has_unlogged(*key)
         if group is None or not is_due:
             return
-        is_done = all((key, member.client_id) in self._positioned for member in group.members.values())
-        if is_done and self._exists(*key[1:]) and self._state.groups.get_pending(key[0]) is not None:
+        now = self._state.env.clock.monotonic()
+        readers = (member.client_id for member in group.members.values())
+        if any(key[1] in group.reported.get(each, ()) and (key, each) not in self._positioned for each in readers):
+            self._all_moved_at.pop(key)
+        elif (since := self._all_moved_at.get(key)) is None:
+            self._all_moved_at.put(user_of(caller.principal), key, now)
+        elif now >= since + self._state.config.client_expiry_s and self._state.groups.get_pending(key[0]):
             offsets.begin(*key)
 
     def asked(self, key: Key, caller: Caller, offset: int | None, *, is_stock: bool) -> None:

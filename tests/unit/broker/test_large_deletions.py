@@ -353,12 +353,17 @@ async def test_each_user_has_a_share_of_a_built_in_groups_topics(tmp_path: Path,
     monkeypatch.setattr("broker.access.topic_sizes.GROUP_TOPICS", limit := 40)
     topics = [f"{T}-{number}" for number in range(limit + 10)]
     async with secured(tmp_path) as rig:
-        rig.set_users(*(user(name, f"Sub Topic:{T}*", "Sub Group:TOOLS_CONSUMER") for name in ("first", "second")))
+        rules = f"Sub Topic:{T}*", "Sub Group:TOOLS_CONSUMER", f"Sub Group:{G}*"
+        rig.set_users(user("first", *rules), user("second", *rules))
         for topic in topics:
             await rig.ok("root", create_topic(topic))
         responses = [await rig.ask("first", commit(topic, "TOOLS_CONSUMER")) for topic in topics]
         assert responses[limit].code == ResponseCode.SUCCESS and "GROUP_TOPICS" in responses[-1].remark
+        for retries in (f"%RETRY%{G}{number}" for number in range(10)):
+            await rig.ok("root", create_topic(retries))
+            await rig.ok("first", commit(retries, "TOOLS_CONSUMER"))
         await rig.ok("second", commit(topics[-1], "TOOLS_CONSUMER"))
+        assert rig.broker().access.may_learn("TOOLS_CONSUMER", topics[-2])
 
 
 async def test_a_full_group_is_rejected_without_examining_its_admissions(tmp_path: Path, monkeypatch) -> None:

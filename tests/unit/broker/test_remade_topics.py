@@ -251,22 +251,30 @@ async def test_where_every_member_reads_everything_each_is_moved(rig: ProcessorR
 
 
 async def test_a_node_that_has_served_no_pull_moves_each_broadcasting_member_once(rig: ProcessorRig) -> None:
+    def join(conn: RigConnection) -> None:
+        beat(rig, conn, f"c{members.index(conn)}", "BROADCASTING", '{"topic":"T","subString":"*"}')
+
+    def is_moved(conn: RigConnection) -> bool:
+        return pull(rig, 3, conn=conn).ext["nextBeginOffset"] == "0"
+
     rig.create_topic("T")
-    members = [RigConnection(("127.0.0.1", 50_000 + number)) for number in range(2)]
-    for number, conn in enumerate(members):
-        beat(rig, conn, f"c{number}", "BROADCASTING", '{"topic":"T","subString":"*"}')
+    stayed, returned = members = [RigConnection(("127.0.0.1", 50_000 + number)) for number in range(2)]
+    join(stayed)
+    join(returned)
+    beat(rig, RigConnection(("127.0.0.1", 50_002)), "reads another topic", "BROADCASTING")
     remake(rig)
     fill(rig, "T", 5)
     rig.state.offsets.former.restore(rig.state.offsets.former.snapshot())
-    for conn in members:
-        rig.state.proposer.log_offsets()
-        rig.group.commit()
-        assert pull(rig, 3, conn=conn).ext["nextBeginOffset"] == "0"
-        assert len(bodies(pull(rig, 0, conn=conn))) == 5
+    rig.broker.clients.disconnected(returned)
+    assert [is_moved(stayed) for _ in range(3)] == [True, False, False]
     next_leads(rig)
-    for conn in members:
-        assert bodies(pull(rig, 3, conn=conn)) == [b"new 3", b"new 4"]
-    assert not rig.state.offsets.has_offsets(GROUP, "T")
+    join(returned)
+    assert [is_moved(conn) for conn in members * 2] == [True, True, False, False]
+
+    await rig.env.clock.sleep(rig.state.config.client_expiry_s)
+    assert not is_moved(stayed)
+    next_leads(rig)
+    assert not any(map(is_moved, members)) and not rig.state.offsets.has_offsets(GROUP, "T")
 
 
 async def test_a_follower_lets_it_wait_for_a_leader(rig: ProcessorRig) -> None:
