@@ -528,7 +528,7 @@ class PullService:
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", start))
             return
         if offsets.recreated:
-            offsets.recreated.note_pull(key, pull.caller, offset, low)
+            offsets.recreated.note_pull(key, pull.caller, offset, low, has_reset_id=request.reset_id is not None)
         if offset > low and offsets.recreated and offsets.recreated.is_lost(group, topic, queue_id, pull.caller):
             if self._raft.is_ready_leader:
                 offsets.recreated.move(group, topic, queue_id, pull.caller, low)

@@ -11,8 +11,8 @@ A consumer group is assumed to have an old offset in these cases:
   have done so before its first pull.
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
-- The group broadcasts, and had members with the topic at its deletion. A marker in the offset table ends this for a
-  queue, once no connected member has needed a redirect there for as long as an absent client takes to expire.
+- The group broadcasts, and pulled from the leader before the deletion. A marker in the offset table ends this for a
+  queue, once its connected members have been redirected and any absent one would have expired.
 
 The third case is tracked only in memory, and the others in the Raft log. They take a group's word for all of its
 members, so a consumer that sends the id of its latest reset is also checked by that (`broker.state.resets.ResetIds`).
@@ -25,8 +25,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
 
 from broker.peer_versions import FORMER_OFFSETS_SINCE
 from broker.service import Caller
@@ -55,6 +55,16 @@ def keys_by_user(clients: ClientTable, keys: Iterable[Key]) -> dict[str, list[Ke
     return found
 
 
+class _Generation:
+    """Stands for a topic in the keys of rows, so that its deletion outdates them without visiting them."""
+
+    __slots__ = ("__weakref__",)
+
+
+_Row = tuple[Key, str, _Generation]
+"""A queue of a group, the result of `_owner` or "", and the topic's generation."""
+
+
 class RecreatedTopics:
     """Tracks which consumers still use an offset from before their topic was deleted and recreated.
 
@@ -68,14 +78,12 @@ class RecreatedTopics:
         self._pull_offsets = pull_offsets
         self._has_deleted = False
         self._pulled: RecentRows[Key, None] = RecentRows(PULLED_MAX)
-        self._all_moved_at: RecentRows[Key, float] = RecentRows(POSITIONED_MAX)
-        """The monotonic time since which no connected member of a broadcasting group has needed a redirect."""
-        self._positioned: RecentRows[tuple[Key, str], None] = RecentRows(POSITIONED_MAX)
-        """The consumers whose offset is known to be valid for the recreated topic.
-
-        Each key is ((group, topic, queue id), owner), where the owner is the result of `_owner`.
-        """
-        self._told: RecentRows[Key, int] = RecentRows(POSITIONED_MAX)
+        self._generations: WeakValueDictionary[str, _Generation] = WeakValueDictionary()
+        self._all_moved_at: RecentRows[_Row, float] = RecentRows(POSITIONED_MAX)
+        """The monotonic time at which no connected member of a broadcasting group needed a redirect any more."""
+        self._positioned: RecentRows[_Row, None] = RecentRows(POSITIONED_MAX)
+        """The consumers whose offset is known to be valid for the recreated topic."""
+        self._told: RecentRows[_Row, int] = RecentRows(POSITIONED_MAX)
         """The latest responses to queries that may only have measured the lag."""
         state.topics.on_deleted.append(self._deleted)
         state.proposer.after_offsets = self._still_former
@@ -84,14 +92,13 @@ class RecreatedTopics:
     def __bool__(self) -> bool:
         return self._has_deleted or self._offsets.has_former
 
+    def _row(self, key: Key, owner: str = "") -> _Row:
+        return key, owner, self._generations.get(key[1]) or self._generations.setdefault(key[1], _Generation())
+
     def _deleted(self, topics: set[str]) -> None:
         self._has_deleted = True
-        for key in [key for key, _offset in self._told.items() if key[1] in topics]:
-            self._told.pop(key)
-        for key in [key for key, _time in self._all_moved_at.items() if key[1] in topics]:
-            self._all_moved_at.pop(key)
-        for entry in [entry for entry, _none in self._positioned.items() if entry[0][1] in topics]:
-            self._positioned.pop(entry)
+        for topic in topics:
+            self._generations.pop(topic, None)
         pulled = [key for key in self._pull_offsets if key[1] in topics]
         for user, keys in keys_by_user(
             self._clients, (key for key in pulled if self._pull_offsets.pop(key) > 0)
@@ -100,11 +107,16 @@ class RecreatedTopics:
                 self._pulled.put(user, key, None)
 
     def _note_broadcasting(self, topics: set[str]) -> list[tuple[Any, ...]]:
-        """Return the operations that record the broadcasting groups of topics that are being deleted."""
-        groups = (group for group in self._clients.consumer_groups() if group.message_model == "BROADCASTING")
-        keys = ([group.name, topic, BROADCASTS] for group in groups for topic in group.subscriptions.keys() & topics)
-        rows = [] if self._state.raft.older_members(FORMER_OFFSETS_SINCE) else list(islice(keys, ROWS_PER_ENTRY))
-        return [("offsets_former", rows)] if rows else []
+        """Return the operations that record the broadcasting groups that have read topics which are being deleted.
+
+        They must fit into the deletion's entry, in which each user has an equal share.
+        """
+        read = dict.fromkeys(key[:2] for key, offset in self._pull_offsets.items() if key[1] in topics and offset > 0)
+        by_user = keys_by_user(
+            self._clients, ((*each, BROADCASTS) for each in read if self._clients.broadcasts(each[0]))
+        )
+        rows = [key for keys in by_user.values() for key in keys[: max(1, ROWS_PER_ENTRY // len(by_user))]]
+        return [("offsets_former", rows)] if rows and not self._state.raft.older_members(FORMER_OFFSETS_SINCE) else []
 
     def _has_broadcast(self, key: Key) -> bool:
         return self._offsets.is_former(*key[:2], BROADCASTS) and not self._offsets.has_begun(*key)
@@ -122,7 +134,7 @@ class RecreatedTopics:
         return member.client_id if member is not None else caller.peer_text
 
     def _is_former(self, key: Key, owner: str) -> bool:
-        if (key, owner) in self._positioned:
+        if self._row(key, owner) in self._positioned:
             return False
         if self._offsets.is_former(*key):
             return True
@@ -156,15 +168,18 @@ class RecreatedTopics:
 
     def mark_positioned(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that the consumer no longer uses an offset from before the topic was deleted and recreated."""
-        self._positioned.put(user_of(caller.principal), ((group, topic, queue_id), self._owner(group, caller)), None)
+        row = self._row((group, topic, queue_id), self._owner(group, caller))
+        self._positioned.put(user_of(caller.principal), row, None)
 
-    def note_pull(self, key: Key, caller: Caller, offset: int, low: int) -> None:
-        """Record that a consumer needs no redirect, if it has gone to a valid start by itself."""
+    def note_pull(self, key: Key, caller: Caller, offset: int, low: int, *, has_reset_id: bool) -> None:
+        """Record that a consumer needs no redirect, if it has gone to a valid start or names the topic's deletion."""
         if (key in self._pulled or self._has_broadcast(key)) and self._owner(key[0], caller):
-            if offset == low:
+            if offset == low or (has_reset_id and key[1] in self._state.tables.reset_ids.deleted):
                 self.mark_positioned(*key, caller)
             self._end_broadcast(key, caller)
-        elif key in self._told and (offset <= low or offset == self._told.get(key)) and self._state.is_ready_leader:
+            return
+        told = self._told.get(self._row(key))
+        if told is not None and (offset <= low or offset == told) and self._state.is_ready_leader:
             self._started(key, caller)
 
     def _end_broadcast(self, key: Key, caller: Caller) -> None:
@@ -173,12 +188,14 @@ class RecreatedTopics:
         is_due = self._state.is_ready_leader and self._has_broadcast(key) and not offsets.has_unlogged(*key)
         if group is None or not is_due:
             return
+        readers = (
+            each.client_id for each in group.members.values() if key[1] in group.reported.get(each.client_id, ())
+        )
+        if any(self._row(key, each) not in self._positioned for each in readers):
+            return
         now = self._state.env.clock.monotonic()
-        readers = (member.client_id for member in group.members.values())
-        if any(key[1] in group.reported.get(each, ()) and (key, each) not in self._positioned for each in readers):
-            self._all_moved_at.pop(key)
-        elif (since := self._all_moved_at.get(key)) is None:
-            self._all_moved_at.put(user_of(caller.principal), key, now)
+        if (since := self._all_moved_at.get(row := self._row(key))) is None:
+            self._all_moved_at.put(user_of(caller.principal), row, now)
         elif now >= since + self._state.config.client_expiry_s and self._state.groups.get_pending(key[0]):
             offsets.begin(*key)
 
@@ -191,11 +208,11 @@ class RecreatedTopics:
         if not is_stock or (self._clients.asks_first(key[0]) and (offset is None or not caller.is_forwarded)):
             self._started(key, caller)
         elif self._offsets.was_recreated(*key[:2]) or key in self._pulled:
-            self._told.put(user_of(caller.principal), key, offset or 0)
+            self._told.put(user_of(caller.principal), self._row(key), offset or 0)
 
     def _started(self, key: Key, caller: Caller) -> None:
         if self._clients.may_consume(key[0], caller):
-            self._told.pop(key)
+            self._told.pop(self._row(key))
             self.mark_positioned(*key, caller)
             if self._has_never_asked(key) and self._exists(*key[1:]):
                 self._offsets.begin(*key)

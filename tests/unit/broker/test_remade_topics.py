@@ -12,6 +12,7 @@ from broker.state.former_offsets import BROADCASTS, FormerOffsets
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, PULL_SUBSCRIPTION, PULL_SUSPEND, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
+from tests.support.broker.passes import lines_per_pass
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 PULL = RequestCode.PULL_MESSAGE
@@ -250,7 +251,7 @@ async def test_where_every_member_reads_everything_each_is_moved(rig: ProcessorR
         assert bodies(pull(rig, 3, conn=conn)) == [b"new 3", b"new 4"]
 
 
-async def test_a_node_that_has_served_no_pull_moves_each_broadcasting_member_once(rig: ProcessorRig) -> None:
+async def test_a_later_leader_moves_each_broadcasting_member_once(rig: ProcessorRig) -> None:
     def join(conn: RigConnection) -> None:
         beat(rig, conn, f"c{members.index(conn)}", "BROADCASTING", '{"topic":"T","subString":"*"}')
 
@@ -262,8 +263,11 @@ async def test_a_node_that_has_served_no_pull_moves_each_broadcasting_member_onc
     join(stayed)
     join(returned)
     beat(rig, RigConnection(("127.0.0.1", 50_002)), "reads another topic", "BROADCASTING")
+    fill(rig, "T", 4)
+    pull(rig, 3, conn=stayed)
     remake(rig)
     fill(rig, "T", 5)
+    next_leads(rig)
     rig.state.offsets.former.restore(rig.state.offsets.former.snapshot())
     rig.broker.clients.disconnected(returned)
     assert [is_moved(stayed) for _ in range(3)] == [True, False, False]
@@ -275,6 +279,42 @@ async def test_a_node_that_has_served_no_pull_moves_each_broadcasting_member_onc
     assert not is_moved(stayed)
     next_leads(rig)
     assert not any(map(is_moved, members)) and not rig.state.offsets.has_offsets(GROUP, "T")
+
+
+async def test_a_broadcasting_member_that_names_the_deletion_keeps_its_start(rig: ProcessorRig) -> None:
+    rig.create_topic("T")
+    fill(rig, "T", 4)
+    beat(rig, rig.conn, "c", "BROADCASTING", '{"topic":"T","subString":"*"}')
+    pull(rig, 3)
+    remake(rig)
+    fill(rig, "T", 5)
+    assert bodies(pull(rig, 4, resetId=rig.state.tables.reset_ids.latest((GROUP, "T", 0)))) == [b"new 4"]
+
+
+async def test_each_user_has_a_share_of_the_broadcasting_groups_that_a_deletion_records(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.consume.recreated_topics.ROWS_PER_ENTRY", 10)
+    monkeypatch.setattr(rig.broker.clients, "broadcasts", bool)
+    monkeypatch.setattr(rig.broker.clients.shares, "user_of", lambda group: group.partition("-")[0])
+    rig.create_topic("T")
+    groups = [*(f"crowd-{number}" for number in range(30)), "other"]
+    rig.broker.offsets.pulled |= {(group, "T", 0): 1 for group in groups}
+    remake(rig)
+    assert [each for each in groups if rig.state.offsets.is_former(each, "T", BROADCASTS)] == [*groups[:5], "other"]
+
+
+async def test_a_deletion_visits_no_consumer_that_has_queried_its_offset(rig: ProcessorRig) -> None:
+    rig.create_topic("T")
+    recreated, count = rig.broker.offsets.recreated, 10_000
+    for number in range(count):
+        recreated.mark_positioned(f"g{number}", "T", 0, rig.conn)
+    fill(rig, "T", 1)
+    commit(rig, 1)
+    recreated.mark_positioned(GROUP, "T", 0, rig.conn)
+    with lines_per_pass() as lines:
+        remake(rig)
+    assert sum(lines) < count and recreated.is_lost(GROUP, "T", 0, rig.conn)
 
 
 async def test_a_follower_lets_it_wait_for_a_leader(rig: ProcessorRig) -> None:
