@@ -79,6 +79,14 @@ class RecentRows[K: Hashable, V]:
         self._rows[key], self._users[key] = value, user
         self._by_user.setdefault(user, OrderedDict())[key] = None
 
+    def pop_in_turn(self) -> tuple[K, V]:
+        """Remove and return the oldest row of the user whose turn it is."""
+        user = next(iter(self._by_user))
+        keys = self._by_user[user] = self._by_user.pop(user)
+        row = (key := next(iter(keys))), self._rows[key]
+        self.pop(key)
+        return row
+
     def pop(self, key: K) -> V | None:
         if (user := self._users.pop(key, None)) is not None:
             del self._by_user[user][key]

@@ -11,7 +11,7 @@ A consumer group is assumed to have an old offset in these cases:
   have done so before its first pull.
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
-- The group broadcasts, and pulled from the leader before the deletion. A marker in the offset table ends this for a
+- The group broadcasts, and had a member with the topic at its deletion. A marker in the offset table ends this for a
   queue, once its connected members have been redirected and any absent one would have expired.
 
 The third case is tracked only in memory, and the others in the Raft log. They take a group's word for all of its
@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
@@ -33,6 +34,7 @@ from broker.service import Caller
 from broker.shares import RecentRows, user_of
 from broker.state.former_offsets import BROADCASTS
 from broker.state.offsets import IN_PARTS, LATEST_START, ROWS_PER_ENTRY
+from quorate._limits import CATALOG_BYTES
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
@@ -107,15 +109,19 @@ class RecreatedTopics:
                 self._pulled.put(user, key, None)
 
     def _note_broadcasting(self, topics: set[str]) -> list[tuple[Any, ...]]:
-        """Return the operations that record the broadcasting groups that have read topics which are being deleted.
+        """Return the operations that record the broadcasting groups of topics that are being deleted.
 
-        They must fit into the deletion's entry, in which each user has an equal share.
+        They must fit into one entry, in which each user has an equal share for the groups that have pulled. Others may
+        have read under an earlier leader. They have passed no check of `CATALOG_BYTES`, so they get only half of it.
         """
-        read = dict.fromkeys(key[:2] for key, offset in self._pull_offsets.items() if key[1] in topics and offset > 0)
-        by_user = keys_by_user(
-            self._clients, ((*each, BROADCASTS) for each in read if self._clients.broadcasts(each[0]))
-        )
+        clients = self._clients
+        read = dict.fromkeys(key[:2] for key in self._pull_offsets if key[1] in topics)
+        by_user = keys_by_user(clients, ((*each, BROADCASTS) for each in read if clients.broadcasts(each[0])))
         rows = [key for keys in by_user.values() for key in keys[: max(1, ROWS_PER_ENTRY // len(by_user))]]
+        if self._offsets.former.nbytes < CATALOG_BYTES // 2:
+            groups = (group for group in clients.consumer_groups() if group.message_model == "BROADCASTING")
+            named = ((group.name, topic) for group in groups for topic in sorted(group.subscriptions.keys() & topics))
+            rows += ((*each, BROADCASTS) for each in islice(named, ROWS_PER_ENTRY) if each not in read)
         return [("offsets_former", rows)] if rows and not self._state.raft.older_members(FORMER_OFFSETS_SINCE) else []
 
     def _has_broadcast(self, key: Key) -> bool:

@@ -37,10 +37,10 @@ class Backlog:
         self._by_topic.setdefault(topic, array("q")).append(transaction)
         self.end = transaction + 1
 
-    async def begin_round(self, is_open: Callable[[int], bool], control: AccessControl) -> int:
+    async def begin_round(self, is_open: Callable[[int], bool], users_of: Callable[[str], str]) -> int:
         """Replace the current round, and return the size of the new one. Each topic continues where it has stopped."""
-        by_users: defaultdict[Hashable, list[Iterator[int]]] = defaultdict(list)
-        users_of, pacer, count = _publishers(control), Pacer(4 * PART_ROWS), 0
+        by_users: defaultdict[str, list[Iterator[int]]] = defaultdict(list)
+        pacer, count = Pacer(4 * PART_ROWS), 0
         for topic in list(self._by_topic):
             former, kept, taken = self._by_topic.pop(topic), array("q"), self._taken.pop(topic, 0)
             for part in batched(chain(former[taken:], former[:taken]), PART_ROWS, strict=False):
@@ -68,8 +68,20 @@ def _in_turn(sources: Iterable[Iterator[int]]) -> Iterator[int]:
             yield transaction
 
 
-def _publishers(control: AccessControl) -> Callable[[str], Hashable]:
-    """Return a function that names the users who hold the most specific rule that allows sending to a topic."""
+class Publishers:
+    """Names the users who hold the most specific rule that allows sending to a topic."""
+
+    def __init__(self, control: AccessControl) -> None:
+        self._control = control
+        self._version, self._of = control.version, _publishers(control)
+
+    def of(self, topic: str) -> str:
+        if self._version != self._control.version:
+            self._version, self._of = self._control.version, _publishers(self._control)
+        return self._of(topic)
+
+
+def _publishers(control: AccessControl) -> Callable[[str], str]:
     users = {**(control.table.users if control.table else {}), **control.local.users}
     grants = [
         (user.name, rule)
@@ -80,5 +92,5 @@ def _publishers(control: AccessControl) -> Callable[[str], Hashable]:
     index, names = RuleIndex(rule for _name, rule in grants), defaultdict[Hashable, set[str]](set)
     for name, rule in grants:
         names[rule.resource.name, rule.resource.is_prefix].add(name)
-    frozen = {pattern: frozenset(holders) for pattern, holders in names.items()}
-    return lambda topic: frozen.get(index.pattern_of(topic))
+    joined = {pattern: " ".join(sorted(holders)) for pattern, holders in names.items()}
+    return lambda topic: joined.get(index.pattern_of(topic), "")

@@ -221,7 +221,7 @@ class CheckBackScheduler:
         """Begin a round even if the last one is unfinished, because a large backlog can take many intervals."""
         self._next_s = now + self._interval_s
         self._asked_last = set(filter(self._table.is_open, self._asked_last))
-        count = await self._backlog.begin_round(self._table.is_open, self._sender.access_control)
+        count = await self._backlog.begin_round(self._table.is_open, self._sender.publishers.of)
         self._pause_s = min(PAUSE_MAX_S / STEP, self._interval_s * SHARE_OF_ROUND / max(1, count))
 
     async def _check_all(self) -> None:

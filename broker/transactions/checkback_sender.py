@@ -18,7 +18,10 @@ import trio.lowlevel
 from broker.consume.clients import Session
 from broker.peer_messages import CHECK_BACKS, CHECK_BACKS_SENT
 from broker.service import Caller
+from broker.shares import RecentRows
+from broker.steps import PART_ROWS, Pacer
 from broker.storage.records import Record, find_property
+from broker.transactions.backlog import Publishers
 
 if TYPE_CHECKING:
     from broker.access.service import AccessService
@@ -40,7 +43,7 @@ Its arguments are the producer, the broker name, the transaction id, the check-b
 RELAYED_MAX: Final = 10_000
 """Maximum number of check-backs that a follower queues to send on the leader's behalf.
 
-Beyond it, the oldest are dropped. The leader requests them again in its next periodic check.
+Beyond it, the oldest of the largest share are dropped. The leader requests them again in its next periodic check.
 """
 REPORTED_AT_ONCE: Final = 256
 
@@ -63,9 +66,11 @@ class CheckBackSender:
         self._resolver = resolver
         self._clients = clients
         self._access = access
-        self.access_control = access.control
+        self.publishers = Publishers(access.control)
         self._grpc = grpc
         self._relayed: deque[CheckBack] = deque(maxlen=RELAYED_MAX)
+        self._queued: RecentRows[int, int] = RecentRows(RELAYED_MAX)
+        """The relayed check-backs whose topic has been looked up. They take the same turns as at the leader."""
         self._reported: dict[int, int] = {}
         """Check-backs that followers have sent and that are not in the log yet, as {transaction id: count}."""
         self._arrived = trio.Event()
@@ -125,6 +130,13 @@ class CheckBackSender:
         reported, self._reported = self._reported, {}
         return list(reported.items())
 
+    async def _queue_relayed(self) -> None:
+        pacer = Pacer(PART_ROWS)
+        for _ in range(len(self._relayed)):
+            transaction, times = self._relayed.popleft()
+            self._queued.put(self.publishers.of(await self._resolver.topic_of(transaction)), transaction, times)
+            await pacer.add()
+
     async def run(self) -> None:
         """Send the check-backs that the leader has delegated to this node, and tell the leader which ones were sent.
 
@@ -135,17 +147,18 @@ class CheckBackSender:
             await self._arrived.wait()
             self._arrived = trio.Event()
             sent: list[CheckBack] = []
-            while self._relayed:
+            while self._relayed or self._queued:
                 await trio.lowlevel.checkpoint()
+                await self._queue_relayed()
                 # The leader relays many in each pass. One per pass would let a backlog push the others out.
-                for _ in self._state.steps.one_step(range(len(self._relayed))):
-                    transaction, times = self._relayed.popleft()
+                for _ in self._state.steps.one_step(range(len(self._queued))):
+                    transaction, times = self._queued.pop_in_turn()
                     half = await self._resolver.read(transaction)
                     leader = raft.leader_id
                     with self._state.failures.item("check-back", transaction):
                         if half is not None and self.send(transaction, times, half) and leader is not None:
                             sent.append((transaction, times))
-                    if sent and leader is not None and (len(sent) >= REPORTED_AT_ONCE or not self._relayed):
+                    if sent and leader is not None and (len(sent) >= REPORTED_AT_ONCE or not self._queued):
                         raft.send_app(leader, _encode(CHECK_BACKS_SENT, sent))
                         sent = []
 

@@ -185,11 +185,11 @@ async def test_costly_check_backs_are_sent_in_steps(tmp_path: Path) -> None:
 async def test_a_follower_keeps_up_with_relayed_check_backs(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         sender, backlogs = rig.broker(rig.follower).check_backs, []
-        for _ in range(20):
-            sender._relayed.extend((transaction, 1) for transaction in range(64))
+        for start in range(0, 20 * 64, 64):
+            sender._relayed.extend((transaction, 1) for transaction in range(start, start + 64))
             sender._arrived.set()
             await trio.lowlevel.checkpoint()
-            backlogs.append(len(sender._relayed))
+            backlogs.append(len(sender._relayed) + len(sender._queued))
         assert max(backlogs) <= 4 * 64
 
 

@@ -281,6 +281,20 @@ async def test_a_later_leader_moves_each_broadcasting_member_once(rig: Processor
     assert not any(map(is_moved, members)) and not rig.state.offsets.has_offsets(GROUP, "T")
 
 
+@pytest.mark.parametrize(("has_pulled", "has_room"), [(True, False), (False, True), (False, False)])
+async def test_a_deletion_records_a_broadcasting_group_that_has_pulled_or_finds_room(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, has_pulled: bool, has_room: bool
+) -> None:
+    monkeypatch.setattr("broker.consume.recreated_topics.CATALOG_BYTES", 1_000 * has_room)
+    rig.create_topic("T")
+    fill(rig, "T", 4)
+    beat(rig, rig.conn, "c", "BROADCASTING", '{"topic":"T","subString":"*"}')
+    if has_pulled:
+        pull(rig, 0)
+    remake(rig)
+    assert rig.broker.offsets.recreated.is_lost(GROUP, "T", 0, rig.conn) == (has_pulled or has_room)
+
+
 async def test_a_broadcasting_member_that_names_the_deletion_keeps_its_start(rig: ProcessorRig) -> None:
     rig.create_topic("T")
     fill(rig, "T", 4)

@@ -669,6 +669,19 @@ async def test_check_backs_keep_their_interval_beside_a_backlog(
         await wait_until(lambda: len(set(asked())) > backlog, limit=2 * interval_s)
 
 
+async def test_a_follower_sends_relayed_check_backs_in_turns_and_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        for _ in range(20):
+            await rig.half(T, "topic-owner")
+        await rig.half(U, "other")
+        await rig.settle()
+        follower = rig.cluster.nodes[rig.follower].broker.check_backs
+        with patch.object(follower, "send", return_value=False) as sent:
+            rig.broker().check_backs.relay([(transaction, 1) for transaction in [*range(20), *range(21)]])
+            await wait_until(lambda: sent.call_count >= 21)
+        assert [call.args[0] for call in sent.call_args_list] == [0, 20, *range(1, 20)]
+
+
 async def test_the_backlog_of_check_backs_reads_no_body(tmp_path: Path) -> None:
     async with secured(tmp_path, transaction_timeout_ms=100) as rig:
         backlog = rig.broker().check_back_scheduler._backlog
