@@ -7,13 +7,14 @@ import threading
 from contextvars import ContextVar
 
 import pytest
+import trio
 
 from quorate import FlushFailed, aio, blocking
 from tests.support.client.fake_cluster import fake_cluster
 from tests.support.client.messages import fill
 from tests.support.client.programs import run_in_asyncio, run_in_thread
 from tests.support.client.whole_cluster import whole_cluster
-from tests.support.env import HANG_S
+from tests.support.env import HANG_S, wait_until
 from tests.support.env import test_env as make_env
 
 
@@ -112,8 +113,10 @@ async def test_a_timeout_and_a_context_of_its_own_for_each_call_under_asyncio_an
 
 
 async def test_a_queue_moves_although_a_busy_thread_has_prefetched_from_it():
+    busy = set()
+
     def split(client_id, queues, members):
-        return [queue for queue in queues if len(members) == 1 or queue.queue_id == (client_id == "second")]
+        return [queue for queue in queues if len(members) == 1 or (queue in busy) == (client_id == "first")]
 
     def program():
         options = {"group": "g", "start": "first", "order_by": "key", "strategy": split}
@@ -122,12 +125,15 @@ async def test_a_queue_moves_although_a_busy_thread_has_prefetched_from_it():
             blocking.connect(cluster.namesrv, client_id="second") as second,
             first.subscribe("t", **options) as inbox,
         ):
+            # A loop that keeps up with the pulls may never prefetch from both queues at once.
+            trio.from_thread.run(wait_until, lambda: inbox.buffered_bytes == sum(len(str(n)) for n in range(400)))
             for message in inbox:
-                if message.queue.queue_id == 0 and any(each.source.queue.queue_id for each in inbox._prefetch._items):
+                if prefetched := {each.source.queue for each in inbox._prefetch._items} - {message.queue}:
+                    busy.add(message.queue)
                     with second.subscribe("t", **options) as other:
-                        return other.receive(timeout=HANG_S).queue.queue_id
-        return None
+                        return other.receive(timeout=HANG_S).queue in prefetched
+        return False
 
     async with fake_cluster(make_env()) as cluster:
         fill(cluster, 400, queues=2)
-        assert await run_in_thread(program) == 1
+        assert await run_in_thread(program)
