@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
     from broker.state.staging import Staging
     from broker.storage.indexes import Indexes
+    from broker.storage.queue_state import QueueState
     from dledger.group import RaftGroup
     from quorate.runtime.env import Env
     from quorate.runtime.logs import Logger
@@ -177,6 +178,10 @@ def decode_checkpoint(blob: bytes) -> dict[str, Any]:
     return tables
 
 
+def _without_empty(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value}
+
+
 class Checkpoints:
     """Takes a node's checkpoints, one at a time, and restores the newest one at startup."""
 
@@ -225,7 +230,7 @@ class Checkpoints:
     # ---------------------------------------------------------------------------------------------------------- format
 
     def _contents(self, position: int, generations: list[SavedGeneration]) -> dict[str, Any]:
-        """Return the contents of a checkpoint that covers exactly the log entries applied so far.
+        """Return the contents of a checkpoint that covers exactly the log entries applied so far, but for the queues.
 
         `position` is the checkpoint's log position. `generations` describes the files that hold the keys for
         deduplicating sends.
@@ -234,20 +239,12 @@ class Checkpoints:
             "index": self._tables.applied_index,
             "position": position,
             **self._tables.lazy_snapshot(),
-            **self._queue_fields(),
+            **_without_empty(queues_trimmed_to=self._indexes.queues.all_settled_to, lone_trim=self.lone_trim),
             "key_index": self._indexes.keys.snapshot(),
             "last_store_ms": self._staging.last_store_ms,
             "put_messages": self._tables.put_messages,
             "dedup": [one.plain() for one in generations],
         }
-
-    def _queue_fields(self) -> dict[str, Any]:
-        """Return the checkpoint fields about the queues, omitting any optional one that is empty or zero."""
-        queues = self._indexes.queues
-        bounds, starts, checksums = queues.snapshot()
-        found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to, "lone_trim": self.lone_trim}
-        found |= {"queue_checksums": checksums, "queue_starts": starts if self._tables.pins.is_enabled else []}
-        return {"queues": bounds, **{name: value for name, value in found.items() if value}}
 
     def _load(self, contents: dict[str, Any]) -> None:
         """Restore the tables from a decoded checkpoint, or clear them if `contents` is empty.
@@ -342,12 +339,17 @@ class Checkpoints:
         saved, unsaved = indexes.dedup.collect()
         with uncollected():
             contents = self._contents(position, saved)
-        shrunk = indexes.queues.collect_shrunk()
+        has_starts = tables.pins.is_enabled
+        shrunk: list[tuple[QueueState, int]] = []
         dropped = indexes.keys.collect_dropped()
         before = tables.operation_bytes, self._position
         tables.operation_bytes = 0
         self._mark_taken(position)
         try:
+            queues = await indexes.queues.snapshot()  # first, so that it is of the same moment
+            shrunk, starts = queues.shrunk, queues.start_positions if has_starts else []
+            contents["queues"] = queues.bounds
+            contents |= _without_empty(queue_tails=queues.tails, queue_checksums=queues.checksums, queue_starts=starts)
             await indexes.dedup_files.append(unsaved, run_in_thread)
             await indexes.queues.files.sync(run_in_thread)
             await indexes.keys.sync(run_in_thread)

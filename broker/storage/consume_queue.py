@@ -20,15 +20,15 @@ import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import islice
-from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol
+from itertools import batched, islice
+from typing import Any, Final, Protocol
 
 import trio
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken
 from broker.storage.queue_files import DOUBT, QueueFiles, TailWrite, first_untrimmed, folder_name
 from broker.storage.queue_repair import Log, UnitsLost, is_transient
+from broker.storage.queue_snapshot import QueuesSnapshot
 from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT_BYTES
 from dledger.wake_up import WakeUp
@@ -73,18 +73,6 @@ class LogReader(Log, Protocol):
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None: ...
 
     def is_unreadable(self, position: int) -> bool: ...
-
-
-class QueuesSnapshot(NamedTuple):
-    bounds: list[tuple[str, int, int, int, int]]
-    """(topic, queue id, min offset, max offset, last log position) of each queue.
-
-    The log position lets a restarting node detect queue files that belong to a newer topic of the same name.
-    """
-    start_positions: list[int]
-    """Each queue's `start_position`, in the order of `bounds`."""
-    checksums: list[tuple[str, int, int, bytes]]
-    """(topic, queue id, first covered offset, checksums) for the entries in files."""
 
 
 class QueueTable:
@@ -140,6 +128,7 @@ class QueueTable:
         """Queues whose minimum offset rose since the last checkpoint. The next checkpoint may delete some of their
         files."""
         self._lack_checksums: list[QueueState] = []
+        self._snapshot: QueuesSnapshot | None = None
 
     # ------------------------------------------------------------------------------------------- staging, applying
 
@@ -155,6 +144,8 @@ class QueueTable:
 
     def append(self, queue: QueueState, units: bytes) -> None:
         """Append index entries to a queue once their messages are committed. `units` holds 20 bytes per message."""
+        if self._snapshot is not None:
+            self._snapshot.keep(queue)
         tail = queue.tail = queue.tail + units
         queue.max_offset += len(units) // UNIT_BYTES
         if not queue.dirty:
@@ -201,7 +192,6 @@ class QueueTable:
             self.ahead.pop(queue, None)
             self._dirty.pop(queue, None)
             self._long.pop(queue, None)
-            queue.tail = b""
         self._topics.pop(topic, None)
         self._names.discard(topic)
         self.files.drop_folder(folder_name(topic))
@@ -249,9 +239,9 @@ class QueueTable:
                     self._settle(queue)
                 yield queue
 
-    def all(self) -> list[QueueState]:
-        """Return all queues, without bringing their minimum offsets up to date."""
-        return [queue for queues in self._topics.values() for queue in queues.values()]
+    def all(self) -> Iterator[QueueState]:
+        """Yield all queues, without bringing their minimum offsets up to date. The table may change meanwhile."""
+        return (queue for queues in list(self._topics.values()) for queue in list(queues.values()))
 
     def pinned(self, topic: str, queue_id: int) -> dict[int, bytes]:
         """Return the entries of a queue's pinned messages that no trim has deleted, by ascending offset."""
@@ -426,28 +416,32 @@ class QueueTable:
             elif len(queue.tail) > LONG_TAIL_BYTES and not queue.gone:
                 self._long[queue] = None  # move it to the back
 
-    def snapshot(self) -> QueuesSnapshot:
-        """Describe every queue for a checkpoint, in one pass. Call this after `flush`."""
-        queues = [each[at] for each in map(self._topics.__getitem__, self._names.at()) for at in sorted(each)]
-        checksums = []
-        for queue in queues:
-            if queue.settled_to < self.trimmed_to:
-                self._settle(queue)
-            if queue.checksums and queue.min_offset < queue.tail_offset:
-                checksums.append((queue.topic, queue.queue_id, queue.checksums_from, bytes(queue.checksums)))
-        bounds = map(attrgetter("topic", "queue_id", "min_offset", "max_offset", "last_position"), queues)
-        return QueuesSnapshot(list(bounds), [queue.start_position for queue in queues], checksums)
+    async def snapshot(self) -> QueuesSnapshot:
+        """Describe every queue as it is now, for a checkpoint. Other tasks can run meanwhile. Raises OSError.
+
+        Once the checkpoint is saved, pass its `shrunk` to `drop_files`, and otherwise to `requeue_shrunk`.
+        """
+        topics, floors, trimmed_to = self._topics.copy(), self.floors.copy(), self.trimmed_to
+
+        def settle(queue: QueueState) -> bool:
+            if queue.settled_to < trimmed_to:
+                floor = floors[queue.topic].get(queue.queue_id, 0) if queue.topic in floors else 0
+                self._raise_minimum(queue, 0 if queue.gone else trimmed_to, floor)
+            return self._shrunk.pop(queue, False) is None
+
+        snapshot = self._snapshot = QueuesSnapshot(settle)
+        try:
+            await snapshot.complete(map(topics.__getitem__, self._names.at()))
+        except OSError:
+            self.requeue_shrunk(snapshot.shrunk)
+            raise
+        finally:
+            self._snapshot = None
+        return snapshot
 
     def restore_start_positions(self, bounds: list[list[Any]], positions: list[int]) -> None:
         for (topic, queue_id, *_rest), position in zip(bounds, positions, strict=False):
             self._topics[topic][queue_id].start_position = position
-
-    def tails(self) -> list[tuple[str, int, bytes]]:
-        """Return the index entries that are not written to files yet, so that a checkpoint can store them.
-
-        Each item is (topic, queue id, encoded index entries).
-        """
-        return [(queue.topic, queue.queue_id, queue.tail) for queue in self._dirty if queue.tail]
 
     async def add_checksums(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Compute some of the checksums that the checkpoint of an earlier release lacked. Raises OSError."""
@@ -589,23 +583,27 @@ class QueueTable:
         return self.floors[topic].get(queue_id, 0) if topic in self.floors else 0
 
     def _settle(self, queue: QueueState) -> None:
-        """Raise a queue's minimum offset to the first message that is neither deleted nor below its floor.
+        """Raise a queue's minimum offset to the first message that is neither deleted nor below its floor."""
+        if self._snapshot is not None:
+            self._snapshot.keep(queue)
+        if self._raise_minimum(queue, self.trimmed_to, self.floor(queue.topic, queue.queue_id)):
+            queue.settled_to = self.trimmed_to
 
-        The search for deleted messages is postponed during a repair of the queue, or without a free file descriptor.
-        """
-        first_position = self.trimmed_to
-        high = queue.max_offset
-        low = max(queue.min_offset, min(high, self.floor(queue.topic, queue.queue_id)))
+    def _raise_minimum(self, queue: QueueState, first_position: int, floor: int) -> bool:
+        """Return False if the search for deleted messages must wait for a repair or for a free file descriptor."""
+        high, is_exact = queue.max_offset, True
+        low = max(queue.min_offset, min(high, floor))
         try:
             if first_position:
                 low = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
-            queue.settled_to = first_position
         except OSError as error:
             if not is_transient(error):
                 raise
+            is_exact = False
         if low > queue.min_offset:
             queue.min_offset = low
             self._shrunk[queue] = None
+        return is_exact
 
     async def settle(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Update the minimum offset of every queue, and repair unreadable queue files. Raises OSError.
@@ -624,9 +622,8 @@ class QueueTable:
         Returns `first_position`, or 0 if some queue could not be updated.
         """
         is_whole = True
-        late = [queue for queue in self.all() if queue.settled_to < self.trimmed_to]
-        for start in range(0, len(late), SETTLED_AT_ONCE):
-            some = late[start : start + SETTLED_AT_ONCE]
+        late = (queue for queue in self.all() if queue.settled_to < self.trimmed_to)
+        for some in map(list, batched(late, SETTLED_AT_ONCE, strict=False)):
             await run_in_thread(self.files.warm_up, some, first_position)
             for queue in some:
                 if queue.settled_to < self.trimmed_to and not queue.gone:
@@ -634,19 +631,8 @@ class QueueTable:
                     is_whole &= queue.settled_to >= first_position
         return first_position if is_whole else 0
 
-    def collect_shrunk(self) -> list[tuple[QueueState, int]]:
-        """Return (queue, minimum offset) for each queue whose minimum offset has risen since the last call.
-
-        Call this when taking a checkpoint. After saving it, pass the result to `drop_files` to delete obsolete files.
-        """
-        shrunk, self._shrunk = self._shrunk, {}
-        return [(queue, queue.min_offset) for queue in shrunk]
-
     def requeue_shrunk(self, shrunk: list[tuple[QueueState, int]]) -> None:
-        """Undo `collect_shrunk` after a failed checkpoint. `shrunk` is the result of that call.
-
-        The next checkpoint then deletes these queues' obsolete files.
-        """
+        """Have the next checkpoint delete the obsolete files of a failed checkpoint's queues."""
         self._shrunk.update((queue, None) for queue, _ in shrunk)
 
     async def drop_files(self, shrunk: list[tuple[QueueState, int]]) -> None:

@@ -6,6 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from broker.service import ignore_result
+from broker.storage.consume_queue import QueueTable
+from broker.storage.queue_snapshot import QueuesSnapshot
+from quorate._consume.iteration import run_blocking
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
 from tests.support.broker.state_kit import (
@@ -21,6 +24,11 @@ OPTIONS = {"segment_bytes": 65_536, "queue_flush_interval_ms": 5, "queue_file_un
 
 def all_units(broker: Broker) -> bytes:
     return broker.state.queues.units("T", 0, 0, MESSAGES * 2)
+
+
+def snapshot_of(table: QueueTable) -> QueuesSnapshot:
+    """Take the snapshot of a small table, which needs no event loop."""
+    return run_blocking(table.snapshot())
 
 
 def flip_bit(path: Path, at: int) -> None:

@@ -307,7 +307,7 @@ def tables_of(state: BrokerState) -> dict[str, Any]:
     index = state.index.snapshot()
     return {
         **state.tables.snapshot(),
-        "bounds": [list(row[:4]) for row in state.queues.snapshot().bounds],
+        "bounds": [[each.topic, each.queue_id, each.min_offset, each.max_offset] for each in state.queues],
         "units": units,
         "pending": pending,
         "dedup": young_dedup_positions(state),

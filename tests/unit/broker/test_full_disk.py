@@ -16,6 +16,7 @@ from broker.storage.key_index import KeyIndex
 from broker.storage.records import UNIT
 from broker.storage.store_files import StoreFiles
 from quorate.runtime.faults.disk import FaultyFiles
+from tests.support.broker.queue_files import snapshot_of
 from tests.support.broker.state_kit import ManualClock, Node, make_env
 
 GREAT = 1 << 40
@@ -63,7 +64,7 @@ def test_units_wait_in_memory_and_are_readable(disk: _Disk, tmp_path: Path) -> N
     table.flush()
     assert not table.is_full
     assert (len(queue.tail), len(other.tail)) == (0, 0)
-    bounds = table.snapshot().bounds
+    bounds = snapshot_of(table).bounds
     table.close()
     again = QueueTable(disk, str(tmp_path / "data"), file_units=50, flush_bytes=100)
     again.restore(bounds)

@@ -13,7 +13,7 @@ from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, UNIT_BYTES
 from quorate.runtime.env import File
 from quorate.runtime.files import RealFiles
-from tests.support.broker.queue_files import OPTIONS, all_units, fill
+from tests.support.broker.queue_files import OPTIONS, all_units, fill, snapshot_of
 from tests.support.broker.state_over_raft import running
 from tests.support.env import wait_until
 
@@ -55,7 +55,7 @@ def units_of(table: QueueTable, queue_id: int) -> list[bytes]:
 def test_a_start_opens_few_files_and_continues_where_the_checkpoint_ends(tmp_path: Path) -> None:
     table = QueueTable(RealFiles(), str(tmp_path), file_units=FILE_UNITS)
     append(table, 0, 17)
-    bounds = table.snapshot().bounds
+    bounds = snapshot_of(table).bounds
     append(table, 17, 23)  # after the checkpoint, and these messages are lost
     files = CountedOpens()
     again = QueueTable(files, str(tmp_path), file_units=FILE_UNITS)
@@ -69,10 +69,10 @@ def test_a_start_opens_few_files_and_continues_where_the_checkpoint_ends(tmp_pat
 def test_files_before_the_minimum_are_removed_later(tmp_path: Path) -> None:
     table = QueueTable(RealFiles(), str(tmp_path), file_units=FILE_UNITS)
     append(table, 0, 25)
-    bounds = [[topic, queue_id, 12, *rest] for topic, queue_id, _minimum, *rest in table.snapshot().bounds]
+    bounds = [[topic, queue_id, 12, *rest] for topic, queue_id, _minimum, *rest in snapshot_of(table).bounds]
     again = QueueTable(RealFiles(), str(tmp_path), file_units=FILE_UNITS)
     again.restore(bounds)
-    assert len(again.collect_shrunk()) == QUEUES
+    assert len(snapshot_of(again).shrunk) == QUEUES
 
 
 def overwrite(path: Path) -> None:

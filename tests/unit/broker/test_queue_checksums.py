@@ -6,9 +6,10 @@ import pytest
 
 from broker.storage.consume_queue import QueueTable
 from broker.storage.queue_repair import UnitsLost
+from broker.storage.queue_snapshot import QueuesSnapshot
 from broker.storage.records import UNIT, UNIT_BYTES
 from quorate.runtime.files import RealFiles
-from tests.support.broker.queue_files import OPTIONS, all_units, fill, flip_bit
+from tests.support.broker.queue_files import OPTIONS, all_units, fill, flip_bit, snapshot_of
 from tests.support.broker.state_over_raft import running
 from tests.support.env import wait_until
 
@@ -52,8 +53,9 @@ async def test_checksums_follow_writes_trims_restarts_and_upgrades(table, tmp_pa
         if rng.random() < 0.2:
             table.trim(100 * rng.randint(*table.offsets_of("T", 0)))
         if rng.random() < 0.3:
-            saved = table.snapshot().bounds, table.tails(), 0, rng.choice((table.snapshot().checksums, ()))
-            await table.drop_files(table.collect_shrunk())
+            snapshot = await table.snapshot()
+            saved = snapshot.bounds, snapshot.tails, 0, rng.choice((snapshot.checksums, ()))
+            await table.drop_files(snapshot.shrunk)
             append(table, 5)
             table.flush()
             table.forget_all()
@@ -75,7 +77,7 @@ async def test_checksums_follow_writes_trims_restarts_and_upgrades(table, tmp_pa
 def test_entries_without_checksums_must_be_in_order(table, tmp_path):
     append(table, 20)
     table.flush()
-    bounds = table.snapshot().bounds
+    bounds = snapshot_of(table).bounds
     table.forget_all()
     table.restore(bounds)
     assert_flip_is_found(table, tmp_path, 5, 4)
@@ -85,8 +87,8 @@ def test_entries_without_checksums_must_be_in_order(table, tmp_path):
 async def test_a_bit_that_flips_while_the_node_is_down_is_repaired(tmp_path, monkeypatch, is_upgraded):
     with monkeypatch.context() as patch:
         if is_upgraded:
-            snapshot = QueueTable.snapshot
-            patch.setattr(QueueTable, "snapshot", lambda table: snapshot(table)._replace(checksums=[]))
+            add = QueuesSnapshot._add
+            patch.setattr(QueuesSnapshot, "_add", lambda snapshot, queue, row: add(snapshot, queue, (*row[:-1], b"")))
         async with running(tmp_path, **OPTIONS, clean=True) as broker:
             await fill(broker, 0)
             before = all_units(broker)

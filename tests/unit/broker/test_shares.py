@@ -373,7 +373,7 @@ async def test_closed_queues_count_while_they_have_memory(tmp_path: Path, monkey
             await wait_until(lambda sends=sends: all(sends))
             await rig.ok("tenant", narrow)
         assert "RAFT_GROUP_QUEUES" in response.remark
-        assert 400 <= len(rig.broker().state.queues.all()) <= limit
+        assert 400 <= len(list(rig.broker().state.queues)) <= limit
 
 
 def reply(client_id: str, number: int = 0) -> Request:

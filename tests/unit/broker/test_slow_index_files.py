@@ -12,6 +12,7 @@ from broker.storage.key_index import KeyIndex, index_key
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, UNIT_BYTES
 from quorate.runtime.files import RealFiles
+from tests.support.broker.queue_files import snapshot_of
 
 
 def units(start, end):
@@ -57,10 +58,10 @@ async def test_a_checkpoint_during_a_write_does_not_rely_on_it(table, tmp_path, 
     def take_checkpoint():
         append(table, 13, 15)
         assert table.units("T", 0, 0, 99) == units(0, 15)
-        saved.extend([table.snapshot().bounds, table.tails()])
+        saved.extend([snapshot_of(table).bounds, snapshot_of(table).tails])
 
     await table.flush_due(interrupted(take_checkpoint, is_before=is_before))
-    assert (table.tails(), table.units("T", 0, 0, 99)) == ([("T", 0, units(13, 15))], units(0, 15))
+    assert (snapshot_of(table).tails, table.units("T", 0, 0, 99)) == ([("T", 0, units(13, 15))], units(0, 15))
     first, second = sorted((tmp_path / "consumequeue/T/0").iterdir())
     first.write_bytes(units(0, 4))  # a power loss undoes the write
     second.unlink()
@@ -78,7 +79,7 @@ async def test_a_late_write_does_not_reach_a_new_topic_of_the_same_name(table, i
         table.flush()
 
     await table.flush_due(interrupted(recreate, is_before=is_before))
-    assert (table.tails(), table.units("T", 0, 0, 99)) == ([], units(50, 65))
+    assert (snapshot_of(table).tails, table.units("T", 0, 0, 99)) == ([], units(50, 65))
 
 
 @either_order
@@ -102,7 +103,7 @@ async def test_entries_stay_in_memory_if_their_file_is_lost_during_the_write(tab
             table.units("T", 0, 0, 4)
 
     await table.flush_due(interrupted(lose, is_before=is_before))
-    assert table.tails() == [("T", 0, units(4, 13))]
+    assert snapshot_of(table).tails == [("T", 0, units(4, 13))]
 
 
 def test_a_write_does_not_hide_a_truncated_file_behind_zeros(table, tmp_path):

@@ -46,7 +46,7 @@ from quorate.remoting.message import string_to_properties
 from quorate.runtime.env import File
 from quorate.runtime.files import RealFile, RealFiles
 from tests.support.broker.compaction import flip_byte
-from tests.support.broker.queue_files import SMALL, busy
+from tests.support.broker.queue_files import SMALL, busy, snapshot_of
 from tests.support.broker.state_kit import (
     ManualClock,
     Node,
@@ -274,13 +274,13 @@ async def test_trimming_raises_the_minimum_at_once_and_drops_files_when_told(tmp
     assert table.min_offset("T", 1) == 24
     folder = tmp_path / "consumequeue" / "T" / "1"
     assert len(list(folder.iterdir())) == 5
-    shrunk = table.collect_shrunk()
+    shrunk = snapshot_of(table).shrunk
     await table.drop_files(shrunk)
     names = [path.name for path in sorted(folder.iterdir())]
     assert names == [f"{number:020d}" for number in (400, 600, 800)]
     thrown_away = [path for path in (tmp_path / "trash").rglob("*") if path.is_file()]
     assert len(thrown_away) == 2, "a thread deletes them, since a busy disk takes long"
-    assert table.collect_shrunk() == []
+    assert snapshot_of(table).shrunk == []
     assert table.units("T", 1, 23, 2) == b""
     assert search_by_time(table, "T", 1, 0) == 24
     assert earliest_store_time(table, "T", 1) == 240
@@ -354,7 +354,7 @@ async def test_synced_queues_and_keys_outlast_a_power_cut() -> None:
     await keys.sync(run_inline)
     files.lose_power(False)
     again = QueueTable(files, "/n0", file_units=10)
-    again.restore([list(row) for row in table.snapshot().bounds])
+    again.restore([list(row) for row in snapshot_of(table).bounds])
     assert again.units("T", 1, 0, 50) == units_from(0, 47)
     assert KeyIndex(files, "/n0", segment_keys=16).restore(keys.snapshot())
 
