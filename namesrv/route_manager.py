@@ -161,8 +161,8 @@ class RouteManager:
         self._clusters: dict[str, dict[str, None]] = {}  # ordered sets of broker names
         self._live: dict[tuple[str, str], LiveBroker] = {}
         self._leader_terms: dict[str, int] = {}
-        self._down: dict[str, dict[str, int]] = {}
-        """The number of writable queues by topic of each Raft group that has left the routes, oldest first."""
+        self._down: dict[str, dict[str, QueueData]] = {}
+        """The queues by topic of each Raft group that has left the routes, oldest first."""
         self._wiped: frozenset[str] = frozenset()
 
     # ---------------------------------------------------------------------------------------------------- registration
@@ -320,11 +320,13 @@ class RouteManager:
                     perm=perm,
                     topic_sys_flag=config.topic_sys_flag,
                 )
-        if drop_missing and is_full:
+        if not drop_missing:
+            return
+        gone = registration.topics_gone
+        if is_full:
             covered = takewhile(lambda topic: until is None or topic <= until, self._names.after(after))
-            self._drop_queues(name, [topic for topic in covered if topic not in registration.topics])
-        elif drop_missing:
-            self._drop_queues(name, (topic for topic in registration.topics_gone if topic in self._topics))
+            gone = [topic for topic in covered if topic not in registration.topics]
+        self._drop_queues(name, ((topic, self._topics[topic]) for topic in gone if topic in self._topics))
 
     # --------------------------------------------------------------------------------------------------------- removal
 
@@ -360,13 +362,11 @@ class RouteManager:
         if not group.addresses:
             del self._groups[live.broker_name]
             self._leave_cluster(live.broker_name, group)
-            self._remember_queues(live.broker_name)
-            self._drop_queues(live.broker_name, list(self._topics))
+            self._remember_queues(live.broker_name, self._drop_queues(live.broker_name, self._topics.items()))
 
-    def _remember_queues(self, name: str) -> None:
-        for topic, queues in self._topics.items():
-            if (own := queues.get(name)) is not None:
-                self._down.setdefault(name, {})[topic] = own.write_queue_nums if own.perm & PERM_WRITE else 0
+    def _remember_queues(self, name: str, queues: dict[str, QueueData]) -> None:
+        if queues:
+            self._down[name] = self._down[name] | queues if name in self._down else queues
         if len(self._down) > _DOWN_GROUPS_KEPT:
             del self._down[next(iter(self._down))]
 
@@ -377,15 +377,18 @@ class RouteManager:
             if not names:
                 del self._clusters[group.cluster]
 
-    def _drop_queues(self, broker_name: str, topics: Iterable[str]) -> None:
-        gone = []
-        for topic in topics:
-            queues = self._topics[topic]
-            queues.pop(broker_name, None)
-            if not queues:
-                del self._topics[topic]
-                gone.append(topic)
+    def _drop_queues(self, broker_name: str, items: Iterable[tuple[str, dict[str, QueueData]]]) -> dict[str, QueueData]:
+        """Remove a Raft group's queues from some items of `_topics`, and return them by topic."""
+        dropped, gone = {}, []
+        for topic, queues in items:
+            if (own := queues.pop(broker_name, None)) is not None:
+                dropped[topic] = own
+                if not queues:
+                    gone.append(topic)
+        for topic in gone:
+            del self._topics[topic]
         self._names.discard_all(gone)
+        return dropped
 
     # -------------------------------------------------------------------------------------------------------- liveness
 
@@ -484,7 +487,7 @@ class RouteManager:
     def down_queues(self, topic: str) -> dict[str, int]:
         """Return `TopicRouteData.down_queues`. A Raft group is known once its leader has registered all topics."""
         up = [name for name, group in self._groups.items() if group.topics_version and group.next_part is None]
-        down = {name: counts.get(topic, 0) for name, counts in self._down.items()}
+        down = {name: _writable(queues.get(topic)) for name, queues in self._down.items()}
         return down | dict.fromkeys([*up, *sorted(self._wiped)], 0)
 
     def _is_free_for(self, broker_name: str, cluster: str, address: str) -> bool:
@@ -582,8 +585,8 @@ class RouteManager:
     def delete_topic(self, topic: str, cluster: str | None = None) -> None:
         """Remove a topic's route, or only its queues in `cluster`. A later broker registration can restore the
         route."""
-        for counts in self._down.values():
-            counts.pop(topic, None)
+        for down in self._down.values():
+            down.pop(topic, None)
         queues = self._topics.get(topic)
         if queues is None:
             return
@@ -594,6 +597,10 @@ class RouteManager:
         if not queues:
             del self._topics[topic]
             self._names.discard(topic)
+
+
+def _writable(queues: QueueData | None) -> int:
+    return queues.write_queue_nums if queues is not None and queues.perm & PERM_WRITE else 0
 
 
 def _with_perm(queues: QueueData, perm: int) -> QueueData:
