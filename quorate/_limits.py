@@ -33,6 +33,14 @@ LENIENT_BODY_VALUES: Final = 5_000
 """The values of a request's body that only fastjson's dialect can express, because its parser is slow."""
 LENIENT_JSON_BYTES: Final = 256 * 1024
 """The size of such a body."""
+JSON_BYTES: Final = 6 * 1024 * 1024
+"""The size of a request's JSON body, unless it is a list of topics, groups or users, or a broker's registration."""
+JSON_ESCAPES: Final = 1_000_000
+"""The backslashes in a request's JSON body."""
+JSON_LONG_NUMBERS: Final = 32
+"""The numbers with 40 or more digits in such a body."""
+JSON_FLOATS: Final = 1_024
+"""The numbers with a fraction or an exponent in such a body."""
 JSON_DEPTH: Final = 64
 """The nesting of a JSON body."""
 CONTROL_HANDSHAKE_BYTES: Final = 4096

@@ -23,6 +23,7 @@ from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import (
     Client,
     body_in_steps,
+    body_of,
     failure_response,
     respond_in_steps,
     respond_when_logged,
@@ -250,7 +251,7 @@ class AdminProcessor:
 
     def create_static_topic(self, request: Command, conn: Client) -> bytes | None:
         """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic. Remapping queues is not supported."""
-        hosted = decode_request(request.body, TopicQueueMappingDetail).hosted_queues
+        hosted = body_of(request, TopicQueueMappingDetail).hosted_queues
         if any(item.gen or item.logic_offset for items in hosted.values() for item in items):
             remark = "queues of a static topic cannot be remapped: create a new topic on the groups that should host it"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
@@ -515,7 +516,7 @@ class AdminProcessor:
 
     def create_group(self, request: Command, conn: Client) -> None:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, which creates or updates one consumer group."""
-        config = decode_request(request.body, SubscriptionGroupConfig)
+        config = body_of(request, SubscriptionGroupConfig)
         is_kept = optional(request.ext, IF_ABSENT, bool, False) and self._state.groups.get_pending(config.group_name)
         self._respond_after(request, conn, self._store_groups(conn.principal, [] if is_kept else [config]))
 

@@ -14,6 +14,7 @@ from broker.consume.pop_waits import ANY_QUEUE
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import (
     Client,
+    body_of,
     respond_when_done,
     start_job,
 )
@@ -24,7 +25,6 @@ from quorate.remoting.bodies import (
     QueryAssignmentResponseBody,
     SetMessageRequestModeRequestBody,
     TopicRouteData,
-    decode_request,
     encode_body,
 )
 from quorate.remoting.codes import PERM_READ, ResponseCode
@@ -53,7 +53,7 @@ class AssignmentProcessor:
 
     def query(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_ASSIGNMENT: tell a consumer which of a topic's queues to read."""
-        wanted = decode_request(request.body, QueryAssignmentRequestBody)
+        wanted = body_of(request, QueryAssignmentRequestBody)
         if wanted.strategy_name not in OWNERS:
             remark = f"unknown strategy {wanted.strategy_name!r}: this broker has {', '.join(OWNERS)}"
             return encode_response(request, ResponseCode.INVALID_PARAMETER, remark=remark)
@@ -105,7 +105,7 @@ class AssignmentProcessor:
     def set_mode(self, request: Command, conn: Client) -> None:
         """Handle SET_MESSAGE_REQUEST_MODE (`mqadmin setConsumeMode`): set whether a consumer group reads a topic in
         pull mode or POP mode."""
-        wanted = decode_request(request.body, SetMessageRequestModeRequestBody)
+        wanted = body_of(request, SetMessageRequestModeRequestBody)
         share = wanted.pop_share_queue_num if wanted.mode == POP else None
         done = respond_when_done(self._broker.loop, request, conn)
         self._broker.pops.set_mode(conn, wanted.consumer_group, wanted.topic, share, done)

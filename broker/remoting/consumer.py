@@ -13,6 +13,7 @@ from broker.remoting.client_calls import push
 from broker.remoting.responses import (
     Client,
     body_in_steps,
+    body_of,
     failure_response,
     respond_in_steps,
     respond_with,
@@ -27,7 +28,6 @@ from quorate.remoting.bodies import (
     HeartbeatData,
     LockBatchRequestBody,
     LockBatchResponseBody,
-    decode_request,
     decode_strict_request,
     encode_body,
     encode_names,
@@ -99,7 +99,7 @@ class ConsumerProcessor:
 
     def check_client_config(self, request: Command, conn: Client) -> bytes:
         """Handle CHECK_CLIENT_CONFIG, with which a client asks whether its SQL92 filter is valid."""
-        subscription = decode_request(request.body, CheckClientRequestBody).subscription_data
+        subscription = body_of(request, CheckClientRequestBody).subscription_data
         if subscription is None or is_tag_type(subscription.expression_type):
             return encode_response(request, ResponseCode.SUCCESS)
         compiled = self._groups.compile_filter(subscription.expression_type, subscription.sub_string)
@@ -162,7 +162,7 @@ class ConsumerProcessor:
 
     def lock(self, request: Command, conn: Client) -> None:
         """Handle LOCK_BATCH_MQ. The response lists the queues that the client now holds."""
-        data, ext = decode_request(request.body, LockBatchRequestBody), request.ext
+        data, ext = body_of(request, LockBatchRequestBody), request.ext
         holder = Holder(data.client_id, ext.get("owner") or "", optional(ext, "invisibleTime", int, 0, bits=32))
 
         def encode(locks: Locks) -> bytes:
@@ -177,7 +177,7 @@ class ConsumerProcessor:
 
     def unlock(self, request: Command, conn: Client) -> None:
         """Handle UNLOCK_BATCH_MQ, which is often one-way."""
-        data = decode_request(request.body, LockBatchRequestBody)
+        data = body_of(request, LockBatchRequestBody)
         steps = self._groups.unlock(data.consumer_group, data.client_id, data.mq_set, _fence_of(request))
         respond_in_steps(self._loop, request, conn, steps, lambda _: encode_response(request, ResponseCode.SUCCESS))
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.access.service import INSPECT, READ, Right
 from broker.remoting.ack import batches_of, receipt_of
+from broker.remoting.responses import body_of
 from broker.service import Failure
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
@@ -21,7 +22,6 @@ from quorate.remoting.bodies import (
     QueryAssignmentRequestBody,
     SetMessageRequestModeRequestBody,
     SubscriptionGroupConfig,
-    decode_request,
     decode_settings_request,
 )
 from quorate.remoting.command import Command
@@ -156,7 +156,7 @@ def _ack_batch(a: Attempt) -> Failure | None:
 
 
 def _lock(a: Attempt) -> Failure | None:
-    body = decode_request(a.request.body, LockBatchRequestBody)
+    body = body_of(a.request, LockBatchRequestBody)
     topics = dict.fromkeys(queue.topic for queue in body.mq_set)
     failure = a.access.check_consume(a.principal, body.consumer_group, topics)
     return failure or a.access.claim_client_id(a.principal, body.client_id)
@@ -168,13 +168,13 @@ def _unregister(a: Attempt) -> Failure | None:
 
 
 def _client_config(a: Attempt) -> Failure | None:
-    body = decode_request(a.request.body, CheckClientRequestBody)
+    body = body_of(a.request, CheckClientRequestBody)
     topics = [] if body.subscription_data is None else [body.subscription_data.topic]
     return a.access.check_consume(a.principal, body.group, topics)
 
 
 def _assignment(a: Attempt) -> Failure | None:
-    body = decode_request(a.request.body, QueryAssignmentRequestBody)
+    body = body_of(a.request, QueryAssignmentRequestBody)
     return a.access.check_consume(a.principal, body.consumer_group, [body.topic])
 
 
@@ -220,17 +220,17 @@ def _clone(a: Attempt) -> Failure | None:
 
 
 def _set_mode(a: Attempt) -> Failure | None:
-    body = decode_request(a.request.body, SetMessageRequestModeRequestBody)
+    body = body_of(a.request, SetMessageRequestModeRequestBody)
     return _update_group(a, body.consumer_group, *a.access.topic_rights(READ, body.topic, body.consumer_group))
 
 
 def _mode_text(a: Attempt) -> str:
-    body = decode_request(a.request.body, SetMessageRequestModeRequestBody)
+    body = body_of(a.request, SetMessageRequestModeRequestBody)
     return f"group={body.consumer_group} topic={body.topic} mode={body.mode}"
 
 
 def _configured_group(a: Attempt) -> str:
-    return decode_request(a.request.body, SubscriptionGroupConfig).group_name
+    return body_of(a.request, SubscriptionGroupConfig).group_name
 
 
 def _settings_text(a: Attempt) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker.service import LOG_FAILURES, Callback, Caller, Done, ErrorCode, Failure
@@ -186,6 +187,15 @@ def respond_in_steps[R](
 ) -> None:
     """Like `respond_with`, for the result of `steps`, which keep `rows` in memory besides the request."""
     loop.steps.start(conn, steps, respond_with(loop, request, conn, encode, {}), rows + len(request.body) // _ROW_BYTES)
+
+
+def body_of[R](request: Command, kind: type[R]) -> R:
+    """Decode a body that the check of rights and the handler share, so neither may modify it. Raises BodyError."""
+    body: R = _decode_once(bytes(request.body), kind)
+    return body
+
+
+_decode_once: Final[Callable[[bytes, Any], Any]] = lru_cache(maxsize=1)(decode_request)
 
 
 def body_in_steps[R](request: Command, kind: type[R]) -> Steps[R | Failure]:

@@ -274,8 +274,8 @@ def keys_of(words: bytes) -> list[bytes]:
 
 
 def int_or_zero(text: bytes | None) -> int:
-    """Parse a property value as an integer. Return 0 if it is absent or invalid."""
-    if not text:
+    """Parse a property value as an integer. Return 0 if it is absent, invalid or very long."""
+    if not text or len(text) > 40:  # the conversion takes quadratic time
         return 0
     try:
         return int(text)

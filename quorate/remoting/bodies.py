@@ -21,7 +21,9 @@ from quorate.remoting.fastjson import (
     DECODE_ERRORS,
     REQUEST_BUDGET,
     Budget,
+    decode_strict,
     dumps,
+    excess_in,
     loads,
     may_exceed,
     queue_object,
@@ -32,7 +34,7 @@ from quorate.remoting.message import MessageQueue, java_hash
 
 B = TypeVar("B")
 INFLATED_LIMIT_BYTES = FRAME_BYTES
-_LIST_BUDGET = REQUEST_BUDGET._replace(values=LIST_BODY_VALUES)
+_LIST_BUDGET = REQUEST_BUDGET._replace(values=LIST_BODY_VALUES, nbytes=FRAME_BYTES)
 _REGISTRATION_BUDGET = REQUEST_BUDGET._replace(values=12 * WHOLE_REGISTRATION_TOPICS)
 _TOO_MANY_TOPICS = f"the registration exceeds the limit of {WHOLE_REGISTRATION_TOPICS} topics in one frame"
 _NULL_MEMBER = re.compile(rb',"\w+":null|"\w+":null,')
@@ -97,9 +99,9 @@ def decode_request(data: bytes | memoryview, kind: type[B]) -> B:
 
 def parse_request(data: bytes | memoryview, kind: Any) -> Any:
     """Return the plain values of a request's body, within the limits for `kind`. Raises BodyError."""
-    if kind in (TopicConfigList, SubscriptionGroupList) and may_exceed(data, REQUEST_BUDGET):
-        if may_exceed(data, _LIST_BUDGET):
-            raise BodyError(f"JSON: more values than the limit of {LIST_BODY_VALUES}")
+    if kind in (TopicConfigList, SubscriptionGroupList) and excess_in(data, REQUEST_BUDGET):
+        if excess := excess_in(data, _LIST_BUDGET):
+            raise BodyError(f"JSON: {excess}")
         # The rows stay unparsed, because one with all values would take too long.
         with suppress(*DECODE_ERRORS):
             found = msgspec.json.decode(data, type=_RawList)
@@ -109,9 +111,10 @@ def parse_request(data: bytes | memoryview, kind: Any) -> Any:
 
 def decode_strict_request(data: bytes | memoryview, kind: type[B]) -> B:
     """Decode the strict JSON body of one of Quorate's own requests. An empty body counts as {}. Raises BodyError."""
-    if may_exceed(data, REQUEST_BUDGET):
-        raise BodyError(f"invalid request body: more values than the limit of {REQUEST_BUDGET.values}")
+    if excess := excess_in(data, REQUEST_BUDGET):
+        raise BodyError(f"invalid request body: {excess}")
     try:
+        decode_strict(data or b"{}")  # a typed decoder cannot count floats
         return msgspec.json.decode(data or b"{}", type=kind)
     except DECODE_ERRORS as error:
         raise BodyError(f"invalid request body: {error}") from error

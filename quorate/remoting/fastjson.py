@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import re
 from collections.abc import Iterator, Mapping
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -25,6 +26,11 @@ _CONTROLS: Final = {code: f"\\u{code:04x}" for code in range(0x20)}
 _SPACE: Final = re.compile(r"(?:[ \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
 _SPACE_AND_COMMAS: Final = re.compile(r"(?:[, \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
 _BARE_WORD: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
+_NOT_BEFORE_VALUES: Final = bytes(range(256)).translate(None, b",[{")
+_NUMBER_CHARS: Final = 40
+_SHAPES: Final = bytes.maketrans(b"123456789,[", b"000000000::")
+_LONG_NUMBER: Final = b":" + b"0" * _NUMBER_CHARS
+"""The start of a long number, once `_SHAPES` has been applied. Converting an integer takes quadratic time."""
 
 DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 """What msgspec raises for malformed input. Invalid UTF-8 and deep nesting are not a `DecodeError`."""
@@ -41,6 +47,7 @@ class Budget(NamedTuple):
     depth: int
     lenient_values: int
     lenient_bytes: int
+    nbytes: int = _limits.JSON_BYTES
 
 
 HEADER_BUDGET: Final = Budget(_limits.HEADER_VALUES, _limits.HEADER_DEPTH, _limits.HEADER_VALUES, _limits.HEADER_BYTES)
@@ -82,9 +89,9 @@ def loads(text: str | bytes | bytearray | memoryview, budget: Budget | None = No
 
     A map key that is an unquoted number becomes an int, and one that is a JSON object becomes an `ObjectKey`.
     """
-    if budget is None or not may_exceed(text, budget):
+    if budget is None or (excess := excess_in(text, budget)) is None:
         try:
-            value = _decode(text)
+            value = _decode(text) if budget is None else decode_strict(text)
         except DECODE_ERRORS:
             pass
         else:
@@ -92,7 +99,7 @@ def loads(text: str | bytes | bytearray | memoryview, budget: Budget | None = No
                 _check_depth(value, budget.depth)
             return value
     elif len(text) > budget.lenient_bytes:
-        raise BodyError(f"JSON: more values than the limit of {budget.values}")
+        raise BodyError(f"JSON: {excess}")
     if budget is not None and len(text) > budget.lenient_bytes:
         raise BodyError(f"JSON: text that is not strict JSON has a limit of {budget.lenient_bytes} bytes")
     if not isinstance(text, str):
@@ -116,7 +123,35 @@ def may_exceed(text: str | bytes | bytearray | memoryview, budget: Budget) -> bo
     if len(text) <= budget.values:
         return False
     data = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
-    return sum(map(data.count, (b",", b"[", b"{"))) >= budget.values
+    return len(data.translate(None, _NOT_BEFORE_VALUES)) >= budget.values
+
+
+def excess_in(text: str | bytes | bytearray | memoryview, budget: Budget) -> str | None:
+    """Like `may_exceed`, but name the limit, and include those on text that is slow to parse."""
+    if len(text) <= budget.values:
+        return None
+    if len(text) > budget.nbytes:
+        return f"more bytes than the limit of {budget.nbytes}"
+    data = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
+    if may_exceed(data, budget):
+        return f"more values than the limit of {budget.values}"
+    if b"\\" in data and data.count(b"\\") > _limits.JSON_ESCAPES:
+        return f"more escape sequences than the limit of {_limits.JSON_ESCAPES}"
+    if data.translate(_SHAPES, b" \t\r\n-").count(_LONG_NUMBER) > _limits.JSON_LONG_NUMBERS:
+        return f"more numbers of {_NUMBER_CHARS} or more digits than the limit of {_limits.JSON_LONG_NUMBERS}"
+    return None
+
+
+def decode_strict(text: str | bytes | bytearray | memoryview) -> Any:
+    """Parse strict JSON that has no `excess_in` it. Raises `DECODE_ERRORS`, or BodyError if it has too many floats."""
+    floats = count(1)
+
+    def to_float(number: str) -> float:
+        if next(floats) > _limits.JSON_FLOATS:
+            raise BodyError(f"JSON: more floating-point numbers than the limit of {_limits.JSON_FLOATS}")
+        return float(number)
+
+    return msgspec.json.Decoder(float_hook=to_float).decode(text)
 
 
 def _check_depth(value: Any, depth_max: int) -> None:
@@ -194,7 +229,7 @@ class _Reader:
 
     def number(self) -> int | float:
         match = _NUMBER.match(self.text, self.position)
-        if not match or match.end() - match.start() > 40:
+        if not match or match.end() - match.start() > _NUMBER_CHARS:
             raise self.error("no value")
         self.position = match.end()
         if match.group(1) or match.group(2):

@@ -13,10 +13,12 @@ Unknown members are ignored, and a null member gets the field's default value.
 from __future__ import annotations
 
 import gc
+import math
+import reprlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 import msgspec
 from msgspec import inspect
@@ -33,6 +35,7 @@ It returns None if the value should be treated as missing.
 """
 
 _ROW_BUDGET: Final = REQUEST_BUDGET._replace(values=OBJECT_VALUES, lenient_bytes=0)
+_WORD_CHARS: Final = 512
 _TRUE: Final = frozenset({"true", "1", "y", "t"})
 _FALSE: Final = frozenset({"false", "0", "n", "f"})
 _NULLS: Final = frozenset({"", "null"})
@@ -184,9 +187,14 @@ def _struct(info: inspect.StructType) -> Reader:
     return read
 
 
+def _is_word(value: object) -> TypeGuard[str]:
+    """Return whether a value is a string that may be a name or a number. Converting a long one takes too long."""
+    return isinstance(value, str) and len(value) <= _WORD_CHARS
+
+
 def _folded(name: object) -> str:
     """Normalize a JSON object's key for comparison: convert it to lower case, and remove `_` and `-`."""
-    return name.replace("_", "").replace("-", "").lower() if isinstance(name, str) else ""
+    return name.replace("_", "").replace("-", "").lower() if _is_word(name) else ""
 
 
 def _list(item: Reader) -> Reader:
@@ -226,7 +234,7 @@ def _enumeration(names: tuple[str, ...]) -> Reader:
         if isinstance(value, str):
             if not (value.isascii() and value.isdecimal()):
                 # A name from a newer release is kept unchanged.
-                return by_folded_name.get(value.lower(), value) or None
+                return by_folded_name.get(value[:_WORD_CHARS].lower(), value) or None
             ordinal = int(value) if len(value) < 4 else -1
         if type(ordinal) is not int or not 0 <= ordinal < len(names):
             raise BodyError(f"{_shown(value)} is not one of {', '.join(names)}")
@@ -246,12 +254,10 @@ def _text(value: Any) -> str:
 def _integer(bits: int) -> Reader:
     def read(value: Any) -> int | None:
         if type(value) is not int:
-            if isinstance(value, str):
-                if value.lower() in _NULLS:
-                    return None
-                value = value.replace(",", "")
+            if _is_word(value) and value.lower() in _NULLS:
+                return None
             try:
-                value = int(value)
+                value = int(value.replace(",", "")) if _is_word(value) else math.trunc(value)
             except ValueError, OverflowError, TypeError:
                 raise BodyError(f"{_shown(value)} is not an integer") from None
         if not -(1 << bits - 1) <= value < 1 << bits - 1:
@@ -262,7 +268,7 @@ def _integer(bits: int) -> Reader:
 
 
 def _number(value: Any) -> float | None:
-    if isinstance(value, str) and value.lower() in _NULLS:
+    if _is_word(value) and value.lower() in _NULLS:
         return None
     try:
         return float(value)
@@ -275,7 +281,7 @@ def _boolean(value: Any) -> bool | None:
         return value
     if isinstance(value, int | float):
         return value == 1
-    word = value.lower() if isinstance(value, str) else None
+    word = value.lower() if _is_word(value) else None
     if word in _NULLS:
         return None
     if word in _TRUE or word in _FALSE:
@@ -293,4 +299,4 @@ def _anything(value: Any) -> Any:
 
 
 def _shown(value: object) -> str:
-    return repr(value)[:60]
+    return reprlib.Repr(maxstring=60, maxlevel=2).repr(value)[:60]

@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 
 from broker.consume import subscriptions
+from broker.storage.records import int_or_zero
 from quorate import _limits
-from quorate.remoting.bodies import SubscriptionGroupConfig
+from quorate.remoting.bodies import SubscriptionGroupConfig, from_plain
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
+from quorate.remoting.errors import BodyError
 from quorate.remoting.message import MessageQueue
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
@@ -82,7 +84,7 @@ async def test_client_ids_of_9_mib_do_not_break_the_group_details(rig: Processor
     assert ask(rig, RequestCode.HEART_BEAT, heartbeat({})).code == ResponseCode.SUCCESS
     for letter in "xy":
         body = heartbeat({}, client_id=letter * (9 << 20))
-        assert_rejected(ask(rig, RequestCode.HEART_BEAT, body, conn=RigConnection()), _limits.CLIENT_ID_CHARS)
+        assert_rejected(ask(rig, RequestCode.HEART_BEAT, body, conn=RigConnection()), _limits.JSON_BYTES)
     rig.group.commit()
     (report,) = json.loads(bytes(rig.ask(RequestCode.GROUP_DETAILS, {"consumerGroup": "G"}).body))
     assert [member["client_id"] for member in report["members"]] == ["c"]
@@ -179,25 +181,25 @@ async def test_attributes_cannot_grow_beyond_the_limit_but_stored_ones_may_stay(
     assert ask(rig, code, {"groupName": "G", "retryMaxTimes": 20}).code == ResponseCode.SUCCESS
 
 
+JSON_REQUESTS = (
+    RequestCode.HEART_BEAT,
+    RequestCode.LOCK_BATCH_MQ,
+    RequestCode.UNLOCK_BATCH_MQ,
+    RequestCode.CHECK_CLIENT_CONFIG,
+    RequestCode.QUERY_ASSIGNMENT,
+    RequestCode.SET_MESSAGE_REQUEST_MODE,
+    RequestCode.BATCH_ACK_MESSAGE,
+    RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
+    RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC,
+    RequestCode.GROUP_LAGS,
+    RequestCode.RAFT_TRANSFER,
+)
+
+
 @pytest.mark.parametrize(
     ("code", "limit"),
     [
-        *(
-            (code, _limits.BODY_VALUES)
-            for code in (
-                RequestCode.HEART_BEAT,
-                RequestCode.LOCK_BATCH_MQ,
-                RequestCode.UNLOCK_BATCH_MQ,
-                RequestCode.CHECK_CLIENT_CONFIG,
-                RequestCode.QUERY_ASSIGNMENT,
-                RequestCode.SET_MESSAGE_REQUEST_MODE,
-                RequestCode.BATCH_ACK_MESSAGE,
-                RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
-                RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC,
-                RequestCode.GROUP_LAGS,
-                RequestCode.RAFT_TRANSFER,
-            )
-        ),
+        *((code, _limits.BODY_VALUES) for code in JSON_REQUESTS),
         (RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, _limits.LIST_BODY_VALUES),
         (RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, _limits.LIST_BODY_VALUES),
         (RequestCode.UPDATE_BROKER_CONFIG, _limits.SETTINGS_BYTES),
@@ -205,3 +207,30 @@ async def test_attributes_cannot_grow_beyond_the_limit_but_stored_ones_may_stay(
 )
 async def test_a_body_with_too_many_values_is_not_parsed(rig: ProcessorRig, code: int, limit: int) -> None:
     assert_rejected(rig.ask(code, {}, b'{"x":[' + b"0," * 300_000 + b"0]}"), limit)
+
+
+@pytest.mark.parametrize("code", JSON_REQUESTS)
+@pytest.mark.parametrize(
+    ("value", "count", "limit"),
+    [
+        (b"\n -" + b"9" * 4_299, 100, _limits.JSON_LONG_NUMBERS),
+        (b"8.98846567431158053656668e307", 2_000, _limits.JSON_FLOATS),
+        (b'"' + b"\\n" * 1_000 + b'"', 1_001, _limits.JSON_ESCAPES),
+        (b'"' + b"x" * 1_024 + b'"', 6_144, _limits.JSON_BYTES),
+    ],
+    ids=["integers", "floats", "escapes", "bytes"],
+)
+async def test_a_body_that_is_slow_to_parse_is_rejected(rig: ProcessorRig, code, value, count, limit) -> None:
+    assert_rejected(rig.ask(code, {}, b'{"x":[' + b",".join([value] * count) + b"]}"), limit)
+
+
+async def test_names_of_many_digits_are_no_long_numbers(rig: ProcessorRig) -> None:
+    queues = [{"topic": "7" * 127, "brokerName": "broker-a", "queueId": each} for each in range(1_000)]
+    body = {"consumerGroup": "G", "clientId": "c", "mqSet": queues}
+    assert ask(rig, RequestCode.UNLOCK_BATCH_MQ, body).code == ResponseCode.SUCCESS
+
+
+def test_a_long_number_in_a_property_or_a_string_is_not_converted() -> None:
+    assert int_or_zero(b"9" * 4_299) == 0
+    with pytest.raises(BodyError, match="is not an integer"):
+        from_plain("0" * 4_299, int)
