@@ -19,6 +19,11 @@ def user_of(principal: Principal | None) -> str:
     return "" if principal is None else principal.user
 
 
+def text_bytes(text: str) -> int:
+    """Return the most memory that a text's characters take. One emoji makes each of them take four bytes."""
+    return len(text) if text.isascii() else 4 * len(text)
+
+
 class KeyedShares[K: Hashable](Shares):
     """For rows that name no user. Those of one key, such as a consumer group, count for whoever has last claimed it."""
 

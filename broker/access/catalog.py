@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.shares import Reserve
-from broker.state.task_readers import END_BYTES, START_BYTES, Filters, chars_of
+from broker.state.task_readers import END_BYTES, START_BYTES, Filters, size_of
 from broker.state.topics import open_queues
 from quorate._limits import CATALOG_BYTES
 from quorate.access.model import Action, Kind
@@ -133,7 +133,7 @@ class Catalog:
     def filter_denial(self, user: str, group: str, topic: str, filters: Filters) -> str | None:
         """Like `denial`, for new filters of a group in a work queue."""
         queues = config.read_queue_nums if (config := self._state.topics.get_pending(topic)) else 0
-        key, nbytes = (group, topic, hash(str(filters))), chars_of(filters) + (START_BYTES + END_BYTES) * queues
+        key, nbytes = (group, topic, hash(str(filters))), size_of(filters) + (START_BYTES + END_BYTES) * queues
         exists = partial(self._state.tables.task_readers.has_had_filter, group, topic)
         counts = partial(self._counts, exists, self._monotonic() + CREATION_S)
         if self._reserve.take(user, CATALOG_BYTES, key, counts, nbytes + NAME_BYTES):

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import islice
 from typing import Any, Final
 
 from attrs import Factory, define
 
 from broker.consume.subscriptions import Subscription
 from broker.service import Caller
-from broker.shares import KeyedShares, user_of
+from broker.shares import KeyedShares, text_bytes, user_of
 from quorate.access.control import Principal
 
 SCAN_INTERVAL_S: Final = 10.0
@@ -29,12 +30,14 @@ _MEMBER_BYTES: Final = 400
 _SUBSCRIPTION_BYTES: Final = 300
 """The estimated memory of a consumer group, a membership and a subscription, without their texts."""
 _EXPIRED_AT_ONCE: Final = 10_000
+PRODUCERS_TRIED: Final = 64
+"""How many of one user's producers a check-back tries. Any user can join any producer group."""
 
 
 def bytes_of(subscriptions: Iterable[Subscription]) -> int:
     """Return the estimated memory of subscriptions."""
     return sum(
-        _SUBSCRIPTION_BYTES + len(each.topic) + len(each.expression) + len(each.expression_type)
+        _SUBSCRIPTION_BYTES + sum(map(text_bytes, (each.topic, each.expression, each.expression_type)))
         for each in subscriptions
     )
 
@@ -84,7 +87,7 @@ class Member:
     @property
     def nbytes(self) -> int:
         """The estimated memory of this membership."""
-        return _MEMBER_BYTES + len(self.client_id) + len(self.language)
+        return _MEMBER_BYTES + text_bytes(self.client_id) + text_bytes(self.language)
 
     @property
     def is_grpc(self) -> bool:
@@ -180,8 +183,8 @@ class ConsumerGroup:
         before = self.reported.get(client_id, {})
         if client_id not in self.reported and len(self.reported) >= 2 * len(self.members) + CLIENTS_GONE_MAX:
             for name in self.reported.keys() - self._connections.keys():
-                self.nbytes -= len(name) + bytes_of(self.reported.pop(name).values())
-        self.nbytes += 0 if client_id in self.reported else len(client_id)
+                self.nbytes -= text_bytes(name) + bytes_of(self.reported.pop(name).values())
+        self.nbytes += 0 if client_id in self.reported else text_bytes(client_id)
         own = {subscription.topic: subscription for subscription in subscriptions}
         if any(topic in before and before[topic].expression != each.expression for topic, each in own.items()):
             del self.reported[client_id]  # see `newest_reported`
@@ -209,7 +212,7 @@ class _Memberships:
         self.seen_since = math.inf
         """No membership has had its last heartbeat before this time."""
         self.consumers: dict[str, None] = {}
-        self.producers: dict[str, None] = {}
+        self.producers: dict[str, Member] = {}
         self.producer_id = ""
         """The client id in the connection's latest heartbeat as a producer."""
 
@@ -228,7 +231,8 @@ class ClientTable:
         self._expiry_s = expiry_s
         self._notify = notify
         self._consumers: dict[str, ConsumerGroup] = {}
-        self._producers: dict[str, dict[Caller, Member]] = {}
+        self._producers: dict[str, dict[str, dict[Caller, Member]]] = {}
+        """By group and user."""
         self._producer_ids: dict[str, dict[Caller, Principal | None]] = {}
         self._connections: dict[Caller, _Memberships] = {}
         """The connections that have a membership."""
@@ -271,7 +275,16 @@ class ClientTable:
         return list(self._connections)
 
     def producers(self, group: str) -> list[Member]:
-        return list(self._producers.get(group, {}).values())
+        return [member for members in self._producers.get(group, {}).values() for member in members.values()]
+
+    def producers_in_turn(self, group: str) -> Iterator[Member]:
+        """Yield some of each user's producers in a group. The next call begins with those that were not yielded."""
+        users = self._producers.get(group, {})
+        for user, members in list(users.items()):
+            for member in list(islice(members.values(), PRODUCERS_TRIED)):
+                if member.conn in members:  # the caller may have closed connections
+                    users[user], members[member.conn] = users.pop(user), members.pop(member.conn)
+                    yield member
 
     def producer_connections(self, client_id: str) -> Iterable[tuple[Caller, Principal | None]]:
         """Return a remoting producer's connections with their users, first the one with the latest heartbeat."""
@@ -371,23 +384,24 @@ class ClientTable:
         self, conn: Caller, client_id: str, language: str, version: int, group_name: str, now: float, wall_ms: int
     ) -> None:
         """Register a member of a producer group."""
-        (own := _memberships(conn)).producers[group_name] = None
+        own, user = _memberships(conn), user_of(conn.principal)
+        if (old := own.producers.get(group_name)) is not None and user_of(old.principal) != user:
+            self._leave_producers(own, group_name, conn)
         if not isinstance(conn, Session):
             self._forget_producer_id(own, conn)
             own.producer_id = client_id
             self._producer_ids.setdefault(client_id, {})[conn] = conn.principal
-        members = self._producers.setdefault(group_name, {})
+        members = self._producers.setdefault(group_name, {}).setdefault(user, {})
         self._renew(members, Member(conn, client_id, language, version, now, wall_ms, conn.principal))
+        own.producers[group_name] = members[conn]
 
     # -------------------------------------------------------------------------------------------------- leaving
 
     def unregister(self, conn: Caller, client_id: str, producer_group: str, consumer_group: str) -> None:
         """Remove this connection's client from the named groups."""
         own = _memberships(conn)
-        if producer_group and producer_group in own.producers:
-            member = self._producers[producer_group].get(conn)
-            if member is not None and member.client_id == client_id:
-                self._leave_producers(own, producer_group, conn)
+        if producer_group and (member := own.producers.get(producer_group)) and member.client_id == client_id:
+            self._leave_producers(own, producer_group, conn)
         if consumer_group and consumer_group in own.consumers:
             member = self._consumers[consumer_group].members.get(conn)
             if member is not None and member.client_id == client_id:
@@ -406,7 +420,7 @@ class ClientTable:
     def drop_producers(self, conn: Caller, is_valid: Callable[[Principal | None], bool]) -> None:
         """Remove a connection from the producer groups that it has joined with a principal that is no longer valid."""
         own = _memberships(conn)
-        for name in [name for name in own.producers if not is_valid(self._producers[name][conn].principal)]:
+        for name in [name for name, member in own.producers.items() if not is_valid(member.principal)]:
             self._leave_producers(own, name, conn)
 
     def expire(self, now: float) -> list[Caller]:
@@ -418,7 +432,7 @@ class ClientTable:
         for conn, own in [row for row in self._connections.items() if row[1].seen_since < limit]:
             if examined >= _EXPIRED_AT_ONCE:
                 break
-            rows = [(self._producers[name][conn].last_seen, self._leave_producers, name) for name in own.producers]
+            rows = [(member.last_seen, self._leave_producers, name) for name, member in own.producers.items()]
             rows += [
                 (self._consumers[name].members[conn].last_seen, self._leave_consumers, name) for name in own.consumers
             ]
@@ -442,14 +456,16 @@ class ClientTable:
             self._producer_ids.pop(own.producer_id, None)
 
     def _leave_producers(self, own: _Memberships, name: str, conn: Caller) -> None:
-        del own.producers[name]
+        member = own.producers.pop(name)
         if not own.producers:
             self._forget_producer_id(own, conn)
         self._forget_if_idle(own, conn)
-        members = self._producers[name]
-        member = members.pop(conn)
-        self.shares.add(user_of(member.principal), -member.nbytes)
-        if not members:
+        users, user = self._producers[name], user_of(member.principal)
+        self.shares.add(user, -member.nbytes)
+        del users[user][conn]
+        if not users[user]:
+            del users[user]
+        if not users:
             del self._producers[name]
 
     def _leave_consumers(self, own: _Memberships, name: str, conn: Caller) -> None:

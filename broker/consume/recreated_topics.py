@@ -119,7 +119,8 @@ class RecreatedTopics:
         by_user = keys_by_user(clients, ((*each, BROADCASTS) for each in read if clients.broadcasts(each[0])))
         rows = [key for keys in by_user.values() for key in keys[: max(1, ROWS_PER_ENTRY // len(by_user))]]
         if self._offsets.former.nbytes < CATALOG_BYTES // 2:
-            groups = (group for group in clients.consumer_groups() if group.message_model == "BROADCASTING")
+            readers = (each for each in clients.consumer_groups() if not each.subscriptions.keys().isdisjoint(topics))
+            groups = (group for group in readers if group.message_model == "BROADCASTING")
             named = ((group.name, topic) for group in groups for topic in sorted(group.subscriptions.keys() & topics))
             rows += ((*each, BROADCASTS) for each in islice(named, ROWS_PER_ENTRY) if each not in read)
         return [("offsets_former", rows)] if rows and not self._state.raft.older_members(FORMER_OFFSETS_SINCE) else []

@@ -9,6 +9,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
+from broker.shares import text_bytes
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.task_readers import Filters
@@ -36,7 +37,7 @@ def validate_filter(expression: str | None) -> str | None:
 
 def waiting_slots(expression: str | None) -> int:
     """Return how much of the limit on waiting requests a pull or pop with this filter takes."""
-    return 1 + len(expression or "") // WAITING_FILTER_CHARS
+    return 1 + text_bytes(expression or "") // WAITING_FILTER_CHARS
 
 
 def is_tag_type(expression_type: str | None) -> bool:

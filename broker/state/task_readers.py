@@ -15,8 +15,10 @@ from itertools import chain, filterfalse
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from broker.shares import text_bytes
 from broker.state.offsets import BEGUN
 from broker.state.table import Operation
+from quorate.runtime.collector import uncollected
 
 if TYPE_CHECKING:
     from broker.state.groups import GroupTable
@@ -53,14 +55,12 @@ class Credit(NamedTuple):
 _END: Final = itemgetter(Credit._fields.index("end"))
 
 
-def chars_of(filters: Filters) -> int:
-    return sum(len(expression) for _type, expression in filters)
+def size_of(filters: Filters, size: Callable[[str], int] = text_bytes) -> int:
+    return sum(size(expression) for _type, expression in filters)
 
 
 def _bytes_in(histories: Iterable[list[list[Any]]]) -> int:
-    return sum(
-        chars_of(row[0]) + START_BYTES * len(row[1]) + END_BYTES * len(row) for rows in histories for row in rows
-    )
+    return sum(size_of(row[0]) + START_BYTES * len(row[1]) + END_BYTES * len(row) for rows in histories for row in rows)
 
 
 class TaskReaders:
@@ -226,7 +226,8 @@ class TaskReaders:
                     yield at, start, window.end, window.unfinished
 
         if pops or windows:
-            self._credit_ranges(group, topic, filters, ranges())
+            with uncollected():
+                self._credit_ranges(group, topic, filters, ranges())
 
     def _credit(self, key: QueueKey, new: Credit) -> None:
         self._credit_ranges(*key[:2], new.filters, [(key[2], new.start, new.end, new.excluded)])
@@ -237,7 +238,7 @@ class TaskReaders:
             return
         offsets = len(self._offsets.readers_of(topic)) * len(self._offsets.row_of(group, topic)) or 1
         room = max(OFFSET_ROOM, TOPIC_ROOM // offsets)
-        if filters and chars_of(filters) > room:
+        if filters and size_of(filters, len) > room:
             filters = None
         kept = min(CREDITS_KEPT, max(2, TOPIC_CREDITS // offsets))
         self._unshare(topic)

@@ -74,7 +74,6 @@ class CheckBackSender:
         self._reported: dict[int, int] = {}
         """Check-backs that followers have sent and that are not in the log yet, as {transaction id: count}."""
         self._arrived = trio.Event()
-        self._next_member = 0
         loop.peer_messages.subscribe(self.receive, CHECK_BACKS)
         loop.peer_messages.subscribe(self._receive_report, CHECK_BACKS_SENT)
 
@@ -85,11 +84,8 @@ class CheckBackSender:
         the transaction, including this one.
         """
         group = find_property(half.properties, b"PGROUP\x01") or b""
-        members = self._clients.producers(group.decode())
         denied: set[Principal | None] = set()  # any user can join any producer group
-        for _ in members:
-            self._next_member += 1
-            member = members[self._next_member % len(members)]
+        for member in self._clients.producers_in_turn(group.decode()):
             producer, principal = member.conn, member.principal
             if principal in denied or (
                 self._access.is_enforcing and not self._access.may_receive_check_back(principal, half)

@@ -20,7 +20,7 @@ from broker.cluster import forwarding
 from broker.cluster.forward_server import ForwardServer
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
-from broker.consume.clients import ClientTable, Session
+from broker.consume.clients import PRODUCERS_TRIED, ClientTable, Session, bytes_of
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.consume.pop_waits import Waiting
 from broker.consume.sessions import Event, Report, SessionTable, _encode
@@ -585,6 +585,32 @@ def test_the_tags_of_a_users_waiting_pulls_get_a_limited_number_of_tests(pulls: 
         table.notify(T, 0, 1, b"".join(UNIT.pack(0, 0, tags + each) for each in range(tags)))
     assert [each.user for each in table._queues[T, 0]].count("careless") < pulls
     assert table._queues[T, 0][-1].user == "other"
+
+
+def test_a_check_back_tries_few_producers_of_each_user_and_all_in_turn() -> None:
+    table, careless = ClientTable(120.0, ignore_result), Mock(user="careless")
+    conns = [Mock(attributes={}, principal=careless) for _ in range(4 * PRODUCERS_TRIED)]
+    for conn in (*conns, other := Mock(attributes={}, principal=Mock(user="other"))):
+        table.heartbeat_producer(conn, "c", "JAVA", 0, "g", 0.0, 0)
+    rounds = [[member.conn for member in table.producers_in_turn("g")] for _ in range(4)]
+    assert all(len(each) == PRODUCERS_TRIED + 1 and other in each for each in rounds)
+    assert {conn for each in rounds for conn in each} == {*conns, other}
+    assert [next(table.producers_in_turn("g")).conn is other for _ in range(4)] == [False, True] * 2
+
+    other.principal = careless
+    table.heartbeat_producer(other, "c", "JAVA", 0, "g", 0.0, 0)
+    assert len(table.producers("g")) == len(conns) + 1
+    for member in table.producers_in_turn("g"):
+        for conn in (*conns, other):
+            table.disconnected(conn)
+        assert not member.conn.attributes["memberships"].producers
+    assert (table.producer_group_names(), table.shares.total) == ([], 0)
+
+
+def test_a_filter_with_an_emoji_counts_with_its_memory() -> None:
+    expression = "\N{ROCKET}" + "x" * 60_000
+    assert bytes_of([Subscription.of(T, expression, 0, "TAG", False)]) >= sys.getsizeof(expression)
+    assert waiting_slots(expression) > 3 * waiting_slots(expression[1:])
 
 
 def test_a_requester_is_found_without_a_scan_of_the_producers() -> None:
