@@ -43,17 +43,18 @@ from quorate.runtime.poller import start_poller
 from quorate.runtime.real import real_env
 
 ROWS = {
-    "queues": 40_000,
+    "queues": _limits.RAFT_GROUP_QUEUES,
     "locks": 32_768,
     "window rows": _limits.WINDOW_ROWS,
     "modes": _limits.REQUEST_MODES,
+    "ordered pops": 200_000,
     "pops": 200_000,
     "transactions": 1_000_000,
     "timers": 3_000_000,
     "client bytes": _limits.CLIENT_TABLE_BYTES,
     "polls": 2 * _limits.WAITING_POLLS,
 }
-"""The size of each table. Queues and locks have no limit."""
+"""The size of each table. The number of locks is an example."""
 RETRYING = "a retry of that batch on another connection"
 THOROUGH = "a garbage collection of all objects"
 EXPIRY = "expiry of the polls"
@@ -89,6 +90,7 @@ def rows_of(node: BrokerNode) -> dict[str, int]:
     return {
         "window rows": state.tables.windows.shares.total,
         "modes": state.tables.request_modes.shares.total,
+        "ordered pops": state.tables.pop_order.shares.total,
         "pops": state.tables.pop.in_flight,
         "transactions": state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0)),
         "timers": state.queues.max_offset(TIMER_TOPIC, 0),
@@ -177,6 +179,10 @@ def pop(topic: str, group: str, **ext: object) -> bytes:
     return frame(Code.POP_MESSAGE, {"consumerGroup": group, "topic": topic, "maxMsgNums": 1, **OWNER, **ext})
 
 
+def ordered_pop(group: int, queue: int, **ext: object) -> bytes:
+    return pop("ordered", f"in-order-{group}", queueId=queue, order="true", pollTime=15_000, **ext)
+
+
 def lock(queues: range, code: int = Code.LOCK_BATCH_MQ) -> bytes:
     rows = [{"topic": "wide", "brokerName": "broker-a", "queueId": queue} for queue in queues]
     return frame(code, {}, {"consumerGroup": "keyed", "clientId": "client", "mqSet": rows})
@@ -242,10 +248,17 @@ def running_broker() -> Iterator[Broker]:
         yield Broker(process.pid, own, opened)
 
 
+def used_queues(rows: Mapping[str, int]) -> range:
+    """Return the queues with a message in each of two wide topics."""
+    return range(min(rows["queues"] // 2, _limits.TOPIC_QUEUES))
+
+
 def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     """Fill the tables, and yield the name of each."""
     broker.ask([create("wide", _limits.TOPIC_QUEUES), create("orders"), create("empty"), create("large")], 1)
-    broker.ask(send("wide", queue) for queue in range(rows["queues"]))
+    broker.ask([create("ordered", _limits.TOPIC_QUEUES, attributes="+work.queue=true")])
+    used = used_queues(rows)
+    broker.ask(send(topic, queue, "TAGS\x01a\x02") for queue in used for topic in ("wide", "ordered"))
     yield "queues"
     broker.ask([frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, {"groupName": "keyed"})])
     broker.ask((lock(range(rows["locks"])[at : at + 512]) for at in range(0, rows["locks"], 512)), 1)
@@ -259,6 +272,10 @@ def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     modes = ({"topic": "orders", "consumerGroup": f"group-{each}", "mode": "POP"} for each in range(rows["modes"]))
     broker.ask(frame(Code.SET_MESSAGE_REQUEST_MODE, {}, mode) for mode in modes)
     yield "modes"
+    for group in range(3):
+        broker.ask([ordered_pop(group, 0)])  # other pops end empty while the first one subscribes
+        broker.ask(ordered_pop(group, queue) for queue in used[1:-1])
+    yield "ordered pops"
     broker.ask(unique_sends("", range(rows["pops"] // 4)))
     for group in range(4):
         broker.ask(
@@ -379,6 +396,7 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "a group's progress": frame(Code.GET_CONSUME_STATS, {"consumerGroup": "workers-0"}),
         "first pop from all queues": pop("wide", "late", queueId=-1, pollTime=15_000),
         "next pop from all queues": pop("wide", "late", queueId=-1),
+        "a new filter with ordered pops in all queues": ordered_pop(0, used_queues(rows)[-1], expType="TAG", exp="a"),
         "reset of all queues": frame(Code.INVOKE_BROKER_TO_RESET_OFFSET, {**wide, "isForce": "true"}),
         "clone of all queues": frame(Code.CLONE_GROUP_OFFSET, {**wide, "srcGroup": "late", "destGroup": "copy"}),
         "largest batch": send("orders", body=batch, m="true"),
@@ -392,6 +410,7 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         "widening a topic with a subscriber": create("grown", _limits.TOPIC_QUEUES),
         SUBSCRIBING: frame(Code.UPDATE_CONSUMER_OFFSET, {**commit, "topic": "tasks"}),
         LEAVING: frame(Code.UNREGISTER_CLIENT, {"clientID": "client", "consumerGroup": "keyed"}),
+        "deleting a topic with messages in all queues": frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "ordered"}),
         DELETING: frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "orders"}),
     }.items():
         if name == RETRYING:

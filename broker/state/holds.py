@@ -23,6 +23,7 @@ from broker.state.pop_batches import QueueKey, lower_to_first
 from broker.state.pop_order import Window
 from broker.state.retry_topics import retry_topics_of, split_names
 from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, open_queues, owner_of, retry_topic
+from broker.steps import PART_ROWS
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import RESERVE_TIME, WORK_QUEUE
@@ -97,6 +98,16 @@ class _NeededAgain:
 
     def clear(self) -> None:
         self.topics, self.holders, self.returned = set(), set(), set()
+
+
+def _by_queue[T](queue_ids: Iterable[int], value: Callable[[int], T]) -> Steps[dict[int, T]]:
+    """Return the `value` of each queue. Only a wide topic takes steps."""
+    found = {}
+    for number, queue_id in enumerate(queue_ids, 1):
+        found[queue_id] = value(queue_id)
+        if not number % PART_ROWS:
+            yield from repeat(None, STEPS_AT_ONCE)
+    return found
 
 
 class Holds:
@@ -627,7 +638,7 @@ class Holds:
         """Find the offset in each queue of a held topic that all subscribers have passed, also those just starting."""
         first = yield from self._unfinished(topic, self.holders(topic), can_pin=True)
         started, first = self.started.get(topic, {}), {} if topic in self.waiting else first
-        return {queue_id: min(offset, started.get(queue_id, offset)) for queue_id, (offset, _group) in first.items()}
+        return (yield from _by_queue(first, lambda at: min(first[at][0], started.get(at, NOTHING_NEEDED))))
 
     def first_needed(self, topic: str, *, can_pin: bool = False) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find the first needed offset in each queue of a topic that has one, and the group that needs it.
@@ -637,13 +648,13 @@ class Holds:
         first: dict[int, tuple[int, str | None]] = {}
         if topic in self.topics:
             unfinished = yield from self._unfinished(topic, self.holders(topic), can_pin=can_pin)
-            for at, (offset, group) in unfinished.items():
+            for number, (at, (offset, group)) in enumerate(unfinished.items(), 1):
                 polled = self.polled_to(topic, at)
                 is_unknown = polled < offset and self.awaits_poll(topic)
                 first[at] = min(offset, polled), None if is_unknown else group
-                yield from repeat(None, polled != NOTHING_NEEDED)
-            is_filtered = self.is_filtered(topic)
-            return {at: (min(row[0], self.checked_to(topic, at, is_filtered)), row[1]) for at, row in first.items()}
+                yield from repeat(None, polled != NOTHING_NEEDED if number % PART_ROWS else STEPS_AT_ONCE)
+            checked_to = partial(self.checked_to, topic, is_filtered=self.is_filtered(topic))
+            return (yield from _by_queue(first, lambda at: (min(first[at][0], checked_to(at)), first[at][1])))
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
@@ -690,9 +701,9 @@ class Holds:
         first: dict[int, tuple[int, str | None]] = {}
         for group in groups if queue_ids else ():
             # The offsets are read first, because a pop takes messages from there into flight.
-            offsets = [self._received(group, topic, queue_id) for queue_id in queue_ids]
+            offsets = yield from _by_queue(queue_ids, partial(self._received, group, topic))
             in_flight = {} if can_pin else (yield from self._first_in_flight(group, topic))
-            for queue_id, offset in zip(queue_ids, offsets, strict=True):
+            for queue_id, offset in offsets.items():
                 if offset is not None:
                     offset = min(offset, in_flight.get(queue_id, offset))
                     if queue_id not in first or offset < first[queue_id][0]:
@@ -703,7 +714,7 @@ class Holds:
                 if queue_id in first and offset < first[queue_id][0]:
                     first[queue_id] = offset, None
         # Only an offset releases messages, also in a queue that was closed before the groups came.
-        return {queue_id: first.get(queue_id, (0, None)) for queue_id in queue_ids}
+        return (yield from _by_queue(queue_ids, lambda at: first.get(at, (0, None))))
 
     # ------------------------------------------------------------------------------------------------------- searching
 

@@ -60,7 +60,7 @@ class OffsetTable:
         "on_new_row",
     )
 
-    def __init__(self, groups: Collection[str] = (), width_of: Callable[[str], int] = lambda _topic: 0) -> None:
+    def __init__(self, groups: Collection[str], width_of: Callable[[str], int]) -> None:
         """`groups` are the consumer groups that exist, and `width_of` returns the number of a topic's open queues."""
         self._width_of = width_of
         self._capacities: dict[str, int] = {}

@@ -36,7 +36,7 @@ from broker.transactions import checkback
 from broker.turns import BUSY
 from quorate._limits import BATCH_VALUES
 from quorate.access.control import Principal
-from quorate.remoting import lenient
+from quorate.remoting import bodies, lenient
 from quorate.remoting.bodies import decode_reset_offset
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
@@ -131,6 +131,32 @@ async def test_the_rights_for_a_long_heartbeat_are_decided_in_steps(tmp_path: Pa
         with at_most_per_pass(PART_ROWS + 2, rig.broker().access_control, "_decide"):
             await rig.ok("root", heartbeat("c", {G: topics}))
         assert list(rig.broker().clients.consumer_group(G).subscriptions) == topics
+
+
+async def test_the_rights_and_the_handler_share_one_parse_of_a_body(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        request = locks(Code.LOCK_BATCH_MQ)
+        request.body["clientId"] = "parsed once"
+        with patch.object(bodies, "parse_request", wraps=bodies.parse_request) as parse:
+            await rig.ok("root", request)
+        assert parse.call_count == 1
+
+
+async def test_retention_searches_a_wide_work_queue_in_steps(tmp_path: Path) -> None:
+    async with with_wide_topic(tmp_path) as rig:
+        ext = {"topic": WIDE, "readQueueNums": QUEUES, "writeQueueNums": QUEUES, "attributes": "+work.queue=true"}
+        await rig.ok("root", Request(Code.UPDATE_AND_CREATE_TOPIC, {**ext, "perm": 6}))
+        state = rig.broker().state
+        await rig.ok("root", commit(WIDE))
+        await wait_until(lambda: state.offsets.query(G, WIDE, QUEUES - 1) is not None)
+        for method in ("_received", "polled_to", "checked_to"):
+            with (
+                patch.object(state.queues, "queues_of", lambda topic: list(range(QUEUES * (topic == WIDE)))),
+                at_most_per_pass(PART_ROWS, state.holds, method),
+            ):
+                state.holds.floor()
+                await trio.lowlevel.checkpoint()
+                await state.holds.refresh()
 
 
 async def test_a_wide_topic_is_popped_cloned_and_reset_in_steps(tmp_path: Path) -> None:

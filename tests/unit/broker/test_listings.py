@@ -143,7 +143,7 @@ def test_large_tables_are_restored_row_by_row(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_of_the_offsets_is_not_affected_by_later_changes() -> None:
-    offsets, rng = OffsetTable(), random.Random(1)
+    offsets, rng = OffsetTable((), lambda _topic: 0), random.Random(1)
     taken = []
     for step in range(300):
         group, topic = rng.choice("abcd"), rng.choice("tuv")
