@@ -34,13 +34,13 @@ LENIENT_BODY_VALUES: Final = 5_000
 LENIENT_JSON_BYTES: Final = 256 * 1024
 """The size of such a body."""
 JSON_BYTES: Final = 6 * 1024 * 1024
-"""The size of a request's JSON body, unless it is a list of topics, groups or users, or a broker's registration."""
+"""The size of a JSON body to which `BODY_VALUES` applies."""
 JSON_ESCAPES: Final = 1_000_000
-"""The backslashes in a request's JSON body."""
+"""The backslashes in such a body, or in a list of topics or consumer groups."""
 JSON_LONG_NUMBERS: Final = 32
-"""The numbers with 40 or more digits in such a body."""
+"""The numbers with 40 or more digits in such a body or list, if it has over 100,000 bytes."""
 JSON_FLOATS: Final = 1_024
-"""The numbers with a fraction or an exponent in such a body."""
+"""The floats with an exponent or over 24 characters in such a body, unless it needs fastjson's dialect."""
 JSON_DEPTH: Final = 64
 """The nesting of a JSON body."""
 CONTROL_HANDSHAKE_BYTES: Final = 4096

@@ -422,11 +422,14 @@ class QueueTable:
         Once the checkpoint is saved, pass its `shrunk` to `drop_files`, and otherwise to `requeue_shrunk`.
         """
         topics, floors, trimmed_to = self._topics.copy(), self.floors.copy(), self.trimmed_to
+        floor_changes = self.floor_changes
 
         def settle(queue: QueueState) -> bool:
             if queue.settled_to < trimmed_to:
                 floor = floors[queue.topic].get(queue.queue_id, 0) if queue.topic in floors else 0
-                self._raise_minimum(queue, 0 if queue.gone else trimmed_to, floor)
+                is_exact = self._raise_minimum(queue, 0 if queue.gone else trimmed_to, floor)
+                if is_exact and self.floor_changes == floor_changes:
+                    queue.settled_to = trimmed_to
             return self._shrunk.pop(queue, False) is None
 
         snapshot = self._snapshot = QueuesSnapshot(settle)
@@ -667,6 +670,7 @@ class QueueTable:
         self._due.clear()
         self._shrunk.clear()
         self._lack_checksums.clear()
+        self._snapshot = None  # its floors must not reach the queues that are loaded next
         self.trimmed_to = 0
         self.all_settled_to = 0
 

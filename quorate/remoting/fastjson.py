@@ -27,7 +27,7 @@ _SPACE: Final = re.compile(r"(?:[ \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOT
 _SPACE_AND_COMMAS: Final = re.compile(r"(?:[, \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
 _BARE_WORD: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
 _NOT_BEFORE_VALUES: Final = bytes(range(256)).translate(None, b",[{")
-_NUMBER_CHARS: Final = 40
+_NUMBER_CHARS, _FLOAT_CHARS = 40, 24
 _SHAPES: Final = bytes.maketrans(b"123456789,[", b"000000000::")
 _LONG_NUMBER: Final = b":" + b"0" * _NUMBER_CHARS
 """The start of a long number, once `_SHAPES` has been applied. Converting an integer takes quadratic time."""
@@ -143,12 +143,13 @@ def excess_in(text: str | bytes | bytearray | memoryview, budget: Budget) -> str
 
 
 def decode_strict(text: str | bytes | bytearray | memoryview) -> Any:
-    """Parse strict JSON that has no `excess_in` it. Raises `DECODE_ERRORS`, or BodyError if it has too many floats."""
+    """Parse strict JSON that has no `excess_in` it. Raises `DECODE_ERRORS`, or BodyError for too many slow floats."""
     floats = count(1)
 
     def to_float(number: str) -> float:
-        if next(floats) > _limits.JSON_FLOATS:
-            raise BodyError(f"JSON: more floating-point numbers than the limit of {_limits.JSON_FLOATS}")
+        may_be_slow = len(number) > _FLOAT_CHARS or "e" in number or "E" in number
+        if may_be_slow and next(floats) > _limits.JSON_FLOATS:
+            raise BodyError(f"JSON: more long or exponential floats than the limit of {_limits.JSON_FLOATS}")
         return float(number)
 
     return msgspec.json.Decoder(float_hook=to_float).decode(text)

@@ -12,7 +12,7 @@ import pytest
 from broker.consume import subscriptions
 from broker.storage.records import int_or_zero
 from quorate import _limits
-from quorate.remoting.bodies import SubscriptionGroupConfig, from_plain
+from quorate.remoting.bodies import SubscriptionGroupConfig, decode_strict_request, from_plain
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
@@ -222,6 +222,11 @@ async def test_a_body_with_too_many_values_is_not_parsed(rig: ProcessorRig, code
 )
 async def test_a_body_that_is_slow_to_parse_is_rejected(rig: ProcessorRig, code, value, count, limit) -> None:
     assert_rejected(rig.ask(code, {}, b'{"x":[' + b",".join([value] * count) + b"]}"), limit)
+
+
+def test_the_most_owners_of_a_client_are_within_the_limit_on_floats() -> None:
+    owners = {f"{number:032}": 1 / (number + 3) + 0.001 for number in range(_limits.CONNECTION_GROUPS)}
+    assert len(decode_strict_request(json.dumps(owners).encode(), dict[str, float])) == len(owners)
 
 
 async def test_names_of_many_digits_are_no_long_numbers(rig: ProcessorRig) -> None:

@@ -65,10 +65,27 @@ async def test_changes_during_a_snapshot_are_not_in_it(tmp_path, monkeypatch, se
         found = await table.snapshot()
         nursery.cancel_scope.cancel()
     assert (await table.snapshot()).bounds != found.bounds
+    assert all(each.min_offset >= table.floor(each.topic, each.queue_id) for each in table)
     for field in ("bounds", "start_positions", "tails", "checksums"):
         assert getattr(found, field) == getattr(expected, field)
     minimums = {row[:2]: row[2] for row in found.bounds}
     assert all(minimum == minimums[queue.topic, queue.queue_id] for queue, minimum in found.shrunk)
+
+
+async def test_a_reload_during_a_snapshot_does_not_get_its_floors(tmp_path, monkeypatch, nursery):
+    monkeypatch.setattr(queue_snapshot, "DESCRIBED_AT_ONCE", 1)
+    table, units = QueueTable(RealFiles(), str(tmp_path)), b"".join(UNIT.pack(at, 1, 0) for at in range(10))
+    for queue_id in range(20):
+        table.append(table.pending_queue(b"T", queue_id), units)
+    table.floors["T"] = {0: 10}
+    nursery.start_soon(table.snapshot)
+    while table._snapshot is None:
+        await trio.lowlevel.checkpoint()
+    table.forget_all()
+    table.floors = {"T": {0: 1}}
+    table.restore([["T", 0, 1, 10, -1]], [["T", 0, units]])
+    table.floors_changed(["T"])
+    assert table.offsets_of("T", 0) == (1, 10)
 
 
 @pytest.mark.parametrize("width", [1, 20_000])
