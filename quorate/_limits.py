@@ -219,6 +219,8 @@ PAGE_BYTES: Final = 1024 * 1024
 """A page of a listing ends with the row that takes it to this size."""
 PAGE_ROWS: Final = 2_000
 """The topics, groups, clients or queues that a node examines for one page."""
+QUERIES: Final = 8
+"""The message queries, and likewise the status queries, that a broker runs at a time. A user has 2. Others wait."""
 LONG_RESPONSES: Final = 2
 """The large responses that a broker builds at a time. Further requests wait."""
 REGISTRATION_TOPICS: Final = 1_000

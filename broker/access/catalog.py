@@ -19,6 +19,7 @@ from quorate.remoting.bodies import TopicConfig
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
+    from broker.state.table import ConfigTable
 
 Right = tuple[Action, Kind, str]
 """A right that a request needs: any one of the actions, on the resource with this type and name."""
@@ -27,6 +28,8 @@ _Addition = tuple[Hashable, int, Callable[[], object]]
 """A key, a size in bytes, and a test of whether it exists."""
 
 NAME_BYTES, QUEUE_BYTES, LOCK_BYTES, OFFSET_BYTES = 1_000, 2_000, 600, 100
+JSON_FACTOR: Final = 10
+"""The memory for each byte by which a configuration's JSON exceeds the default, as with many short attributes."""
 MEASURE_S: Final = 2.0
 CREATION_S: Final = 60.0
 """An admitted name counts for this long even if it does not exist, because its creation may be on its way."""
@@ -85,6 +88,7 @@ class Catalog:
             self._queues = sum(map(len, state.queues.pending.values()))
             self._nbytes = (
                 NAME_BYTES * (len(state.topics.committed) + len(state.groups.committed))
+                + JSON_FACTOR * (state.topics.extra_total + state.groups.extra_total)
                 + QUEUE_BYTES * self._queues
                 + LOCK_BYTES * state.locks.count
                 + OFFSET_BYTES * max(offsets, state.offsets.count())  # closed queues keep their offsets
@@ -119,6 +123,14 @@ class Catalog:
         if added <= 0 or self._admit({key: added}):
             return None
         return self._take(user, [(key, OFFSET_BYTES * added, partial(self._state.topics.get, name))])
+
+    def growth_denial(self, user: str, table: ConfigTable[Any], name: str, config: object) -> str | None:
+        """Like `denial`, for a new configuration of a topic or a group."""
+        key = id(table), name, (size := table.extra_bytes(config))
+        added = JSON_FACTOR * (size - table.extra_bytes(table.get_pending(name)))
+        if added <= 0 or self._admit({key: added // OFFSET_BYTES}):
+            return None
+        return self._take(user, [(key, added, partial(table.get, name))])
 
     def _take(self, user: str, additions: Iterable[_Addition]) -> str | None:
         until = self._monotonic() + CREATION_S

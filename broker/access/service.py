@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.access.catalog import Catalog, new_subscriptions
 from broker.access.catalog import Right as Right
@@ -36,6 +36,7 @@ from quorate.remoting.codes import (
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
+    from broker.state.table import ConfigTable
 
 
 class _Implied(NamedTuple):
@@ -141,6 +142,16 @@ class AccessService:
         excess = self._sizes.widening_denial(principal.user, topic, queues)
         excess = excess or self._queue_count.denial(principal.user, topic, queues, self._catalog.used_queues())
         excess = excess or self._catalog.widening_denial(principal.user, topic, queues)
+        return None if excess is None else self._reject(principal, excess)
+
+    def check_growth(
+        self, principal: Principal | None, table: ConfigTable[Any], name: str, config: object
+    ) -> Failure | None:
+        """Check that the principal has room for a new configuration of a topic or a group."""
+        principal = principal or _NOBODY
+        if not self.is_on or self.control.is_super(principal):
+            return None
+        excess = self._catalog.growth_denial(principal.user, table, name, config)
         return None if excess is None else self._reject(principal, excess)
 
     def check_filter(self, principal: Principal | None, group: str, topic: str, filters: Filters) -> Failure | None:

@@ -25,8 +25,8 @@ SAMPLE_SIZE: Final = 100
 """How many of the claimed topics, and of the unconfirmed ones, a poll asks about."""
 AFTER_ALL: Final = "\x7f"
 """The page after this name has no groups."""
-_TOPICS_PER_ROW: Final = 16
-"""Listing this many topics of a group costs as much as a row of any other listing."""
+_TOPICS_PER_ROW, _BYTES_PER_ROW = 16, 64
+"""Listing this many topics of a group, or bytes of its settings, costs as much as a row of any other listing."""
 
 
 class Subscribed(Body):
@@ -127,5 +127,6 @@ class SubscriptionLister:
             if self._serials.get(group, 0) > known and (config := state.groups.get(group)) is not None:
                 if topics := list(filter(self._is_subscribable, state.offsets.subscriptions_of(group))):
                     add(Subscribed(config=config, topics=topics, held=list(filter(state.holds.__contains__, topics))))
-                page.count(0, rows := state.offsets.count_topics(group) // _TOPICS_PER_ROW)
+                rows = state.offsets.count_topics(group) // _TOPICS_PER_ROW
+                page.count(0, rows := rows + state.groups.extra_bytes(config) // _BYTES_PER_ROW)
             yield from repeat(None, 1 + rows)

@@ -58,6 +58,8 @@ _INHERITED: Final = *_HOLDS, RESERVE_TIME.name
 """A new topic inherits only what makes it keep more. An inherited limit could delete its messages."""
 TOPICS_PER_ENTRY: Final = 1_000
 _NAMES_PER_STEP: Final = 8 * PART_ROWS
+_ROW_BYTES: Final = 128
+"""This much of a group's settings costs as much as examining a known subscription."""
 _OPERATION_ROWS: Final = 8
 """What a log entry or a new subscription costs, compared with examining a known subscription."""
 
@@ -397,6 +399,7 @@ class SubscriptionExchange:
     async def _learn(self, subscribed: Subscribed, changes: _Changes) -> bool:
         """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""
         state, group = self._state, subscribed.config.group_name
+        await changes.count(state.groups.extra_bytes(subscribed.config) // _ROW_BYTES)
         for topic in subscribed.topics:
             await changes.count(1 + len(state.queues.pending.get(topic.encode(), ())) // _OPERATION_ROWS)
             if state.topics.get(topic) is None:

@@ -25,6 +25,7 @@ from broker.storage.records import (
     keys_of,
     store_timestamp_of,
 )
+from quorate._limits import PROPERTIES_BYTES
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, TRACE_TOPIC
 from quorate.remoting.message import java_hash
 
@@ -77,6 +78,8 @@ class Search:
 
     async def run(self) -> None:
         """Fill in `records` and `cursor`. Raises OSError if an index file is unreadable."""
+        if len(self._query.key or self._query.tag or "") > PROPERTIES_BYTES:
+            return
         if self._query.key:
             await self._find_key()
             return

@@ -5,10 +5,10 @@ Requests that change a replicated table are routed to the leader, which responds
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
-from itertools import chain, groupby, islice, repeat, starmap
+from itertools import chain, groupby, islice, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -35,7 +35,7 @@ from broker.state.deletions import delete_group, delete_topic, group_of, why_kep
 from broker.state.groups import check_upgraded
 from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import FirstSendConfig, is_system_topic, open_queues, retry_topic
-from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts
+from broker.steps import PART_CALLS, PART_ROWS, Steps, in_parts, lazy_parts
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
 from quorate.access.control import Principal
@@ -104,6 +104,9 @@ type _Update[C: (TopicConfig, SubscriptionGroupConfig)] = Callable[[C, C | None]
 IN_SYNC_LAG_BYTES: Final = 256 * 1024 * 1024
 """A follower that lags by more than this is reported as out of sync, like RocketMQ's haMaxGapNotInSync."""
 
+_CALL_BYTES: Final = 256
+"""This much of a configuration's JSON costs about as much as a small request."""
+
 
 class AdminProcessor:
     def __init__(self, broker: BrokerContext, long: LongResponses) -> None:
@@ -139,32 +142,39 @@ class AdminProcessor:
 
     def _put_in_parts[C: (TopicConfig, SubscriptionGroupConfig)](
         self,
-        configs: Sequence[C],
+        table: ConfigTable[C],
+        configs: Mapping[str, C],
         validate: Callable[[Sequence[C]], object],
         put: Callable[[Sequence[C]], Steps[bool | Failure]],
-        weight: Callable[[C], int] = lambda _config: 0,
+        weight: Callable[[C], int],
     ) -> Steps[Failure | None]:
         """Validate all configurations, and then log them in parts. End once the last part is committed.
 
         `put` validates its part again, and returns whether the response must wait until the name servers know of it.
         """
-        state, term, parts = (
-            self._state,
-            self._state.term,
-            in_parts(configs, PART_CALLS, lambda each: 1 + len(each.attributes) // 16 + weight(each)),
-        )
-        for part, pause in parts if len(parts) > 1 else ():
+
+        def rows(name: str) -> int:
+            """A change keeps the stored attributes, which other requests may change between two parts."""
+            nbytes = table.extra_bytes(configs[name]) + table.extra_bytes(table.get_pending(name))
+            return (1 + nbytes // _CALL_BYTES + weight(configs[name])) * PART_ROWS // PART_CALLS
+
+        def parts() -> Iterator[list[C]]:
+            return ([configs[name] for name in part] for part in lazy_parts(configs, rows))
+
+        state, term = self._state, self._state.term
+        pause = [None] * (len(next(parts())) < len(configs))
+        for part in parts() if pause else ():
             yield from pause
             if isinstance(failure := validate(part), Failure):
                 return failure
         is_routed = False
-        for part, pause in parts:
+        for number, part in enumerate(parts()):
             yield from pause
             if pause and not (state.is_ready_leader and state.term == term):
                 return OUTCOME_UNKNOWN
             if isinstance(result := (yield from put(part)), Failure):
                 remark = f"outcome unknown, because a part of the list is stored; repeat it: {result.message}"
-                return result if part is parts[0][0] else Failure(ErrorCode.OUTCOME_UNKNOWN, remark)
+                return Failure(ErrorCode.OUTCOME_UNKNOWN, remark) if number else result
             is_routed |= result
         if is_routed:
             yield lambda done: self._broker.registration.when_registered(partial(done, None))
@@ -208,7 +218,12 @@ class AdminProcessor:
         def encode() -> bytes:
             return encode_response(request, ResponseCode.SUCCESS, fields or listing.fields, listing.rows.encode())
 
-        return self._long.respond(request, conn, starmap(listing.put, table.configs(names)), encode)
+        def steps() -> Iterator[None]:
+            for name, config in table.configs(names):
+                listing.put(name, config)
+                yield from repeat(None, 1 + table.extra_bytes(config) // _CALL_BYTES)
+
+        return self._long.respond(request, conn, steps(), encode)
 
     # ---------------------------------------------------------------------------------------------------------- topics
 
@@ -218,8 +233,12 @@ class AdminProcessor:
         name = require(ext, "topic", str)
         if (problem := self._name_problem(name)) is not None:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
+        changes = ext.get("attributes") or ""
+        if len(changes) > 4 * TOPIC_CONFIG_BYTES:  # it may also remove some
+            problem = f"the attributes have {len(changes)} characters, far over the limit of {TOPIC_CONFIG_BYTES} bytes"
+            return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
         try:
-            attributes = merge_attributes({}, changes := ext.get("attributes") or "")
+            attributes = merge_attributes({}, changes)
         except ValueError as error:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, str(error))
         config = TopicConfig(
@@ -293,7 +312,7 @@ class AdminProcessor:
                 return config
             return None
 
-        return self._put_topics(request, conn, list({each.topic_name: each for each in configs}.values()), update)
+        return self._put_topics(request, conn, configs, update)
 
     def _outage_problem(self, request: Command, consequence: str) -> str | None:
         return self._broker.subscriptions.raft_groups.outage_problem(request.ext.get("raftGroups"), consequence)
@@ -325,7 +344,8 @@ class AdminProcessor:
             return widths[name] * groups // PART_CALLS + of_attributes
 
         validate = partial(self._topic_changes, principal, update)
-        return self._put_in_parts(configs, validate, partial(self._log_topics, validate), weight)
+        by_name = {each.topic_name: each for each in configs}
+        return self._put_in_parts(self._state.topics, by_name, validate, partial(self._log_topics, validate), weight)
 
     def _topic_changes(
         self, principal: Principal | None, update: _Update[TopicConfig], configs: Sequence[TopicConfig]
@@ -353,6 +373,8 @@ class AdminProcessor:
             problem = validate_growth(old, config, TOPIC_CONFIG_BYTES)
             if (problem := problem or self._attribute_problem(TOPIC_ATTRIBUTES, config, old)) is not None:
                 return _invalid(problem)
+            if denied := self._broker.access.check_growth(principal, self._state.topics, config.topic_name, config):
+                return denied
             changes.append((old, config))
         return changes
 
@@ -545,7 +567,8 @@ class AdminProcessor:
             """Retention examines each topic in which a changed group has offsets."""
             return self._state.offsets.count_topics(config.group_name) // 8
 
-        return self._put_in_parts(configs, partial(self._group_changes, principal), put, weight)
+        by_name = {each.group_name: each for each in configs}
+        return self._put_in_parts(self._state.groups, by_name, partial(self._group_changes, principal), put, weight)
 
     def _group_changes(
         self, principal: Principal | None, configs: Sequence[SubscriptionGroupConfig]
@@ -563,6 +586,8 @@ class AdminProcessor:
             if config != old:
                 retries = retry_topic(config.group_name)
                 if (denied := self._broker.access.check_width(principal, retries, config.retry_queue_nums)) is not None:
+                    return denied
+                if denied := self._broker.access.check_growth(principal, self._state.groups, config.group_name, config):
                     return denied
                 if (problem := check_upgraded(config, self._broker.raft)) is not None:
                     return Failure(ErrorCode.FAILED, problem)

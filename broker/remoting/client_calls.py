@@ -17,7 +17,7 @@ from broker.service import Caller
 from broker.shares import user_of
 from broker.steps import in_parts
 from broker.storage.records import decode_record
-from quorate._limits import FRAME_BYTES
+from quorate._limits import FRAME_BYTES, QUERIES
 from quorate.access.control import Principal
 from quorate.remoting.bodies import GetConsumerStatusBody, decode_consumer_status
 from quorate.remoting.codes import (
@@ -68,7 +68,7 @@ _STATUS_BUDGET: Final = REQUEST_BUDGET._replace(values=16_384)
 class ClientCallProcessor:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
-        self._builders = Builders()
+        self._builders = Builders(QUERIES)
 
     def running_info(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_CONSUMER_RUNNING_INFO: relay the request to the consumer, and return its response unchanged."""
@@ -142,7 +142,7 @@ class ClientCallProcessor:
             )
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         command = Command(code=request.code, opaque=0, ext=ext, body=body)
-        if start_job(self._broker.jobs, self._call, request, conn, member, command):
+        if start_job(self._broker.jobs, self._call, request, conn, member, command, nbytes=len(body)):
             return None
         return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many calls to clients")
 
@@ -197,13 +197,13 @@ class ClientCallProcessor:
                     room -= len(response.body)
                     answers[member.client_id] = bytes(response.body)
 
-        # The tasks run outside the job's time slice, so only one of a user's jobs starts some in each pass.
-        async with trio.open_nursery() as nursery, self._builders.turn_of(user):
-            for part, _pause in in_parts(members, _ASKED_AT_ONCE):
-                for member in part:
-                    nursery.start_soon(ask, member)
-                await trio.lowlevel.checkpoint()
+        # The turn bounds the memory of the answers, and the tasks, which run outside the job's time slice.
         async with self._builders.turn_of(user):
+            async with trio.open_nursery() as nursery:
+                for part, _pause in in_parts(members, _ASKED_AT_ONCE):
+                    for member in part:
+                        nursery.start_soon(ask, member)
+                    await trio.lowlevel.checkpoint()
             for client_id, answer in answers.items():
                 await trio.lowlevel.checkpoint()
                 with self._noting_absence(client_id):

@@ -85,14 +85,15 @@ class Listing(Page):
 class Builders:
     """Lets only a few jobs build their responses at a time, which bounds their memory and their work in each pass."""
 
-    def __init__(self) -> None:
-        self._all = trio.CapacityLimiter(LONG_RESPONSES)
+    def __init__(self, count: int = LONG_RESPONSES) -> None:
+        self._count = count
+        self._all = trio.CapacityLimiter(count)
         self._of_user: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
-        """Lets only one request of each user wait for a builder, so that users take turns."""
+        """Lets each user have or await only a part of the builders, so that users take turns."""
 
     @asynccontextmanager
     async def turn_of(self, user: str) -> AsyncIterator[None]:
-        own = self._of_user.setdefault(user, trio.CapacityLimiter(1 if user else LONG_RESPONSES))
+        own = self._of_user.setdefault(user, trio.CapacityLimiter(max(1, self._count // 4) if user else self._count))
         async with own, self._all:
             yield
 

@@ -13,6 +13,7 @@ from broker.jobs import TOO_MANY_READS
 from broker.monitoring.pending import PendingMessages
 from broker.monitoring.search import LOG_END, Query, Search
 from broker.produce.reappend import is_findable
+from broker.remoting.incremental import Builders
 from broker.remoting.responses import (
     Client,
     failure_response,
@@ -22,9 +23,11 @@ from broker.remoting.responses import (
 )
 from broker.remoting.stale_offsets import offset_response, reset_fields, respond_with_stale_offset
 from broker.service import ErrorCode, Failure
+from broker.shares import user_of
 from broker.storage.key_index import index_key
 from broker.storage.records import UNIT, decode_record, store_timestamp_of
 from broker.storage.store_times import LOWER, earliest_store_time
+from quorate._limits import QUERIES
 from quorate.access.control import Principal
 from quorate.remoting.bodies import (
     ConsumeQueueData,
@@ -67,11 +70,6 @@ def _as_many_as_fit(newest_first: Iterable[bytes | memoryview | None]) -> list[b
     return found
 
 
-def _in_job(broker: BrokerContext, job: Any, request: Command, conn: Client, what: Any) -> bytes | None:
-    """Run `job`, a query that reads from disk, in the background. Return an error response if too many jobs run."""
-    return None if start_job(broker.jobs, job, request, conn, what) else failure_response(request, TOO_MANY_READS)
-
-
 def _offset_response(request: Command, offset: int) -> bytes:
     return encode_response(request, ResponseCode.SUCCESS, {"offset": offset})
 
@@ -81,6 +79,18 @@ class QueryProcessor:
         self._broker = broker
         self._state = broker.state
         self._queues = broker.state.queues
+        self._builders = Builders(QUERIES)
+
+    def _in_job(self, job: Any, request: Command, conn: Client, what: Any) -> bytes | None:
+        """Run `job`, a query that reads from disk, in the background. Return an error response if too many jobs run."""
+        user = user_of(conn.principal)
+
+        async def in_turn(*arguments: Any) -> Any:
+            async with self._builders.turn_of(user):
+                return await job(*arguments)
+
+        is_started = start_job(self._broker.jobs, in_turn, request, conn, what)
+        return None if is_started else failure_response(request, TOO_MANY_READS)
 
     # ----------------------------------------------------------------------------------------------------- messages
 
@@ -88,7 +98,7 @@ class QueryProcessor:
         """Handle VIEW_MESSAGE_BY_ID: return the message at a physical offset."""
         offset = require(request.ext, "offset", int)
         if self._state.reader.is_cold(offset):
-            return _in_job(self._broker, self._view_cold, request, conn, (conn.principal, offset))
+            return self._in_job(self._view_cold, request, conn, (conn.principal, offset))
         record = self._state.reader.read_message(offset, is_named=True)
         return self._view_response(request, conn.principal, offset, None if record is None else bytes(record))
 
@@ -119,16 +129,16 @@ class QueryProcessor:
             last = {"lastKey": ext["lastKey"].rpartition("@")[2]} if ext.get("lastKey") else {}
             cursor, limit = optional(last, "lastKey", int, None), min(wanted, KEYS_PER_QUERY_MAX)
             query = Query(topic, "", begin_ms, end_ms, limit, cursor, False, False, tag=key)
-            return _in_job(self._broker, self._query_tag, request, conn, query)
+            return self._in_job(self._query_tag, request, conn, query)
         wanted = max(1, min(wanted, KEYS_PER_QUERY_MAX))
         if self._state.tables.moves.has_any(topic, self._queues.queues_of(topic)):
             end_ms = LOG_END  # the index has the time of the move
         what = topic, key, wanted, begin_ms, end_ms
         if self._state.index.is_long or self._broker.access.is_on:
-            return _in_job(self._broker, self._query_in_steps, request, conn, what)
+            return self._in_job(self._query_in_steps, request, conn, what)
         positions = sorted(self._state.index.lookup(*what), reverse=True)
         if any(self._state.reader.is_cold(position) for position in positions):
-            return _in_job(self._broker, self._query_in_steps, request, conn, what)
+            return self._in_job(self._query_in_steps, request, conn, what)
         records = (self._state.reader.read_message(position) for position in positions)
         return self._query_response(request, _as_many_as_fit(records))
 
@@ -183,7 +193,7 @@ class QueryProcessor:
             with_related=optional(ext, "withRelated", bool, False),
         )
         search = Search(self._state, self._broker.access, conn.principal, query)
-        return _in_job(self._broker, self._find, request, conn, search)
+        return self._in_job(self._find, request, conn, search)
 
     async def _find(self, request: Command, conn: Client, search: Search) -> bytes:
         await search.run()
@@ -197,7 +207,7 @@ class QueryProcessor:
         may_read = partial(self._broker.access.may_read, conn.principal)
         pending = PendingMessages(self._state, may_read, after, require(ext, "maxNum", int))
         build = pending.transactions if optional(ext, "transactions", bool, False) else pending.delayed
-        return _in_job(self._broker, self._list_pending, request, conn, build)
+        return self._in_job(self._list_pending, request, conn, build)
 
     async def _list_pending(self, request: Command, conn: Client, build: Callable[[], Awaitable[PendingPage]]) -> bytes:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(await build()))

@@ -231,11 +231,11 @@ def respond_when_logged(loop: NodeLoop, request: Command, conn: Client) -> Done:
 
 
 def start_job(
-    jobs: Jobs, job: Callable[..., Awaitable[bytes | None]], request: Command, conn: Client, *args: Any
+    jobs: Jobs, job: Callable[..., Awaitable[bytes | None]], request: Command, conn: Client, *args: Any, nbytes: int = 0
 ) -> bool:
     """Run `job(request, conn, *args)` in the background, and send the response that it returns, if any.
 
-    Return False if no job can start. The handler should then respond with SYSTEM_BUSY.
+    `nbytes` is the memory of `args`. Return False if no job can start: the handler should respond with SYSTEM_BUSY.
     """
 
     def respond(response: bytes | None) -> None:
@@ -251,6 +251,6 @@ def start_job(
         lambda failure: respond(failure_response(request, failure, {})),
         conn.peer_text,
         request.code,
-        len(request.body),
+        len(request.body) + nbytes,
         user=user_of(conn.principal),
     )

@@ -312,9 +312,11 @@ class ConfigTable[C: msgspec.Struct](PendingTable[str, C]):
         "_deleting",
         "_key",
         "_kind",
+        "_plain_bytes",
         "_plain_key",
         "_shared",
         "data_version",
+        "extra_total",
         "names",
         "on_changed",
         "on_deleted",
@@ -328,6 +330,7 @@ class ConfigTable[C: msgspec.Struct](PendingTable[str, C]):
         self._plain_key = kind.__struct_encode_fields__[kind.__struct_fields__.index(key)]
         self._defaults = defaults
         sample = kind(**{key: ""})
+        self._plain_bytes = len(msgspec.json.encode(sample))
         values = ((name, getattr(sample, name)) for name in sample.__struct_fields__)
         self._shared = [(name, value) for name, value in values if value is not None and not isinstance(value, int)]
         """The default values that would otherwise take memory in every configuration, by field name."""
@@ -352,6 +355,14 @@ class ConfigTable[C: msgspec.Struct](PendingTable[str, C]):
             self.committed.setdefault(getattr(config, self._key), config)
         self.names = SortedNames(self.committed)
         """The names of the committed configurations."""
+        self.extra_total = sum(map(self.extra_bytes, self.committed.values()))
+        """The `extra_bytes` of the committed configurations."""
+
+    def extra_bytes(self, config: C | None) -> int:
+        """Return how much longer a configuration's JSON is than that of a default one with its name."""
+        if config is None:
+            return 0
+        return max(0, len(msgspec.json.encode(config)) - len(getattr(config, self._key)) - self._plain_bytes)
 
     def _convert(self, plain: dict[str, Any]) -> C:
         config = msgspec.convert(plain, self._kind)
@@ -396,9 +407,11 @@ class ConfigTable[C: msgspec.Struct](PendingTable[str, C]):
         self.invalidate(name)
 
     def apply_change(self, term: int, name: str, wall_ms: int) -> None:
-        if self.apply(name) is None:
+        self.extra_total -= self.extra_bytes(self.get(name))
+        if (config := self.apply(name)) is None:
             self.names.discard(name)
         else:
+            self.extra_total += self.extra_bytes(config)
             self.names.add(name)
         self.data_version = self.data_version.next(wall_ms, term)
         self.invalidate(name)

@@ -10,6 +10,7 @@ import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from operator import length_hint
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -726,6 +727,9 @@ def decode_consumer_status(data: bytes | memoryview | str, budget: Budget | None
     consumers = members.get("consumerTable") or {}
     if not isinstance(consumers, Mapping):
         raise BodyError("consumerTable: an object was expected")
+    tables = members.get("messageQueueTable"), *consumers.values()  # a key that is a string can hide its values
+    if budget is not None and sum(map(length_hint, tables)) > (limit := budget.values // 4):
+        raise BodyError(f"more queues than the limit of {limit}")
     return GetConsumerStatusBody(
         message_queue_table=_queue_table(members.get("messageQueueTable"), int),
         consumer_table={str(client): _queue_table(table, int) for client, table in consumers.items()},

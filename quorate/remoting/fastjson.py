@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import gc
 import re
+import reprlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +29,7 @@ _SPACE: Final = re.compile(r"(?:[ \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOT
 _SPACE_AND_COMMAS: Final = re.compile(r"(?:[, \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
 _BARE_WORD: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
 _NOT_BEFORE_VALUES: Final = bytes(range(256)).translate(None, b",[{")
-_NUMBER_CHARS, _FLOAT_CHARS = 40, 24
+_NUMBER_CHARS, _FLOAT_CHARS, _KEY_CHARS = 40, 24, 1_024
 _SHAPES: Final = bytes.maketrans(b"123456789,[", b"000000000::")
 _LONG_NUMBER: Final = b":" + b"0" * _NUMBER_CHARS
 """The start of a long number, once `_SHAPES` has been applied. Converting an integer takes quadratic time."""
@@ -37,6 +39,7 @@ DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 _decode = msgspec.json.Decoder().decode
 _decode_text = msgspec.json.Decoder(str).decode
+_decode_key = msgspec.json.Decoder(dict[str, str | int | None]).decode
 _encode = msgspec.json.Encoder().encode
 
 
@@ -266,14 +269,17 @@ class _Reader:
         if first in ('"', "'"):
             return self.string()
         if first == "{":
-            return ObjectKey(self.value(depth))
+            members = self.value(depth)
+            if not all(type(name) is str and not isinstance(each, dict | list) for name, each in members.items()):
+                raise self.error("an object that is a key must have only simple members")
+            return ObjectKey(members)
         word = _BARE_WORD.match(self.text, self.position)
         if word:
             self.position = word.end()
             return word.group()
         number = self.number()
-        if isinstance(number, float):
-            raise self.error("a key must be a string, an integer or an object")
+        if isinstance(number, float) or abs(number) >> 64:  # larger integers can be chosen to have one hash
+            raise self.error("a key must be a string, a 64-bit integer or an object")
         return number
 
 
@@ -344,10 +350,13 @@ def _write_key(key: Any, raw_keys: bool, put: Any, depth: int) -> None:
 
 def queue_of_key(key: object) -> MessageQueue:
     """Convert a map key to a MessageQueue. The key is a JSON object, either parsed or as text. Raises BodyError."""
-    members: Any = loads(key) if isinstance(key, str) else key
-    if isinstance(members, Mapping):
-        try:
-            return MessageQueue(str(members["topic"]), str(members["brokerName"]), int(members["queueId"]))
-        except (KeyError, ValueError, TypeError, OverflowError) as error:
-            raise BodyError(f"not a message queue: {key!r}") from error
-    raise BodyError(f"not a message queue: {key!r}")
+    with suppress(*DECODE_ERRORS, KeyError, ValueError, TypeError, OverflowError):
+        members = _decode_key(key) if isinstance(key, str) and len(key) <= _KEY_CHARS else key
+        if isinstance(members, Mapping) and not abs(queue_id := int(members["queueId"])) >> 32:
+            return MessageQueue(str(members["topic"]), str(members["brokerName"]), queue_id)
+    raise BodyError(f"not a message queue: {shown(key)}")
+
+
+def shown(value: object) -> str:
+    """Return the beginning of a value, for an error message."""
+    return reprlib.Repr(maxstring=60, maxlevel=2).repr(value)[:60]

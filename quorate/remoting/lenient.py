@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import gc
 import math
-import reprlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
@@ -25,7 +24,7 @@ from msgspec import inspect
 
 from quorate._limits import OBJECT_VALUES
 from quorate.remoting.errors import BodyError
-from quorate.remoting.fastjson import REQUEST_BUDGET, dumps, loads
+from quorate.remoting.fastjson import REQUEST_BUDGET, dumps, loads, shown
 from quorate.remoting.message import MessageQueue
 
 type Reader = Callable[[Any], Any]
@@ -158,7 +157,7 @@ def _struct(info: inspect.StructType) -> Reader:
                 return read(_parsed(value))
             if value is None or value == "" or value == []:
                 return None
-            raise BodyError(f"an object was expected, not {_shown(value)}")
+            raise BodyError(f"an object was expected, not {shown(value)}")
         found: dict[str, Any] = {}
         for key, plain in value.items():
             if plain is None:
@@ -200,7 +199,7 @@ def _folded(name: object) -> str:
 def _list(item: Reader) -> Reader:
     def read(value: Any) -> list[Any]:
         if not isinstance(value, list):
-            raise BodyError(f"a list was expected, not {_shown(value)}")
+            raise BodyError(f"a list was expected, not {shown(value)}")
         return [member for plain in value if plain is not None and (member := item(plain)) is not None]
 
     return read
@@ -219,7 +218,7 @@ def _queues(value: Any) -> Any:
 def _mapping(key: Reader, member: Reader) -> Reader:
     def read(value: Any) -> dict[Any, Any]:
         if not isinstance(value, Mapping):
-            raise BodyError(f"an object was expected, not {_shown(value)}")
+            raise BodyError(f"an object was expected, not {shown(value)}")
         pairs = ((key(name), member(plain)) for name, plain in value.items() if plain is not None)
         return {name: result for name, result in pairs if result is not None}
 
@@ -237,7 +236,7 @@ def _enumeration(names: tuple[str, ...]) -> Reader:
                 return by_folded_name.get(value[:_WORD_CHARS].lower(), value) or None
             ordinal = int(value) if len(value) < 4 else -1
         if type(ordinal) is not int or not 0 <= ordinal < len(names):
-            raise BodyError(f"{_shown(value)} is not one of {', '.join(names)}")
+            raise BodyError(f"{shown(value)} is not one of {', '.join(names)}")
         return names[ordinal]
 
     return read
@@ -259,9 +258,9 @@ def _integer(bits: int) -> Reader:
             try:
                 value = int(value.replace(",", "")) if _is_word(value) else math.trunc(value)
             except ValueError, OverflowError, TypeError:
-                raise BodyError(f"{_shown(value)} is not an integer") from None
+                raise BodyError(f"{shown(value)} is not an integer") from None
         if not -(1 << bits - 1) <= value < 1 << bits - 1:
-            raise BodyError(f"{_shown(value)} does not fit {bits} bits")
+            raise BodyError(f"{shown(value)} does not fit {bits} bits")
         return int(value)
 
     return read
@@ -273,7 +272,7 @@ def _number(value: Any) -> float | None:
     try:
         return float(value)
     except ValueError, OverflowError, TypeError:
-        raise BodyError(f"{_shown(value)} is not a number") from None
+        raise BodyError(f"{shown(value)} is not a number") from None
 
 
 def _boolean(value: Any) -> bool | None:
@@ -286,7 +285,7 @@ def _boolean(value: Any) -> bool | None:
         return None
     if word in _TRUE or word in _FALSE:
         return word in _TRUE
-    raise BodyError(f"{_shown(value)} is neither true nor false")
+    raise BodyError(f"{shown(value)} is neither true nor false")
 
 
 def _anything(value: Any) -> Any:
@@ -296,7 +295,3 @@ def _anything(value: Any) -> Any:
     if isinstance(value, list):
         return [_anything(item) for item in value]
     return value
-
-
-def _shown(value: object) -> str:
-    return reprlib.Repr(maxstring=60, maxlevel=2).repr(value)[:60]

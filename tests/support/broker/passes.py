@@ -30,7 +30,7 @@ def at_most_per_pass(limit: int, owner: Any, method: str) -> Iterator[None]:
     with patch.object(owner, method, counted):
         yield
     trio.lowlevel.remove_instrument(passes)
-    assert 0 < max(calls) <= limit
+    assert 0 < max(calls) <= limit, (method, max(calls))
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from quorate.grpc import messages as pb
 from quorate.grpc import wire
 from quorate.grpc.wire import exceeds_metadata_limit, field
 from quorate.remoting import fastjson
+from quorate.remoting.bodies import decode_consumer_status
 from quorate.remoting.codes import FRAME_LIMIT_BYTES, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command, encode_response
 from quorate.remoting.connection import Limits
@@ -100,6 +101,23 @@ def test_a_response_above_the_frame_limit_becomes_an_error_that_names_the_limit(
 def test_a_request_body_has_a_budget(text, limit):
     with pytest.raises(BodyError, match=f"limit of {limit}"):
         fastjson.loads(text, fastjson.REQUEST_BUDGET)
+
+
+@pytest.mark.parametrize("text", [f"{{{1 << 64}:0}}", "{{1:0}:0}", '{{"a":[0]}:0}', '{{{"a":0}:0}:0}'])
+def test_a_key_cannot_have_a_chosen_hash_or_depth(text):
+    with pytest.raises(BodyError, match="key must"):
+        fastjson.loads(text, fastjson.REQUEST_BUDGET)
+
+
+@pytest.mark.parametrize(
+    ("extra", "count", "error"),
+    [({"x": [0]}, 1, "not a"), ({"x": "x" * 1_024}, 1, "not a"), ({"queueId": 1 << 61}, 1, "not a"), ({}, 26, "limit")],
+)
+def test_a_queue_in_a_string_cannot_evade_the_budget(extra, count, error):
+    keys = [json.dumps({"topic": "t", "brokerName": "b", "queueId": at, **extra}) for at in range(count)]
+    text = json.dumps({"messageQueueTable": {key.replace(",", "~"): 0 for key in keys}}).replace("~", "\\u002c")
+    with pytest.raises(BodyError, match=error):
+        decode_consumer_status(text, fastjson.REQUEST_BUDGET._replace(values=100))
 
 
 def test_commas_in_strings_are_not_values():

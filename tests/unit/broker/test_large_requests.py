@@ -18,18 +18,23 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from broker.access import catalog
 from broker.consume.filters import PropertyScan
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.consume.pop_waits import Waiting
 from broker.grpc import outgoing
 from broker.loop import NodeLoop
+from broker.monitoring.search import Search
 from broker.pop.owners import OwnerPresence
 from broker.produce.duplicates import Duplicates
 from broker.remoting import admin
+from broker.remoting.incremental import Listing
 from broker.service import NOT_LEADER, ignore_result
 from broker.sql92 import numbers
 from broker.state import reader as message_reader
+from broker.state.groups import DEFAULT_GROUPS
 from broker.state.locks import LOCKS_PER_ENTRY
+from broker.state.table import materialized
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.storage.records import find_property
 from broker.transactions import checkback
@@ -131,6 +136,75 @@ async def test_the_rights_for_a_long_heartbeat_are_decided_in_steps(tmp_path: Pa
         with at_most_per_pass(PART_ROWS + 2, rig.broker().access_control, "_decide"):
             await rig.ok("root", heartbeat("c", {G: topics}))
         assert list(rig.broker().clients.consumer_group(G).subscriptions) == topics
+
+
+LARGE = {f"{number:x}": "" for number in range(6_000)}
+
+
+async def test_large_settings_count_towards_the_catalog(tmp_path: Path, monkeypatch) -> None:
+    def group(name: str, attributes: dict[str, str]) -> Request:
+        return Request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body={"groupName": name, "attributes": attributes})
+
+    async with secured(tmp_path) as rig:
+        await rig.ok("group-owner", group(G, {}))
+        monkeypatch.setattr(catalog, "CATALOG_BYTES", 300_000)
+        response = await rig.ask("group-owner", group(G, LARGE))
+        assert response.code == ResponseCode.NO_PERMISSION and "CATALOG_BYTES" in response.remark
+        await rig.ok("group-owner", group(G, {"small": "1"}))
+        await rig.ok("root", group(G, LARGE))
+        groups, size = rig.broker().state.groups, len(json.dumps(LARGE, separators=",:"))
+        assert size - 10 <= groups.extra_total <= size
+        groups.restore(materialized(groups.snapshot()))
+        assert size - 10 <= groups.extra_total <= size
+        await rig.ok("group-owner", group(G, {"small": "1"}))
+        assert groups.extra_total < 20
+
+
+async def test_small_changes_of_large_settings_are_logged_and_listed_in_steps(tmp_path: Path) -> None:
+    def listed(**fields: Any) -> Request:
+        groups = [{"groupName": f"g{number % 20}", **fields} for number in range(20 if "attributes" in fields else 400)]
+        return Request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, body={"groupConfigList": groups})
+
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", listed(attributes=LARGE))
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        state = rig.broker().state
+        version = state.groups.data_version.counter
+        with at_most_per_pass(4, admin, "validate_growth"):
+            await rig.ok("root", listed(retryMaxTimes=3))
+        assert state.groups.data_version.counter == version + 20
+        with at_most_per_pass(2 * 3 + len(DEFAULT_GROUPS), Listing, "put"):  # the handler and its job
+            await rig.ok("root", Request(Code.GET_ALL_SUBSCRIPTIONGROUP_CONFIG))
+
+
+async def test_few_queries_of_a_user_run_at_once(tmp_path: Path) -> None:
+    running, may_end = [], trio.Event()
+
+    async def run(search: Search) -> None:
+        running.append(search)
+        await may_end.wait()
+
+    find = Request(Code.FIND_MESSAGES, {"topic": T, "maxNum": 1})
+    async with secured(tmp_path) as rig:
+        with patch.object(Search, "run", run):
+            async with trio.open_nursery() as asking:
+                for user in ["viewer"] * 10 + ["root"]:
+                    asking.start_soon(rig.ok, user, find)
+                await wait_until(lambda: rig.broker().jobs.running == 11)
+                await wait_all_tasks_blocked()
+                assert len(running) == 3
+                may_end.set()
+    assert len(running) == 11
+
+
+async def test_long_header_fields_are_not_examined(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        with patch.object(Search, "_find_key", None), patch.object(admin, "merge_attributes", None):
+            assert not (await rig.ok("viewer", Request(Code.FIND_MESSAGES, {"key": "k" * 40_000, "maxNum": 1}))).body
+            response = await rig.ask(
+                "root", Request(Code.UPDATE_AND_CREATE_TOPIC, {"topic": T, "attributes": "-a," * 20_000})
+            )
+        assert response.code == ResponseCode.INVALID_PARAMETER and "limit of 8192" in response.remark
 
 
 async def test_the_rights_and_the_handler_share_one_parse_of_a_body(tmp_path: Path) -> None:
