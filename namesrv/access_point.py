@@ -327,7 +327,7 @@ class AccessPoint:
 
     def _streamed(self, call: Call, call_id: int, body: bytes) -> None:
         """Relay a client's settings. Its other commands are replies to requests that brokers never make."""
-        if not _has_allowed_size(call, body) or not (command := _parse(pb.TelemetryCommand, body)).HasField("settings"):
+        if not _has_allowed_size(call, body) or not _parse(pb.TelemetryCommand, body).HasField("settings"):
             return
         stream, relayed = self._streams[call_id], self._describe(call, body)
         serve: Callable[[Call, RelayedCall], Awaitable[None]] = self._ask
@@ -340,9 +340,9 @@ class AccessPoint:
             serve, budget = partial(self._renew, outdated), self._waits
 
         async def note_and_serve(call: Call, relayed: RelayedCall) -> None:
-            # One message of each user in each pass of the event loop.
+            # One message of each user in each pass of the event loop. A parsed one is too large to keep.
             async with self._noting.setdefault(call.connection.connection.user, trio.Lock()):
-                has_room = self._note_rights(stream, relayed.sender, command.settings)
+                has_room = self._note_rights(stream, relayed.sender, _parse(pb.TelemetryCommand, body).settings)
             if has_room:
                 await serve(call, relayed)
             else:

@@ -49,6 +49,12 @@ REMARK_CHARS: Final = 4096
 """The error text of a remoting response, which may quote the request. A longer one is cut."""
 GRPC_METADATA_BYTES: Final = 1024 * 1024
 """A gRPC request, not counting the bodies of its messages."""
+GRPC_SIMPLE_BYTES: Final = 16 * 1024
+"""A gRPC request other than a send, an acknowledgement or a client's settings, not counting its filter."""
+GRPC_LIST_ITEMS: Final = 256
+"""The addresses and other list items in such a request."""
+GRPC_READ_EVENTS: Final = 16_384
+"""The HTTP/2 data frames, headers and ends of streams in one read from a connection. More close the connection."""
 
 # Names and client registrations
 
@@ -59,7 +65,7 @@ GROUP_NAME_CHARS: Final = 255
 CLIENT_ID_CHARS: Final = 1024
 """A client id: in a heartbeat, a gRPC call, a queue lock, or a message that expects a reply."""
 NAME_CHARS: Final = 512
-"""Any other name in a heartbeat or a broker's registration, such as a producer group, a language or an address."""
+"""Any other name in a heartbeat or a registration, such as a producer group, and any name whose rights are checked."""
 ATTEMPT_ID_CHARS: Final = 128
 """The attempt id of a POP request or a gRPC receive."""
 OWNER_TOKEN_CHARS: Final = 64
@@ -105,7 +111,7 @@ CATALOG_BYTES: Final = 256 * 1024 * 1024
 WAITING_POLLS: Final = 100_000
 """The pulls that wait for messages on one broker, and likewise the pops. Further ones do not wait."""
 WAITING_FILTER_CHARS: Final = 128
-"""A waiting pull or pop counts once more for each full part of this length in its filter."""
+"""A waiting pull or pop counts once more for each full part of this length in its filter, or KiB of a gRPC call."""
 CLIENT_TABLE_BYTES: Final = 192 * 1024 * 1024
 """The estimated memory of a broker's members and subscriptions. Beyond it, only known members' heartbeats succeed."""
 GRPC_SETTINGS_BYTES: Final = 256 * 1024

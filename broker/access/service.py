@@ -21,7 +21,7 @@ from broker.state.task_readers import Filters
 from broker.state.topics import HALF_TOPIC
 from broker.steps import PART_ROWS
 from broker.storage.records import UNIT_RANGE, Record, find_property
-from quorate._limits import REQUEST_RIGHTS
+from quorate._limits import NAME_CHARS, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl, Principal
 from quorate.access.model import Action, Kind
@@ -179,6 +179,11 @@ class AccessService:
         """Return an error message and the actions for the first of the rights that the principal lacks."""
         weight = 0
         for right in rights:
+            if len(right[2]) > NAME_CHARS:  # a granted name may be kept before its request is validated
+                return (
+                    f"User:{principal.user} has used a name that is over the limit of {NAME_CHARS} characters.",
+                    right[0],
+                )
             if isinstance(right, _Implied):
                 weight += weight_of(right.name)
                 reason = self.control.explicit_denial(principal, right.any_of, right.name)

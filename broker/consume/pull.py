@@ -587,7 +587,8 @@ class PullService:
             deadline = self._monotonic() + wait_s
             queue = queue or (request.topic, request.queue_id)
             parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull, request.offset))
-            parked.user, parked.slots = user_of(pull.principal), waiting_slots(request.expression)
+            parked.user = user_of(pull.principal)
+            parked.slots = waiting_slots(request.expression, request.expression_type)
             if pull.sql92 is None:
                 parked.codes = tag_hashes(request.expression)
             else:

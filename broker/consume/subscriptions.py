@@ -35,9 +35,9 @@ def validate_filter(expression: str | None) -> str | None:
     return validate_size("the filter expression", len(expression or ""), FILTER_CHARS)
 
 
-def waiting_slots(expression: str | None) -> int:
+def waiting_slots(expression: str | None, kind: str | None = None) -> int:
     """Return how much of the limit on waiting requests a pull or pop with this filter takes."""
-    return 1 + text_bytes(expression or "") // WAITING_FILTER_CHARS
+    return 1 + (text_bytes(expression or "") + text_bytes(kind or "")) // WAITING_FILTER_CHARS
 
 
 def is_tag_type(expression_type: str | None) -> bool:

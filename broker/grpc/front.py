@@ -26,13 +26,13 @@ from broker.grpc_loader import FrontStatistics, RelaySource
 from broker.service import NOT_LEADER, Caller, ErrorCode, Failure, failure_of
 from broker.shares import user_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
+from quorate._limits import CLIENT_ID_CHARS, GRPC_LIST_ITEMS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RECEIVE
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import TELEMETRY, RelayedCall, Sender
 from quorate.grpc.signature import CLIENT_ID
-from quorate.grpc.wire import exceeds_metadata_limit
+from quorate.grpc.wire import exceeds_metadata_limit, validate_simple_request
 from quorate.remoting.time_slices import HARD_LIMIT_S
 
 if TYPE_CHECKING:
@@ -273,8 +273,10 @@ class Front:
             return
         if has_turn or rpc.method == _SEND:  # the work of a send is proportional to its bytes
             self._handle(rpc, method, request)
-        else:
-            self.in_turn(rpc, partial(self._handle, rpc, method, request))
+            return
+        # A call that must wait is parsed again, because only its encoded size is charged.
+        self.in_turn(rpc, lambda: self._serve(rpc, request, has_turn=True))
+        request = None
 
     def in_turn(self, rpc: Rpc, then: Callable[[], None], nbytes: int = 0) -> None:
         def serve(failure: Failure | None) -> None:
@@ -374,7 +376,11 @@ def _decode(rpc: Rpc, method: Method, body: bytes) -> Any:
         rpc.interrupt(pb.Code.BAD_REQUEST, text)
         return None
     try:
-        return method.request.FromString(body)
+        request = method.request.FromString(body)
     except DecodeError:
         rpc.interrupt(pb.Code.BAD_REQUEST, f"the request is not a valid {method.request.DESCRIPTOR.name}")
         return None
+    if len(body) > 2 * GRPC_LIST_ITEMS and (problem := validate_simple_request(rpc.method, request, len(body))):
+        rpc.interrupt(pb.Code.BAD_REQUEST, problem)
+        return None
+    return request

@@ -128,6 +128,7 @@ class ReceiveHandler:
             deadline=rpc.deadline,
             counts_remaining=False,
             through_follower=bool(rpc.forwarded_by),
+            kept_bytes=len(rpc.body) + rpc.sender.nbytes,
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits)

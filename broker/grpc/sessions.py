@@ -74,7 +74,9 @@ class SessionHandlers:
             rpc.interrupt(pb.Code.BAD_REQUEST, problem)
             return
         report, old = _report_of(rpc, settings), self._streams.get(rpc.client_id, {}).get(rpc)
-        growth = settings.ByteSize() - (0 if old is None else old.nbytes)
+        names = (*report.topics, *(each[0] for each in report.subscriptions))  # each has the namespace
+        nbytes = max(len(rpc.body), sum(map(len, names)))
+        growth = nbytes - (0 if old is None else old.nbytes)
         if (problem := _validate(settings, report)) is not None:
             rpc.interrupt(pb.Code.BAD_REQUEST, problem)
         elif not _is_served_here(rpc):
@@ -86,7 +88,7 @@ class SessionHandlers:
             rpc.interrupt(pb.Code.TOO_MANY_REQUESTS, failure.message)
         else:
             namespace = next(map(rpc.namespace_of, settings.publishing.topics), "")
-            self._streams.setdefault(rpc.client_id, {})[rpc] = _Settings(report, settings.ByteSize(), namespace)
+            self._streams.setdefault(rpc.client_id, {})[rpc] = _Settings(report, nbytes, namespace)
             self._nbytes.add(user_of(rpc.principal), growth)
             self._warn_of_old_topics(rpc, settings)
             rpc.on_cancel = partial(self._forget, rpc)

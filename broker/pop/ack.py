@@ -18,6 +18,7 @@ from broker.state.machine import BrokerState
 from broker.state.pop_batches import NO_OFFSET, RELEASED_MS, Batch, BatchKey, QueueKey, bit_of, bits_of, offsets_of
 from broker.state.pop_leases import Lease
 from broker.steps import PART_ROWS, Steps, by_weight, in_parts
+from quorate._limits import GROUP_NAME_CHARS
 
 ORDERED_MAX: Final = 256
 """No client has more messages of one queue from an ordered pop."""
@@ -373,6 +374,8 @@ class AckService:
         topic = self._state.topics.get_pending(key.topic)
         if topic is None or self._state.topics.is_being_deleted(key.topic):
             return Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{key.topic}] not exist, apply first please!")
+        if len(key.group) > GROUP_NAME_CHARS:  # it would go into an entry with the requests of others
+            return Failure(ErrorCode.GROUP_NOT_FOUND, f"a group's name has a limit of {GROUP_NAME_CHARS} characters")
         low, high = self._state.queues.offsets_of(key.topic, key.queue_id)
         # A queue may be closed while its last messages are in flight.
         is_readable = 0 <= key.queue_id < topic.read_queue_nums or high > 0

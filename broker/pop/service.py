@@ -138,6 +138,8 @@ class PopRequest:
     counts_remaining: bool = True
     """Whether the client is told `Popped.remaining`, which takes a pass over the queues."""
     through_follower: bool = False
+    kept_bytes: int = 0
+    """The memory that the front keeps while the pop waits, apart from its filter."""
 
     @property
     def wait_key(self) -> WaitKey:
@@ -794,7 +796,8 @@ class PopService:
             pop.wanted = MessageFilter(sql92=own, own=own)
         key = request.wait_key
         retry, expire = partial(self._retry, pop), partial(self._complete_empty, pop)
-        if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, waiting_slots(request.expression)):
+        slots = waiting_slots(request.expression, request.expression_type) + request.kept_bytes // 1_024
+        if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, slots):
             pop.done(TOO_MANY_POLLS)
 
     def _retry(self, pop: _Pop) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.produce.request import IncomingSend, RestartSend, SendRequest
 from broker.service import NOT_LEADER, ErrorCode, Failure, failure_before_logging
-from broker.shares import Shares, user_of
+from broker.shares import Shares, text_bytes, user_of
 from broker.state.groups import retry_topic_config
 from broker.state.topics import open_queues
 from quorate.access.control import Principal
@@ -97,7 +97,9 @@ class ParkedSends:
 
     @staticmethod
     def _size(send: IncomingSend) -> int:
-        return len(send.request.body) + len(send.request.properties) + SEND_BYTES
+        request = send.request
+        names = text_bytes(request.producer_group) + text_bytes(request.template)
+        return len(request.body) + len(request.properties) + names + SEND_BYTES
 
     def _is_settled(self, name: str) -> bool:
         topics = self._state.topics

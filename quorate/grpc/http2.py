@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 import ngh2
 from ngh2 import DataReceived, RequestReceived, StreamClosed
 
+from quorate._limits import GRPC_READ_EVENTS
 from quorate.runtime.env import Buffer
 
 SERVICE_PATH: Final = b"/apache.rocketmq.v2.MessagingService/"
@@ -40,6 +41,7 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_outbound_ack=UNANSWERED_PINGS_MAX,
     stream_reset_rate_limit=RESETS_MAX,
 )
+_PIECE_BYTES: Final = 65_536
 _READ_PING: Final = b"has read"
 _SETTINGS: Final = {
     ngh2.Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
@@ -143,14 +145,18 @@ class Http2:
 
     def receive(self, data: Buffer) -> None:
         """Process bytes from the peer, and call the listener. Bad input sets `error`."""
-        if self.has_ended:
-            return
-        try:
-            self._engine.receive_data(data)
-        except ngh2.NGH2Error as error:
-            self._fail(str(error))
-        else:
-            self._dispatch()
+        view, events = memoryview(data), 0
+        for start in range(0, len(view), _PIECE_BYTES):
+            if events > GRPC_READ_EVENTS and not self._is_client:
+                self._fail(f"more frames at once than the limit of {GRPC_READ_EVENTS}")
+            if self.has_ended:
+                return
+            try:
+                self._engine.receive_data(view[start : start + _PIECE_BYTES])
+            except ngh2.NGH2Error as error:
+                self._fail(str(error))
+            else:
+                events += self._dispatch()
 
     def output(self) -> bytes:
         """Return the bytes to send to the peer now. This may call the listener's `on_stream_closed`."""
@@ -164,10 +170,11 @@ class Http2:
         self._dispatch()
         return data
 
-    def _dispatch(self) -> None:
-        listener = self._listener
+    def _dispatch(self) -> int:
+        """Pass the new events to the listener, and return their number."""
+        listener, events = self._listener, self._engine.events()
         event: Any
-        for event in self._engine.events():
+        for event in events:
             kind = type(event)
             if kind is StreamClosed:
                 listener.on_stream_closed(event.stream_id)
@@ -192,6 +199,7 @@ class Http2:
                 self.has_ended = True
                 if event.error_code:
                     self._fail(f"error {event.error_code} {event.debug_data[:100].decode('ascii', 'replace')}".strip())
+        return len(events)
 
     def _fail(self, reason: str) -> None:
         self.has_ended = True

@@ -3,10 +3,11 @@ requests before protobuf parses them."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from quorate._limits import GRPC_METADATA_BYTES
+from quorate._limits import GRPC_LIST_ITEMS, GRPC_METADATA_BYTES, GRPC_SIMPLE_BYTES
 from quorate._native import hot
+from quorate.remoting.names import validate_size
 
 _FIELD_BYTES_MIN: Final = 32
 """What a field counts at least, which bounds the time that a measurement takes."""
@@ -26,6 +27,23 @@ def field(number: int, value: bytes) -> bytes:
     """Encode a string or a nested message as the field `number`, which must be below 16."""
     length = len(value)
     return b"".join((_BYTES[number << 3 | 2], _BYTES[length] if length < 0x80 else varint(length), value))
+
+
+def validate_simple_request(method: str, request: Any, nbytes: int) -> str | None:
+    """Return an error message if a parsed request of `nbytes` would take much memory while its call waits."""
+    if method in ("SendMessage", "AckMessage", "Telemetry"):
+        return None
+    if hasattr(request, "filter_expression"):
+        nbytes -= len(request.filter_expression.expression.encode()) + len(request.attempt_id)
+    problem = validate_size("the request, not counting its filter,", nbytes, GRPC_SIMPLE_BYTES, "bytes")
+    return problem or validate_size("the request", _list_items(request), GRPC_LIST_ITEMS, "list items")
+
+
+def _list_items(message: Any) -> int:
+    fields = message.ListFields()
+    return sum(
+        len(each) if field.is_repeated else _list_items(each) if field.message_type else 0 for field, each in fields
+    )
 
 
 def exceeds_metadata_limit(method: str, request: bytes) -> bool:

@@ -571,7 +571,9 @@ async def test_closed_connections_leave_their_groups_in_turns(tmp_path: Path) ->
 async def test_a_cached_pull_waits_with_the_weight_of_its_filter(tmp_path: Path) -> None:
     tags = "||".join(map(str, range(200)))
     async with secured(tmp_path) as rig:
-        cached = Mock(queue_key=(G, T, 0), wait_s=20.0, principal=None, request=Mock(expression=tags))
+        cached = Mock(
+            queue_key=(G, T, 0), wait_s=20.0, principal=None, request=Mock(expression=tags, expression_type=None)
+        )
         assert NativePulls(rig.broker(), Mock())._park(Mock(), cached, 1, 1, trio.current_time())
         assert rig.broker().long_poll._slots.total == waiting_slots(tags) > 1
 

@@ -1,0 +1,114 @@
+"""What a request leaves in memory while it waits, or afterwards, is small or is charged to its user."""
+
+from __future__ import annotations
+
+import gc
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+from trio.testing import wait_all_tasks_blocked
+
+from broker.service import ErrorCode
+from broker.state.pop_batches import BatchKey
+from quorate import _limits
+from quorate.access.config import AccessMode
+from quorate.grpc import messages as pb
+from quorate.grpc.http2 import Http2
+from quorate.grpc.wire import field
+from quorate.remoting.codes import ResponseCode
+from tests.support.broker.secured import G, T, heartbeat, pop, pull, secured, send
+from tests.support.env import wait_until
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, producer_settings, receive_request, status_in
+
+
+def count_parsed(kind: type) -> int:
+    """Count the protobuf messages to which a variable or a container refers. They are not tracked themselves."""
+    gc.collect()
+    return len({id(each) for each in gc.get_referents(*gc.get_objects()) if type(each) is kind})
+
+
+async def test_a_long_name_is_rejected_before_it_is_kept_or_logged(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", send())
+        response = await rig.ask("root", pull(group="g" * (_limits.NAME_CHARS + 1)))
+        assert response.code == ResponseCode.NO_PERMISSION and f"limit of {_limits.NAME_CHARS}" in response.remark
+        key = BatchKey("g" * (_limits.GROUP_NAME_CHARS + 1), T, 0, 0, 1)
+        assert rig.broker().acks._validate(Mock(), key, 0).code is ErrorCode.GROUP_NOT_FOUND
+
+
+async def test_a_waiting_poll_counts_with_its_filter_type(tmp_path: Path) -> None:
+    kind, slots = "x" * 100 * _limits.WAITING_FILTER_CHARS, 101
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", heartbeat("c", {G: [T]}))
+        await rig.ask("consumer", pop())
+        for request, table in (
+            (pop(expType=kind, pollTime=1_000), rig.broker().pop_waits),
+            (pull(expressionType=kind, queueOffset=1, sysFlag=2, suspendTimeoutMillis=1_000), rig.broker().long_poll),
+        ):
+            with patch.object(table, "park", wraps=table.park) as park:
+                await rig.ask("consumer", request)
+            assert park.call_args.args[-1].slots == slots
+
+
+@pytest.mark.parametrize(
+    ("padding", "limit"),
+    [
+        (field(15, bytes(_limits.GRPC_SIMPLE_BYTES)), _limits.GRPC_SIMPLE_BYTES),
+        (field(2, field(4, field(3, field(2, b"") * (_limits.GRPC_LIST_ITEMS + 1)))), _limits.GRPC_LIST_ITEMS),
+    ],
+    ids=["bytes", "addresses"],
+)
+async def test_a_receive_is_small_apart_from_its_filter(tmp_path: Path, padding: bytes, limit: int) -> None:
+    request = receive_request(wait_s=1, filter_expression=pb.FilterExpression(expression="x" * _limits.FILTER_CHARS))
+    async with grpc_rig(tmp_path, 1, mode=AccessMode.ENFORCE) as rig:
+        with patch.object(waits := rig.broker().pop_waits, "park", wraps=waits.park) as park:
+            assert await rig.receive(who="consumer", wait_s=1, filter_expression=request.filter_expression) == []
+        assert park.call_args.args[-1].slots > _limits.FILTER_CHARS // _limits.WAITING_FILTER_CHARS + 64
+        request.MergeFromString(padding)
+        status = status_in(await rig.call("ReceiveMessage", request, who="consumer"))
+        assert status.code == pb.Code.BAD_REQUEST and f"limit of {limit}" in status.message
+
+
+async def test_a_call_waits_for_its_turn_unparsed(tmp_path: Path) -> None:
+    request = pb.QueryAssignmentRequest(topic=pb.Resource(name=T), group=pb.Resource(name=G))
+    async with grpc_rig(tmp_path, 1, mode=AccessMode.ENFORCE) as rig:
+        client, before = await rig.connect("", headers_of("consumer")), count_parsed(pb.QueryAssignmentRequest)
+        with patch.object(rig.broker().loop.turns, "take") as take:
+            call = client.start("QueryAssignment", request)
+            await wait_until(lambda: take.called)
+            assert count_parsed(pb.QueryAssignmentRequest) <= before + 1
+            parsed = count_parsed(pb.QueryAssignmentRequest)
+            for _ in range(5):
+                client.start("QueryAssignment", request)
+            await wait_until(lambda: take.call_count == 6)
+            assert count_parsed(pb.QueryAssignmentRequest) == parsed
+        take.call_args_list[0].args[1](None)
+        assert status_in(await call.responses()).code == pb.Code.OK
+
+
+@pytest.mark.parametrize("at", ["", NAME_SERVER])
+async def test_a_stream_keeps_its_command_unparsed_and_is_charged_for_it(tmp_path: Path, at: str) -> None:
+    command = producer_settings()
+    command.status.message = "x" * 50_000
+    async with grpc_rig(tmp_path, 1, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.connect(at, {**headers_of("producer"), b"x-mq-language": b"RUST"})
+        before, streams = count_parsed(pb.TelemetryCommand), [client.open("Telemetry") for _ in range(5)]
+        for stream in streams:
+            stream.send(command)
+            await stream.receive()
+        await wait_all_tasks_blocked()
+        assert count_parsed(pb.TelemetryCommand) < before + len(streams)
+        assert (await rig.front()).handlers.sessions._nbytes.total >= len(streams) * command.ByteSize()
+
+
+@pytest.mark.parametrize(("count", "is_allowed"), [(_limits.GRPC_READ_EVENTS - 1, True), (100_000, False)])
+def test_a_read_has_a_limited_number_of_frames(count: int, is_allowed: bool) -> None:
+    listener = Mock()
+    client, server = Http2(Mock(), is_client=True), Http2(listener)
+    headers = [(b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/")]
+    stream_id = client._engine.send_request(headers)
+    server.receive(client.output())
+    listener.on_data = lambda *_frame: None
+    server.receive((b"\0\0\1\0\0" + stream_id.to_bytes(4) + b"x") * count)
+    assert server.error is None if is_allowed else f"limit of {_limits.GRPC_READ_EVENTS}" in server.error
