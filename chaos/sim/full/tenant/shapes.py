@@ -16,7 +16,7 @@ from quorate.remoting.codes import RequestCode
 from quorate.remoting.fast_headers import PullHeader, SendHeader
 
 _FIELD: Final = re.compile(r'(require|optional)\(\s*[\w.]+, "(\w+)", (\w+)|ext\.get\("(\w+)"')
-_BODY: Final = re.compile(r"(?:decode_request|decode_strict_request|from_plain|body_in_steps)\([\w.]+, ([A-Z]\w+)\)")
+_BODY: Final = re.compile(r"(?:decode_(?:strict_)?request|from_plain|body_(?:in_steps|of))\([\w.]+, ([A-Z]\w+)\)")
 _HEADERS: Final[dict[str, Any]] = {"decode_send": SendHeader, "send_header_of": SendHeader, "decode_pull": PullHeader}
 
 
