@@ -52,7 +52,7 @@ GRPC_METADATA_BYTES: Final = 1024 * 1024
 GRPC_SIMPLE_BYTES: Final = 16 * 1024
 """A gRPC request other than a send, an acknowledgement or a client's settings, not counting its filter."""
 GRPC_LIST_ITEMS: Final = 256
-"""The addresses and other list items in such a request."""
+"""The addresses and other list items in such a request, or in a client's settings apart from its topics."""
 GRPC_READ_EVENTS: Final = 16_384
 """The HTTP/2 data frames, headers and ends of streams in one read from a connection. More close the connection."""
 

@@ -117,13 +117,13 @@ class SessionHandlers:
         """
 
         def answered(messages: Sequence[bytes]) -> None:
-            if not rpc.is_closed:
-                send(_settings_in(messages) or self._response(command.settings, report))
+            send(_settings_in(messages) or self._response(pb.Settings.FromString(encoded), report))
 
         if report.group and not self._broker.state.is_ready_leader:
-            rpc.ask_leader(command, LEADER_WAIT_S, answered)
-        else:
-            answered(())
+            encoded = command.settings.SerializeToString()  # which is much smaller than the parsed command
+            rpc.ask_leader(command, LEADER_WAIT_S, lambda messages: rpc.in_turn(partial(answered, messages)))
+        elif not rpc.is_closed:
+            send(self._response(command.settings, report))
 
     def _response(self, settings: pb.Settings, report: Report) -> pb.TelemetryCommand:
         if not report.group:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable, Container, Mapping
 from contextlib import asynccontextmanager
+from itertools import accumulate
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -44,6 +45,10 @@ INCOMPLETE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most bytes of incomplete messages on one connection. A call that exceeds this ends with RESOURCE_EXHAUSTED."""
 STREAMED_AT_ONCE: Final = 1024
 """The most messages of streaming requests in one read. A call that exceeds this ends with RESOURCE_EXHAUSTED."""
+STREAMED_BYTES_AT_ONCE: Final = 128 * 1024
+"""After this many bytes of such messages, the others wait for the connection's next turn."""
+ENDING_BYTES: Final = 2_048
+"""The memory of a stream whose response waits for flow control, without its messages."""
 DEADLINE_STEP_S: Final = 0.05
 """The shortest time between two searches for expired calls, and so the most by which a call outlives its deadline."""
 _TEXT_CHARS_MAX: Final = 512
@@ -227,6 +232,8 @@ class GrpcConnection:
         """The messages of streaming requests in the current read. None marks the end of a request."""
         self._ended_early: set[int] = set()
         """The streams whose response has ended before their request. They are reset once the response is sent."""
+        self._ending: set[int] = set()
+        """The streams whose call has ended, and whose response is not sent yet."""
         self._incomplete_bytes = 0
         self._unauthenticated = _Share(self, server.unauthenticated)
         self._unfinished = _Share(self, server.unfinished)
@@ -256,11 +263,11 @@ class GrpcConnection:
     @property
     def must_wait(self) -> bool:
         """Whether the server must await `catch_up` before it reads again: calls are left, or much is unsent."""
-        return bool(self._ready) or (self.connection.outbox_bytes > 0 and self.connection.is_behind)
+        return bool(self._ready or self._streamed) or (self.connection.outbox_bytes > 0 and self.connection.is_behind)
 
     async def catch_up(self) -> None:
         slices, monotonic = self._server.slices, self._server.monotonic
-        while self._ready:
+        while self._ready or self._streamed:
             await slices.wait(self.connection.turn)
             if self.is_closed:
                 return
@@ -297,14 +304,17 @@ class GrpcConnection:
             self._ready = self._server.handler.on_calls(self, calls) or []
         streamed = self._streamed
         if streamed and not self._ready:  # their call may be among those that are left
-            self._streamed = []
-            for call, message in streamed:
+            sizes = accumulate(len(message or b"") for _call, message in streamed)
+            count = 1 + sum(size < STREAMED_BYTES_AT_ONCE for size in sizes)
+            self._streamed = streamed[count:]
+            for call, message in streamed[:count]:
                 if message is None:
                     call.cancel(GrpcCode.OK)
                 elif call.on_message is not None:
                     call.on_message(message)
         self.flush()
-        if self._receiving or self._streaming or self._unauthenticated.nbytes or self._unfinished.nbytes:
+        is_holding = self._receiving or self._streaming or self._ready or self._streamed
+        if is_holding or self._unauthenticated.nbytes or self._unfinished.nbytes:
             self._count_memory()
         return bool(calls or streamed or self.has_cancelled)
 
@@ -313,6 +323,7 @@ class GrpcConnection:
         calls, is_known = len(self._receiving) + len(self._streaming), self.is_authenticated
         # A client's one Telemetry stream is silent for hours, and must not make it the first to be closed.
         held = self._incomplete_bytes + max(0, calls - is_known) * HEADER_BYTES_MAX
+        held += sum(len(call.body) for call in self._ready) + sum(len(each or b"") for _call, each in self._streamed)
         self._unauthenticated.update(0 if is_known else held, made_progress=False)
         self._unfinished.update(held if is_known else 0, made_progress=True)
 
@@ -416,6 +427,7 @@ class GrpcConnection:
         call.on_cancel = call.on_message = None  # they usually refer back to the call, which would need the collector
         stream_id = call._id
         del self._calls[stream_id]
+        self._ending.add(stream_id)
         if stream_id in self._receiving or stream_id in self._streaming:
             self._receiving.pop(stream_id, None)
             self._streaming.pop(stream_id, None)
@@ -425,6 +437,7 @@ class GrpcConnection:
     def on_stream_closed(self, stream_id: int) -> None:
         if stream_id in self._calls:
             self._calls[stream_id].cancel(GrpcCode.CANCELLED)
+        self._ending.discard(stream_id)
         if self._ended_early:
             self._ended_early.discard(stream_id)
 
@@ -485,6 +498,7 @@ class GrpcConnection:
         elif (blocked := http2.blocked_bytes()) > self._server.limits.outbox_close_bytes:
             self.close(f"peer does not read: {blocked} bytes wait for it")
         elif blocked or self._blocked.nbytes:
+            blocked += blocked and ENDING_BYTES * len(self._ending)
             self._blocked.update(blocked, made_progress=blocked < self._blocked.nbytes)
 
     def go_away(self) -> None:

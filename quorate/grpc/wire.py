@@ -31,8 +31,11 @@ def field(number: int, value: bytes) -> bytes:
 
 def validate_simple_request(method: str, request: Any, nbytes: int) -> str | None:
     """Return an error message if a parsed request of `nbytes` would take much memory while its call waits."""
-    if method in ("SendMessage", "AckMessage", "Telemetry"):
+    if method in ("SendMessage", "AckMessage"):
         return None
+    if method == "Telemetry":  # its topics have limits of their own
+        topics = len(request.settings.publishing.topics) + len(request.settings.subscription.subscriptions)
+        return validate_size("the request", _list_items(request) - topics, GRPC_LIST_ITEMS, "list items")
     if hasattr(request, "filter_expression"):
         nbytes -= len(request.filter_expression.expression.encode()) + len(request.attempt_id)
     problem = validate_size("the request, not counting its filter,", nbytes, GRPC_SIMPLE_BYTES, "bytes")

@@ -6,6 +6,7 @@ import gc
 from pathlib import Path
 from unittest.mock import Mock, patch
 
+import ngh2
 import pytest
 from trio.testing import wait_all_tasks_blocked
 
@@ -14,12 +15,22 @@ from broker.state.pop_batches import BatchKey
 from quorate import _limits
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
-from quorate.grpc.http2 import Http2
+from quorate.grpc.http2 import SERVICE_PATH, Http2, frame_message
+from quorate.grpc.server import ENDING_BYTES, GrpcConnection
 from quorate.grpc.wire import field
 from quorate.remoting.codes import ResponseCode
 from tests.support.broker.secured import G, T, heartbeat, pop, pull, secured, send
 from tests.support.env import wait_until
-from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, producer_settings, receive_request, status_in
+from tests.support.grpc.client import GrpcError
+from tests.support.grpc.rig import (
+    NAME_SERVER,
+    grpc_rig,
+    headers_of,
+    open_telemetry,
+    producer_settings,
+    receive_request,
+    status_in,
+)
 
 
 def count_parsed(kind: type) -> int:
@@ -102,12 +113,70 @@ async def test_a_stream_keeps_its_command_unparsed_and_is_charged_for_it(tmp_pat
         assert (await rig.front()).handlers.sessions._nbytes.total >= len(streams) * command.ByteSize()
 
 
+async def test_settings_have_few_list_items_apart_from_their_topics(tmp_path: Path) -> None:
+    many = _limits.GRPC_LIST_ITEMS + 1
+    async with grpc_rig(tmp_path, 1, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.connect("", headers_of("producer"))
+        stream = open_telemetry(client, publishing=pb.Publishing(topics=[pb.Resource(name=T)] * many))
+        assert (await stream.receive()).HasField("settings")
+        stream = open_telemetry(client, access_point=pb.Endpoints(addresses=[pb.Address()] * many))
+        with pytest.raises(GrpcError, match=f"limit of {_limits.GRPC_LIST_ITEMS}"):
+            await stream.receive()
+
+
+def serving(handler: Mock) -> tuple[Http2, GrpcConnection]:
+    """Return a client, and the connection of a server whose pools are mocks."""
+    server = Mock(handler=handler, streaming_methods={"Telemetry"}, limits=Mock(frame_bytes=1 << 24))
+    server.limits.outbox_close_bytes = 1 << 24
+    with patch("quorate.grpc.server._Share", lambda *_arguments: Mock(nbytes=0)):
+        return Http2(Mock(), is_client=True), GrpcConnection(
+            server, Mock(closed_reason=None, outbox_bytes=0, is_authenticated=True)
+        )
+
+
+def headers_for(method: bytes) -> list[tuple[bytes, bytes]]:
+    fields = {b":method": b"POST", b":scheme": b"http", b":authority": b"a", b":path": SERVICE_PATH + method}
+    return [*fields.items(), (b"content-type", b"application/grpc")]
+
+
+def test_a_response_that_waits_for_flow_control_counts_with_its_stream() -> None:
+    def on_calls(_connection, calls) -> None:
+        for call in calls:
+            call.respond(b"")
+
+    client, connection = serving(Mock(on_calls=on_calls))
+    client._engine.update_settings({ngh2.Setting.INITIAL_WINDOW_SIZE: 0})
+    for _ in range(50):
+        client.request(headers_for(b"Heartbeat"), frame_message(b""))
+    connection.take(client.output())
+    assert connection._blocked.update.call_args.args[0] > 50 * ENDING_BYTES
+
+
+def test_streamed_messages_are_handled_in_parts_and_counted_meanwhile() -> None:
+    handled: list[bytes] = []
+
+    def on_calls(_connection, calls) -> None:
+        for call in calls:
+            call.on_message = handled.append
+
+    client, connection = serving(Mock(on_calls=on_calls))
+    for _ in range(10):
+        client._engine.send_data(client._engine.send_request(headers_for(b"Telemetry")), frame_message(bytes(60_000)))
+    connection.flush()
+    client.receive(connection.connection.write.call_args.args[0])
+    connection.take(client.output())
+    assert len(handled) == 3 and connection.must_wait
+    assert connection._unfinished.update.call_args.args[0] >= 7 * 60_000
+    while connection.must_wait:
+        connection._dispatch()
+    assert len(handled) == 10
+
+
 @pytest.mark.parametrize(("count", "is_allowed"), [(_limits.GRPC_READ_EVENTS - 1, True), (100_000, False)])
 def test_a_read_has_a_limited_number_of_frames(count: int, is_allowed: bool) -> None:
     listener = Mock()
     client, server = Http2(Mock(), is_client=True), Http2(listener)
-    headers = [(b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/")]
-    stream_id = client._engine.send_request(headers)
+    stream_id = client._engine.send_request(headers_for(b"SendMessage"))
     server.receive(client.output())
     listener.on_data = lambda *_frame: None
     server.receive((b"\0\0\1\0\0" + stream_id.to_bytes(4) + b"x") * count)
