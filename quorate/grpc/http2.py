@@ -41,6 +41,7 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_outbound_ack=UNANSWERED_PINGS_MAX,
     stream_reset_rate_limit=RESETS_MAX,
 )
+_UNSTARTED: Final = ngh2.Connection(ngh2.Role.SERVER)
 _PIECE_BYTES: Final = 65_536
 _READ_PING: Final = b"has read"
 _SETTINGS: Final = {
@@ -204,6 +205,10 @@ class Http2:
     def _fail(self, reason: str) -> None:
         self.has_ended = True
         self.error = f"HTTP/2: {reason}"
+
+    def release(self) -> None:
+        """Free the streams of a closed connection now. Its listener refers back to it, so it is freed much later."""
+        self.has_ended, self._engine = True, _UNSTARTED
 
     def blocked_bytes(self, stream_id: int | None = None) -> int:
         """Return how many bytes of one stream, or of all, wait for the peer to open its flow-control window."""

@@ -515,9 +515,11 @@ class GrpcConnection:
             call._buffer = None
 
     def cancel_calls(self) -> None:
-        """Cancel every call that has not ended."""
+        """Cancel every call of a closed connection, and free its requests and responses."""
+        self.http2.release()
         for call in list(self._calls.values()):
             call.cancel(GrpcCode.CANCELLED)
+        self._ready, self._streamed, self._ending, self._ended_early = [], [], set(), set()
 
 
 class _LargeRequests:

@@ -150,6 +150,8 @@ def test_a_response_that_waits_for_flow_control_counts_with_its_stream() -> None
         client.request(headers_for(b"Heartbeat"), frame_message(b""))
     connection.take(client.output())
     assert connection._blocked.update.call_args.args[0] > 50 * ENDING_BYTES
+    connection.cancel_calls()
+    assert connection.http2.blocked_bytes() == 0
 
 
 def test_streamed_messages_are_handled_in_parts_and_counted_meanwhile() -> None:
