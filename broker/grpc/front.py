@@ -21,7 +21,7 @@ from broker.grpc.gate import Gate
 from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
 from broker.grpc.other_groups import OtherGroups
 from broker.grpc.relayed import RelayedCalls
-from broker.grpc.rpc import Deliver, Rpc
+from broker.grpc.rpc import Deliver, Rpc, code_of
 from broker.grpc_loader import FrontStatistics, RelaySource
 from broker.service import NOT_LEADER, Caller, ErrorCode, Failure, failure_of
 from broker.shares import user_of
@@ -281,7 +281,7 @@ class Front:
     def in_turn(self, rpc: Rpc, then: Callable[[], None], nbytes: int = 0) -> None:
         def serve(failure: Failure | None) -> None:
             if failure is not None:
-                rpc.fail(failure)
+                rpc.interrupt(code_of(failure), failure.message)  # a stream's handler must forget it
             elif not rpc.is_closed:
                 self.run(rpc, then)
 

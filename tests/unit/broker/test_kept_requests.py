@@ -12,6 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from broker.service import ErrorCode
 from broker.state.pop_batches import BatchKey
+from broker.turns import BUSY
 from quorate import _limits
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
@@ -111,6 +112,17 @@ async def test_a_stream_keeps_its_command_unparsed_and_is_charged_for_it(tmp_pat
         await wait_all_tasks_blocked()
         assert count_parsed(pb.TelemetryCommand) < before + len(streams)
         assert (await rig.front()).handlers.sessions._nbytes.total >= len(streams) * command.ByteSize()
+
+
+async def test_a_stream_that_gets_no_turn_is_forgotten(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 1, mode=AccessMode.ENFORCE) as rig:
+        stream = open_telemetry(await rig.connect("", headers_of("producer")))
+        await stream.receive()
+        with patch.object(rig.broker().loop.turns, "take", lambda _principal, serve, _nbytes: serve(BUSY)):
+            stream.send(producer_settings())
+            with pytest.raises(GrpcError):
+                await stream.receive()
+        assert (await rig.front()).handlers.sessions._nbytes.total == 0
 
 
 async def test_settings_have_few_list_items_apart_from_their_topics(tmp_path: Path) -> None:
