@@ -160,7 +160,8 @@ class ReceiveHandler:
 
         deadline = self._clock.monotonic() + wait_ms / 1000
         waiting = Waiting(rpc, deadline, retry, partial(rpc.reply, NO_MESSAGE), user_of(rpc.principal))
-        waiting.slots += request.ByteSize() // WAITING_FILTER_CHARS  # the whole request is kept
+        # The parsed request is kept, with every value that a repeated field has replaced.
+        waiting.slots += len(rpc.body) // WAITING_FILTER_CHARS + rpc.sender.nbytes // 1_024
         if wait_ms <= 0:
             rpc.reply(NO_MESSAGE)
         elif not self._waits.park((group, topic, ANY_QUEUE), (topic,), waiting):

@@ -32,7 +32,7 @@ from quorate.grpc.http2 import (
     message_size,
     take_message,
 )
-from quorate.grpc.signature import SENDER_HEADERS
+from quorate.grpc.signature import SENDER_HEADERS, sender_headers
 from quorate.remoting.connection import Connection
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.server import ServerResources
@@ -331,7 +331,7 @@ class GrpcConnection:
         content_type, http_method, path, timeout, *sender = _pick_headers(fields, _HEADERS)
         if sender != self._sender:
             self._sender = sender
-            self._headers = {name: each for name, each in zip(SENDER_HEADERS, sender, strict=True) if each is not None}
+            self._headers = sender_headers(sender)
         call = self._calls[stream_id] = self._receiving[stream_id] = Call(self, stream_id, self._headers)
         try:
             if content_type not in _CONTENT_TYPES or http_method != b"POST":

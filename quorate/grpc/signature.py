@@ -7,9 +7,10 @@ date is not checked, because most clients send their local time without a time z
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from quorate._limits import CLIENT_ID_CHARS
 from quorate.access.authentication import NO_KEY
 from quorate.access.control import BAD_SIGNATURE, AccessControl, Principal
 
@@ -23,6 +24,17 @@ SENDER_HEADERS: Final = CLIENT_ID, LANGUAGE, AUTHORIZATION, DATE, NAMESPACE, SCH
 """The headers that say who has made a call. Several clients in one process may share a connection."""
 _HEADER_BYTES: Final = 1024
 """Stock clients' headers are far shorter. The rest is ignored, because it would be passed on with each call."""
+
+
+def sender_headers(values: Iterable[bytes | None]) -> dict[bytes, bytes]:
+    """Return the `SENDER_HEADERS` with these values, cut to what is read of them, because each call keeps them."""
+    return {
+        name: each[: 4 * (CLIENT_ID_CHARS + 1) if name == CLIENT_ID else _HEADER_BYTES]
+        for name, each in zip(SENDER_HEADERS, values, strict=True)
+        if each is not None
+    }
+
+
 _FIELDS_MAX: Final = 8
 """Stock clients send three fields in the authorization header."""
 

@@ -82,6 +82,17 @@ async def test_a_receive_is_small_apart_from_its_filter(tmp_path: Path, padding:
         assert status.code == pb.Code.BAD_REQUEST and f"limit of {limit}" in status.message
 
 
+async def test_a_receive_that_waits_for_its_topic_is_charged_for_its_encoding(tmp_path: Path) -> None:
+    body = receive_request("missing", wait_s=1).SerializeToString() + field(8, b"a") * 5_000
+    async with grpc_rig(tmp_path, 1) as rig:
+        client = await rig.connect("", {b"x-mq-language": b"x" * 15_000})
+        with patch.object(waits := rig.broker().pop_waits, "park", wraps=waits.park) as park:
+            await client.call("ReceiveMessage", Mock(SerializeToString=lambda: body))
+        waiting = park.call_args.args[-1]
+        assert waiting.slots > len(body) // _limits.WAITING_FILTER_CHARS
+        assert sum(map(len, waiting.caller.call.headers.values())) < 2_000
+
+
 async def test_a_call_waits_for_its_turn_unparsed(tmp_path: Path) -> None:
     request = pb.QueryAssignmentRequest(topic=pb.Resource(name=T), group=pb.Resource(name=G))
     async with grpc_rig(tmp_path, 1, mode=AccessMode.ENFORCE) as rig:
