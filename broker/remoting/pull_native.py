@@ -231,10 +231,8 @@ class NativePulls:
         assert cached.wait_s is not None
         resume = partial(self._resume, conn, cached, opaque, offset, self._epoch)
         parked = Parked(conn, cached.queue_key[1:], offset, now + cached.wait_s, resume, cached.codes)
-        parked.user, parked.slots = (
-            user_of(cached.principal),
-            waiting_slots(cached.request.expression, cached.request.expression_type),
-        )
+        parked.user = user_of(cached.principal)
+        parked.slots = waiting_slots(cached.request.expression, cached.request.expression_type)
         if self._broker.long_poll.park(parked):
             return True
         resume()

@@ -50,7 +50,7 @@ class Backlog:
                 self._by_topic[topic] = kept
                 by_users[users_of(topic)].append(self._take(topic, len(kept)))
                 count += len(kept)
-        self.round = _in_turn(map(_in_turn, by_users.values()))
+        self.round = in_turn(map(in_turn, by_users.values()))
         return count
 
     def _take(self, topic: str, count: int) -> Iterator[int]:
@@ -60,7 +60,8 @@ class Backlog:
             yield self._by_topic[topic][at]
 
 
-def _in_turn(sources: Iterable[Iterator[int]]) -> Iterator[int]:
+def in_turn(sources: Iterable[Iterator[int]]) -> Iterator[int]:
+    """Yield one transaction of each source at a time."""
     waiting = deque(sources)
     while waiting:
         for transaction in islice(source := waiting.popleft(), 1):

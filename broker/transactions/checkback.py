@@ -152,7 +152,7 @@ class CheckBackScheduler:
             now, tick = clock.monotonic(), next_tick(clock, self._scan_s)
             self._scan(now)
             await self._log_reported()
-            await self._resolver.settle_postponed()
+            await self._resolver.settle_postponed(self._sender.publishers.of, self._scan_s)
             await self._reset_answered()
             await self._advance_frontier()
             if self._state.is_ready_leader:

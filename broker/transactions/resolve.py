@@ -7,15 +7,13 @@ being replicated, further decisions are batched for the next entry, unless their
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import Enum
 from errno import EIO
 from functools import partial
 from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
-
-import trio
 
 from broker.access.service import real_topic
 from broker.errors import TRANSIENT_ERRNOS
@@ -25,6 +23,7 @@ from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failur
 from broker.shares import Reserve
 from broker.state.reader import LARGE_RECORD_BYTES
 from broker.state.topics import HALF_TOPIC
+from broker.steps import PART_CALLS, Pacer
 from broker.storage.records import SYS_TRANSACTION_MASK, UNIT, UNIT_BYTES, Record, decode_record, without_body
 from broker.transactions.postponed import PostponedDecisions
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -39,6 +38,8 @@ if TYPE_CHECKING:
 SYS_TRANSACTION_COMMITTED: Final = 8
 _BATCH_ENDS: Final = 1_024
 _SPAN_UNITS_MAX: Final = 8_192
+_CALL_BYTES: Final = 128
+"""This much of a half message, which may consist of properties, costs about as much as a small request."""
 _SMALL_BYTES: Final = 16 * 1024
 _QUEUED_BYTES_MAX: Final = 128 * 1024
 """More is logged at once, in the time slice of its sender, so that no other decision queues behind that work."""
@@ -221,12 +222,17 @@ class TransactionResolver:
                 self._postponed.add(transaction, _topic_of(end), reason)
         self._postponed.log()
 
-    async def settle_postponed(self) -> None:
-        """Propose the postponed decisions again, until one is rejected. Rollbacks need no space, so they go first."""
+    async def settle_postponed(self, users_of: Callable[[str], str], seconds: float) -> None:
+        """Propose the postponed decisions again, until one is rejected or the time is up. `users_of` takes a topic."""
         self._postponed.log()
-        rejections, unreadable = self._rejections, set()
-        for transaction, topic in sorted(self.postponed.items(), key=lambda row: row[1] is not None):
-            await trio.lowlevel.checkpoint()
+        rejections, unreadable, pacer = self._rejections, set(), Pacer(PART_CALLS)
+        transactions, monotonic = await self._postponed.in_order(users_of), self._state.env.clock.monotonic
+        until, half = monotonic() + seconds, None
+        for transaction in transactions:
+            await pacer.add(1 + len(half or b"") // _CALL_BYTES)
+            topic, half = self.postponed.get(transaction), None
+            if monotonic() >= until:
+                return
             if topic in unreadable or transaction in self._ends or transaction in self._logged:
                 continue
             half = b"" if topic is None else await self.read_encoded(transaction)

@@ -16,6 +16,8 @@ from quorate._limits import WINDOW_MESSAGES
 
 DELAYED_MAX: Final = 10
 """How many delayed keys a window names."""
+DELAYED_ROWS: Final = 16
+"""A delayed key with its texts can take as much memory as this many rows."""
 TEXT_CHARS: Final = 200
 """The length to which the key and the error of a delayed key are cut."""
 
@@ -58,7 +60,7 @@ class Window(msgspec.Struct, frozen=True):
     @property
     def size(self) -> int:
         """The number of rows."""
-        return len(self.unfinished) + len(self.retries) + len(self.delayed)
+        return len(self.unfinished) + len(self.retries) + DELAYED_ROWS * len(self.delayed)
 
     def count_finished(self, low: int, high: int) -> int:
         """Return how many messages from offset `low` to just before `high` are finished."""

@@ -241,7 +241,7 @@ async def test_a_postponed_commit_outlasts_a_failed_transfer(tmp_path):
                 nursery.start_soon(fail_to_transfer, mq, cluster.address(leader), target)
                 for _ in range(20):
                     await trio.sleep(0.05)
-                    await resolver.settle_postponed()
+                    await resolver.settle_postponed(str, 1.0)
         await mq.send("jobs", "2", order_key="k")
         assert await finish_all(mq, "g", orderly=True) == [b"1", b"2"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -20,6 +21,7 @@ from quorate.grpc.http2 import SERVICE_PATH, Http2, frame_message
 from quorate.grpc.server import ENDING_BYTES, GrpcConnection
 from quorate.grpc.wire import field
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.windows import TEXT_CHARS, DelayedKey, Window
 from tests.support.broker.secured import G, T, heartbeat, pop, pull, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
@@ -206,3 +208,8 @@ def test_a_read_has_a_limited_number_of_frames(count: int, is_allowed: bool) -> 
     listener.on_data = lambda *_frame: None
     server.receive((b"\0\0\1\0\0" + stream_id.to_bytes(4) + b"x") * count)
     assert server.error is None if is_allowed else f"limit of {_limits.GRPC_READ_EVENTS}" in server.error
+
+
+def test_a_window_counts_with_the_texts_of_its_delayed_keys() -> None:
+    text = "\N{ROCKET}".ljust(TEXT_CHARS, "x")
+    assert 160 * Window(1, delayed=[DelayedKey(text, 0, 1, text)]).size > 2 * sys.getsizeof(text)

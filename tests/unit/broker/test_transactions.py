@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from errno import EIO
 from pathlib import Path
@@ -12,10 +13,11 @@ import pytest
 import trio
 import trio.lowlevel
 
-from broker.service import ignore_result
+from broker.service import BUSY, ignore_result
 from broker.state.holds import NOTHING_NEEDED
 from broker.state.table import materialized
 from broker.state.topics import HALF_TOPIC
+from broker.transactions.postponed import PostponedDecisions
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from tests.support.broker.native_rig import ADMIN, begun, secured_rig, signed
@@ -108,11 +110,34 @@ async def test_all_decisions_that_gathered_are_answered_if_the_log_has_no_space(
     assert codes == [ResponseCode.SUCCESS] + [ResponseCode.SYSTEM_BUSY] * (count - 1)
     rig.group.full = False
     assert end(rig, halves[-1], COMMIT).code == ResponseCode.SYSTEM_BUSY, "it would overtake the others"
-    await rig.broker.transactions.resolver.settle_postponed()
+    await rig.broker.transactions.resolver.settle_postponed(str, math.inf)
     for _ in halves:
         rig.group.commit()
     assert end(rig, halves[-1], COMMIT).code == ResponseCode.SUCCESS
     assert rig.broker.state.queues.max_offset("T", 1) == count
+
+
+async def test_postponed_commits_take_turns_by_user_and_keep_their_order(rig: ProcessorRig) -> None:
+    postponed = PostponedDecisions(rig.broker.state)
+    for transaction, topic in enumerate(["a1", "a1", "a1", "a2", "a2", "b", "b", None]):
+        postponed.add(transaction, topic, BUSY)
+    assert list(await postponed.in_order(lambda topic: topic[0])) == [7, 0, 5, 3, 6, 1, 4, 2]
+    postponed.discard(7)
+    assert [next(await postponed.in_order(lambda topic: topic[0])) for _ in range(3)] == [5, 3, 0]
+    for transaction in range(7):
+        postponed.discard(transaction)
+    assert not rig.broker.state.awaiting_commits and not list(await postponed.in_order(str))
+
+
+async def test_postponed_commits_leave_time_for_check_backs(rig: ProcessorRig) -> None:
+    half, resolver = send_half(rig, "K"), rig.broker.transactions.resolver
+    rig.group.full = True
+    assert end(rig, half, COMMIT).code == ResponseCode.SYSTEM_BUSY
+    rig.group.full = False
+    for seconds, count in (0.0, 0), (math.inf, 1):
+        await resolver.settle_postponed(str, seconds)
+        rig.group.commit()
+        assert rig.broker.state.queues.max_offset("T", 1) == count
 
 
 @pytest.mark.parametrize(
