@@ -125,7 +125,7 @@ class ReplicatedTables:
         self.purges = self.add("purges", TopicFences("topic_purge", self.topics.committed))
         self.known = self.add("known_subscribers", KnownSubscribers(self.topics))
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
-        self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
+        self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic, self.pop_leases))
         self.task_readers = self.add(
             "task_readers", TaskReaders(self.groups, self.offsets, self.pop_order, self.windows)
         )

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from broker.shares import KeyedShares
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
+from broker.state.pop_leases import PopLeases
 from broker.state.table import LazyRows, Operation, QueueRows, deletions
 from quorate.remoting.windows import Window
+
+FREED_AT_ONCE: Final = 16
 
 
 class Committed(NamedTuple):
@@ -29,7 +32,8 @@ class Committed(NamedTuple):
 class WindowTable:
     """Holds a window for each (group, topic, queue id), until anything else changes the group's offset there."""
 
-    def __init__(self, moves: QueueMoves, monotonic: Callable[[], float]) -> None:
+    def __init__(self, moves: QueueMoves, monotonic: Callable[[], float], leases: PopLeases) -> None:
+        self._leases = leases
         self._moves = moves
         self._monotonic = monotonic
         self._rows: QueueRows[Committed] = QueueRows()
@@ -71,8 +75,16 @@ class WindowTable:
                 self.shares.count(group, -row.window.size)
 
     def _remove(self, part: int, names: Collection[str]) -> None:
+        removed: list[Committed] = []
         for (group, _topic), rows in self._rows.remove(part, names).items():
             self.shares.count(group, -sum(row.window.size for row in rows.values()))
+            removed += rows.values()
+
+        def free(_number: int) -> None:
+            del removed[-FREED_AT_ONCE:]
+
+        if len(removed) > FREED_AT_ONCE:  # freeing a full table takes up to 0.2 s
+            self._leases.for_each(range(len(removed) // FREED_AT_ONCE), free)
 
     def _queue_moved(self, _term: int, topic: str, queue_id: int, _first: int, _end: int, _dropped: list[int]) -> None:
         """Translate a queue's windows. Their writers have the old offsets, and must open them again."""

@@ -13,6 +13,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from broker.service import ErrorCode
 from broker.state.pop_batches import BatchKey
+from broker.state.windows import FREED_AT_ONCE, Committed, WindowTable
 from broker.turns import BUSY
 from quorate import _limits
 from quorate.access.config import AccessMode
@@ -213,3 +214,17 @@ def test_a_read_has_a_limited_number_of_frames(count: int, is_allowed: bool) -> 
 def test_a_window_counts_with_the_texts_of_its_delayed_keys() -> None:
     text = "\N{ROCKET}".ljust(TEXT_CHARS, "x")
     assert 160 * Window(1, delayed=[DelayedKey(text, 0, 1, text)]).size > 2 * sys.getsizeof(text)
+
+
+def test_the_windows_of_a_deleted_topic_are_freed_in_steps() -> None:
+    def count_windows() -> int:
+        gc.collect()
+        return sum(type(each) is Committed for each in gc.get_objects())
+
+    table, before = WindowTable(Mock(), float, leases := Mock()), count_windows()
+    for queue_id in range(4 * FREED_AT_ONCE):
+        table._put(G, T, queue_id, "w", 1, {"end": 1, "unfinished": [0]})
+    table._remove(1, {T})
+    assert table.shares.total == 0 and table.get((G, T, 0)) is None
+    numbers, free = leases.for_each.call_args.args
+    assert [free(number) or count_windows() - before for number in numbers] == [n * FREED_AT_ONCE for n in (3, 2, 1, 0)]
