@@ -12,6 +12,7 @@ import quorate
 from broker.consume import windows as window_service
 from quorate._consume.process_queue import CACHE_MESSAGES
 from quorate.remoting.codes import RequestCode
+from quorate.remoting.windows import DELAYED_ROWS
 from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.keyed_work import fill_keys
@@ -88,7 +89,7 @@ async def test_a_failing_key_delays_only_itself_until_the_limit_of_the_group(tmp
         async with worker(namesrv, failing(seen, b"a1", attempts)):
             await wait_until(lambda: seen.count == 7 * 200 + 1)
             assert seen.done["a"] == [0]
-            await wait_until(lambda: window_of(cluster).size == 199 + 2)
+            await wait_until(lambda: window_of(cluster).size == 199 + 1 + DELAYED_ROWS)
             (delayed,) = window_of(cluster).delayed
             assert (delayed.key, delayed.offset, delayed.error) == ("a", 8, "ValueError: no such customer")
             await wait_until(lambda: seen.count == 8 * 200 - 1, limit=20)
