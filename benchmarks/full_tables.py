@@ -29,6 +29,7 @@ from benchmarks.harness import kernel, wire
 from broker.access.topic_sizes import QUEUES_MIN
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
+from broker.state.windows import EMPTY_ROWS
 from dledger.config import GroupConfig
 from quorate import _limits
 from quorate.grpc import messages as pb
@@ -183,9 +184,9 @@ def ordered_pop(group: int, queue: int, **ext: object) -> bytes:
     return pop("ordered", f"in-order-{group}", queueId=queue, order="true", pollTime=15_000, **ext)
 
 
-def lock(queues: range, code: int = Code.LOCK_BATCH_MQ) -> bytes:
+def lock(queues: range, code: int = Code.LOCK_BATCH_MQ, **ext: object) -> bytes:
     rows = [{"topic": "wide", "brokerName": "broker-a", "queueId": queue} for queue in queues]
-    return frame(code, {}, {"consumerGroup": "keyed", "clientId": "client", "mqSet": rows})
+    return frame(code, ext, {"consumerGroup": "keyed", "clientId": "client", "mqSet": rows})
 
 
 def heartbeat(numbers: Iterable[int], topics: int) -> bytes:
@@ -263,11 +264,11 @@ def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     broker.ask([frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, {"groupName": "keyed"})])
     broker.ask((lock(range(rows["locks"])[at : at + 512]) for at in range(0, rows["locks"], 512)), 1)
     yield "locks"
-    window = {"end": 1, "retries": [[1_000 + each, 1, HOUR_MS] for each in range(2_000)]}
-    for queue in range(rows["window rows"] // 2_000):
-        ext = {"consumerGroup": "keyed", "topic": "wide", "queueId": queue, "writer": "w", "clientID": "client"}
-        broker.ask([frame(Code.OPEN_WINDOW, {**ext, "startOffset": 0})])
-        broker.ask([frame(Code.COMMIT_WINDOW, {**ext, "serial": 1}, window)])
+    retries = rows["window rows"] // rows["locks"] - EMPTY_ROWS
+    window = {"end": 1, "retries": [[1_000 + each, 1, HOUR_MS] for each in range(retries)]}
+    ext = {"consumerGroup": "keyed", "topic": "wide", "writer": "w", "clientID": "client", "serial": 1}
+    for code, body in (Code.OPEN_WINDOW, b""), (Code.COMMIT_WINDOW, window):
+        broker.ask(frame(code, {**ext, "queueId": queue, "startOffset": 0}, body) for queue in range(rows["locks"]))
     yield "window rows"
     modes = ({"topic": "orders", "consumerGroup": f"group-{each}", "mode": "POP"} for each in range(rows["modes"]))
     broker.ask(frame(Code.SET_MESSAGE_REQUEST_MODE, {}, mode) for mode in modes)
@@ -420,6 +421,11 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         else:
             broker.ask([request])
         yield name
+    used = used_queues(rows)
+    broker.ask((lock(used[at : at + 512], owner="5" * 32, **OWNER) for at in used[::512]), 1)
+    yield "locking all queues for an owner"
+    broker.ask([frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "wide"})])
+    yield "deleting the topic of all locks and windows"
 
 
 def main() -> None:

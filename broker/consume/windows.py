@@ -17,6 +17,7 @@ from broker.service import Callback, Caller, Done, ErrorCode, Failure
 from broker.shares import user_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
+from broker.state.windows import EMPTY_ROWS
 from quorate._limits import OWNER_TOKEN_CHARS, WINDOW_ROWS
 from quorate.remoting.names import validate_size
 from quorate.remoting.windows import Outcome, Window
@@ -52,10 +53,13 @@ class WindowService:
         failure = self._validate(key, writer)
         if failure is None and not state.locks.is_holder(key, client_id):
             failure = Failure(ErrorCode.FAILED, "the client does not have the queue's lock")
+        if (row := self._table.committed(key)) is None and self._room(caller) < EMPTY_ROWS:
+            failure = failure or Failure(
+                ErrorCode.NOT_SUPPORTED, "the table of windows is full: commit offsets instead"
+            )
         if failure is not None:
             done(failure)
             return
-        row = self._table.committed(key)
         if row is None:
             window = Window(self._start(caller, key, 0 if self._offsets.is_outdated(key, reset_id, start) else start))
         else:
@@ -98,10 +102,13 @@ class WindowService:
             done("ignored")
         elif failure := self._offsets.tasks.advance(caller, key, _finished_to(row.window, window)):
             done(failure)
-        elif window.size - row.window.size > self._table.shares.room(user_of(caller.principal), WINDOW_ROWS):
+        elif window.size - row.window.size > self._room(caller):
             self._log(caller, key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
         else:
             self._log(caller, key, writer, serial, window, lambda failed: done(failed or "stored"))
+
+    def _room(self, caller: Caller) -> int:
+        return self._table.shares.room(user_of(caller.principal), WINDOW_ROWS)
 
     def _reserve(self, key: QueueKey, offset: int) -> bool:
         """Keep the tasks from `offset` on for the group. Return False if it may not go back that far."""

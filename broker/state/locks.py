@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from itertools import count, islice, takewhile
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import chain, count, filterfalse, islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
 from broker.shares import KeyedShares
-from broker.state.table import LazyRows, Operation, PendingTable
+from broker.state.table import Cleanup, LazyRows, Operation, PendingTable, deletions
 from broker.steps import PART_ROWS
 from quorate._limits import QUEUE_LOCKS
 from quorate.remoting.message import MessageQueue
@@ -85,8 +85,16 @@ class Holder(NamedTuple):
         return list(self[:6] if self.is_gone else self[:5]) if self.owner else [self.client_id]
 
 
-def _labels(key: LockKey, holder: Holder) -> tuple[tuple[str, ...], ...]:
-    return ("group", key[0]), ("topic", key[1]), ("client", key[0], holder.client_id)
+def _all_of(by_client: dict[str, dict[LockKey, None]]) -> Iterator[LockKey]:
+    return chain.from_iterable(by_client.values())
+
+
+def _delete(tree: dict[Any, Any], name: object, *path: object) -> None:
+    """Delete an item of nested dicts, and the dicts that this leaves empty."""
+    if path:
+        _delete(tree[name], *path)
+    if not path or not tree[name]:
+        del tree[name]
 
 
 class QueueLocks:
@@ -96,7 +104,10 @@ class QueueLocks:
     after its last renewal, measured on the `monotonic` clock.
     """
 
-    def __init__(self, propose: ProposeLocks, monotonic: Callable[[], float], lease_s: float) -> None:
+    def __init__(
+        self, propose: ProposeLocks, monotonic: Callable[[], float], lease_s: float, cleanup: Cleanup | None = None
+    ) -> None:
+        self._cleanup = cleanup or Cleanup()
         self._propose = propose
         self._monotonic = monotonic
         self._lease_s = lease_s
@@ -106,8 +117,8 @@ class QueueLocks:
         """When this node learnt of each committed `Holder.is_gone`, which was after the lock's last renewal."""
         self.owned: dict[str, OrderedDict[LockKey, Holder]] = {}
         """The committed locks of each owner. The one that was renewed or changed last comes last."""
-        self._keys: dict[tuple[str, ...], dict[LockKey, None]] = {}
-        """The committed locks under each of their `_labels`, so that no request scans the whole table."""
+        self._keys: dict[str, dict[str, dict[str, dict[LockKey, None]]]] = {}
+        """The committed locks by group, topic and client, so that no request scans the whole table."""
         self.shares: KeyedShares[str] = KeyedShares()
         """The committed locks by consumer group."""
         self._live: dict[str, LockKey | None] = {}
@@ -242,7 +253,8 @@ class QueueLocks:
 
     def queues_of(self, group: str, client_id: str) -> list[MessageQueue]:
         """Return the queues, without a broker name, that a client may have locked once the log is committed."""
-        locked = self._keys.get(("client", group, client_id), {})
+        by_topic = self._keys.get(group, {}).values()
+        locked = {key: None for by_client in by_topic for key in by_client.get(client_id, ())}
         pending = (key for key in self._holders.pending_keys() if key[0] == group and key not in locked)
         keys = [*locked, *(key for key in pending if self.is_holder(key, client_id))]
         return [MessageQueue(topic, "", queue_id) for _group, topic, queue_id in keys]
@@ -278,8 +290,9 @@ class QueueLocks:
 
     def is_ordered(self, group: str) -> bool:
         """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
-        now, keys, live = self._monotonic(), self._keys.get(("group", group), ()), self._live.get(group)
-        if keys and (self._leases.get(live, 0.0) <= now if live else group not in self._live):
+        now, by_topic, live = self._monotonic(), self._keys.get(group), self._live.get(group)
+        if by_topic and (self._leases.get(live, 0.0) <= now if live else group not in self._live):
+            keys = chain.from_iterable(map(_all_of, by_topic.values()))
             live = self._live[group] = next((key for key in keys if self._leases.get(key, 0.0) > now), None)
         return live is not None
 
@@ -314,8 +327,7 @@ class QueueLocks:
         """
         return {
             "locks": Operation(self.stage, lambda _term, rows: self.apply(rows), self.discard),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.remove_topic(name)),
-            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self.remove_group(name)),
+            **deletions(self._remove),
         }
 
     def stage(self, rows: list[LockRow]) -> None:
@@ -333,15 +345,10 @@ class QueueLocks:
         if (holder := self._holders.get(key)) is None:
             return
         self.shares.count(key[0], -1)
-        for label in _labels(key, holder):
-            del self._keys[label][key]
-            if not self._keys[label]:
-                del self._keys[label]
+        _delete(self._keys, *key[:2], holder.client_id, key)
         if holder.owner:
             self._gone_at.pop(key, None)
-            del self.owned[holder.owner][key]
-            if not self.owned[holder.owner]:
-                del self.owned[holder.owner]
+            _delete(self.owned, holder.owner, key)
 
     def _index(self, key: LockKey) -> None:
         self._live.pop(key[0], None)
@@ -350,8 +357,7 @@ class QueueLocks:
                 self._leases.pop(key, None)
             return
         self.shares.count(key[0], 1)
-        for label in _labels(key, holder):
-            self._keys.setdefault(label, {})[key] = None
+        self._keys.setdefault(key[0], {}).setdefault(key[1], {}).setdefault(holder.client_id, {})[key] = None
         if holder.owner:
             self.owned.setdefault(holder.owner, OrderedDict())[key] = holder
             if holder.is_gone:
@@ -361,17 +367,25 @@ class QueueLocks:
         for group, topic, queue_id, *_holder in reversed(rows):
             self._holders.discard((group, topic, queue_id))
 
-    def remove_topic(self, topic: str) -> None:
-        self._remove(list(self._keys.get(("topic", topic), ())))
-
-    def remove_group(self, group: str) -> None:
-        self._remove(list(self._keys.get(("group", group), ())))
-
-    def _remove(self, keys: list[LockKey]) -> None:
-        for key in keys:
-            self._unindex(key)
-            del self._holders.committed[key]
-            self._index(key)
+    def _remove(self, part: int, names: Collection[str]) -> None:
+        """Remove the locks of groups (`part` 0) or topics (1). They may be too many for `_unindex`."""
+        keys: list[LockKey] = []
+        for group in list(self._keys if part else self._keys.keys() & names):
+            for topic in self._keys[group].keys() & names if part else list(self._keys[group]):
+                keys += (own := list(_all_of(self._keys[group][topic])))
+                self.shares.count(group, -len(own))
+                self._live.pop(group, None)
+                _delete(self._keys, group, topic)
+        holders, owned = list(map(self._holders.committed.pop, keys)), self.owned
+        for key in filterfalse(self._holders.pending_keys().__contains__, keys):
+            self._leases.pop(key, None)
+        for key, holder in zip(keys, holders, strict=True):
+            if owner := holder.owner:
+                self._gone_at.pop(key, None)
+                del owned[owner][key]
+                if not owned[owner]:
+                    del owned[owner]
+        self._cleanup.free(keys + holders, PART_ROWS)
 
     def snapshot(self) -> LazyRows:
         return LazyRows.of(self._holders.committed, lambda key, holder: [*key, *holder.fields])

@@ -9,7 +9,7 @@ A lease is removed with the last of its in-flight batches, so the limits on in-f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from functools import lru_cache
 from itertools import chain, islice, starmap
 from typing import Any, Final, NamedTuple
@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from attrs import define
 
 from broker.state.pop_batches import BATCHES_PER_PART, BatchKey, stored_key
-from broker.state.table import LazyRows, Operation, Partitions, shared
+from broker.state.table import Cleanup, LazyRows, Operation, Partitions, shared
 
 PARTITION_LEASES: Final = 4_096
 """The most leases that one change copies after a snapshot."""
@@ -111,7 +111,8 @@ _shared_receiver: Final = lru_cache(maxsize=4_096)(Receiver)
 class PopLeases:
     """Holds the leases on in-flight messages, and tracks which of them their clients are known to have received."""
 
-    def __init__(self) -> None:
+    def __init__(self, cleanup: Cleanup | None = None) -> None:
+        self._cleanup = cleanup or Cleanup()
         self._by_batch: dict[BatchKey, Lease] = {}
         self._all: Partitions[int, Lease, _Version] = Partitions()
         self._newest = 0
@@ -121,8 +122,6 @@ class PopLeases:
         self._unconfirmed: dict[Receiver, dict[Lease, None]] = {}
         self._removed: list[Iterator[BatchKey]] = []
         """The batches of deleted topics and groups that are yet to be finished."""
-        self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
-        """Makes the calls that finish them. A broker spreads those over many passes of its event loop."""
 
     def __iter__(self) -> Iterator[Lease]:
         return chain.from_iterable(self._all.values())
@@ -167,7 +166,7 @@ class PopLeases:
     def finish_later(self, keys: Iterator[BatchKey], count: int) -> None:
         """Finish at most `count` batches of a deleted topic or group, in steps."""
         self._removed.append(keys)
-        self.for_each(range(count // BATCHES_PER_PART + 1), self.finish_removed)
+        self._cleanup.for_each(range(count // BATCHES_PER_PART + 1), self.finish_removed)
 
     def finish_removed(self, _number: int = 0) -> bool:
         """Finish the next few batches of deleted topics and groups. Return whether any may be left."""

@@ -36,7 +36,7 @@ from broker.state.pop_order import PopOrder
 from broker.state.request_modes import RequestModes
 from broker.state.resets import ResetIds, UnseenResets
 from broker.state.retry_limits import PopRetryLimits, PopUsers
-from broker.state.table import Operation, ReplicatedTable, materialized, nothing
+from broker.state.table import Cleanup, Operation, ReplicatedTable, materialized, nothing
 from broker.state.task_readers import TaskReaders
 from broker.state.timers import DelayProgress, TimerTable
 from broker.state.topics import TopicTable, owner_of, retry_topic
@@ -105,10 +105,12 @@ class ReplicatedTables:
         self.moves = self.add("moves", self.offsets.moves)  # it must apply a move before the offsets do
         self.add("offsets", self.offsets)
         self.add("former_offsets", self.offsets.former)
-        self.locks = self.add("locks", QueueLocks(propose_locks, env.clock.monotonic, config.lock_lease_ms / 1000))
+        self.cleanup = Cleanup()
+        lease_s = config.lock_lease_ms / 1000
+        self.locks = self.add("locks", QueueLocks(propose_locks, env.clock.monotonic, lease_s, self.cleanup))
         self.delay = self.add("delay", DelayProgress())
         self._is_checked = True
-        leases = PopLeases()
+        leases = PopLeases(self.cleanup)
         self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases))
         self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases))
         self.request_modes = self.add("request_modes", RequestModes())
@@ -125,7 +127,7 @@ class ReplicatedTables:
         self.purges = self.add("purges", TopicFences("topic_purge", self.topics.committed))
         self.known = self.add("known_subscribers", KnownSubscribers(self.topics))
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
-        self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic, self.pop_leases))
+        self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic, self.cleanup))
         self.task_readers = self.add(
             "task_readers", TaskReaders(self.groups, self.offsets, self.pop_order, self.windows)
         )

@@ -83,6 +83,23 @@ def deletions(remove: Callable[[int, Collection[str]], None]) -> dict[str, Opera
     }
 
 
+class Cleanup:
+    """Runs the work that the deletion of a topic or consumer group leaves for later."""
+
+    def __init__(self) -> None:
+        self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
+        """Makes a call for each number. A broker spreads the calls over many passes of its event loop."""
+
+    def free(self, removed: list[Any], at_once: int) -> None:
+        """Release the items of a list, `at_once` in each call. Freeing a full table takes up to 0.2 s."""
+
+        def free_some(_number: int) -> None:
+            del removed[-at_once:]
+
+        if len(removed) > at_once:
+            self.for_each(range(len(removed) // at_once), free_some)
+
+
 class ReplicatedTable(Protocol):
     """A table that is derived from the Raft log alone, and is therefore the same on every node."""
 

@@ -11,11 +11,12 @@ import msgspec
 from broker.shares import KeyedShares
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
-from broker.state.pop_leases import PopLeases
-from broker.state.table import LazyRows, Operation, QueueRows, deletions
+from broker.state.table import Cleanup, LazyRows, Operation, QueueRows, deletions
 from quorate.remoting.windows import Window
 
 FREED_AT_ONCE: Final = 16
+EMPTY_ROWS: Final = 5
+"""An empty window takes as much memory as this many unfinished messages."""
 
 
 class Committed(NamedTuple):
@@ -32,13 +33,15 @@ class Committed(NamedTuple):
 class WindowTable:
     """Holds a window for each (group, topic, queue id), until anything else changes the group's offset there."""
 
-    def __init__(self, moves: QueueMoves, monotonic: Callable[[], float], leases: PopLeases) -> None:
-        self._leases = leases
+    def __init__(self, moves: QueueMoves, monotonic: Callable[[], float], cleanup: Cleanup) -> None:
+        self._cleanup = cleanup
         self._moves = moves
         self._monotonic = monotonic
         self._rows: QueueRows[Committed] = QueueRows()
         self.shares: KeyedShares[str] = KeyedShares()
         """The sizes of the windows, by consumer group."""
+        self._sizes: dict[tuple[str, str], int] = {}
+        """The same by group and topic, so that a deletion does not add them up."""
 
     def get(self, key: QueueKey) -> Window | None:
         row = self._rows.get(key)
@@ -66,25 +69,25 @@ class WindowTable:
         key = group, topic, queue_id
         self._forget([key])
         row = self._rows[key] = Committed(writer, serial, msgspec.convert(window, Window), self._monotonic())
-        self.shares.count(group, row.window.size)
+        self._count(group, topic, EMPTY_ROWS + row.window.size)
 
     def _forget(self, rows: Iterable[Any]) -> None:
         for group, topic, queue_id, *_rest in rows if self._rows else ():
             if (row := self._rows.get(key := (group, topic, queue_id))) is not None:
                 del self._rows[key]
-                self.shares.count(group, -row.window.size)
+                self._count(group, topic, -EMPTY_ROWS - row.window.size)
+
+    def _count(self, group: str, topic: str, rows: int) -> None:
+        self.shares.count(group, rows)
+        if size := self._sizes.pop((group, topic), 0) + rows:
+            self._sizes[group, topic] = size
 
     def _remove(self, part: int, names: Collection[str]) -> None:
         removed: list[Committed] = []
-        for (group, _topic), rows in self._rows.remove(part, names).items():
-            self.shares.count(group, -sum(row.window.size for row in rows.values()))
+        for reader, rows in self._rows.remove(part, names).items():
+            self._count(*reader, -self._sizes[reader])
             removed += rows.values()
-
-        def free(_number: int) -> None:
-            del removed[-FREED_AT_ONCE:]
-
-        if len(removed) > FREED_AT_ONCE:  # freeing a full table takes up to 0.2 s
-            self._leases.for_each(range(len(removed) // FREED_AT_ONCE), free)
+        self._cleanup.free(removed, FREED_AT_ONCE)
 
     def _queue_moved(self, _term: int, topic: str, queue_id: int, _first: int, _end: int, _dropped: list[int]) -> None:
         """Translate a queue's windows. Their writers have the old offsets, and must open them again."""
@@ -101,6 +104,6 @@ class WindowTable:
         return self._rows.lazy(lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._rows, self.shares = QueueRows(), KeyedShares()
+        self._rows, self.shares, self._sizes = QueueRows(), KeyedShares(), {}
         for row in snapshot or ():
             self._put(*row)

@@ -83,7 +83,7 @@ class KeyedMember(PullMember):
         fields |= {"isPrefix": True, "resetId": state.reset_id}
         response = await self._call(RequestCode.OPEN_WINDOW, state.queue, fields, b"", timeout)
         if response.code != ResponseCode.SUCCESS:
-            self._warn_offsets_only(state.queue, "they are Apache's, or older than Quorate 0.6.0")
+            self._warn_offsets_only(state.queue, "they are Apache's, older than 0.6.0, or have too many windows")
             return await super()._open(state, timeout)
         state.set_reset_id(optional(response.ext, "resetId", int, None))
         try:

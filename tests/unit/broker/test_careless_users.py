@@ -140,8 +140,8 @@ def _owned_locks(count: int, now: Callable[[], float]) -> tuple[QueueLocks, list
         ("lock", G, "c", [], ignore_result, "owner"),
         ("queues_of", G, "other"),
         ("is_ordered", "other"),
-        ("remove_topic", "other"),
-        ("remove_group", "other"),
+        ("_remove", 1, {"other"}),
+        ("_remove", 0, {"other"}),
     ],
     ids=lambda call: call[0],
 )

@@ -105,7 +105,7 @@ async def test_pops_and_modes_are_saved_and_deleted_without_a_copy(tmp_path: Pat
     apply(tables, [op for n in range(rows) for op in FILLS[fill](n)])
     saved = getattr(tables, table)
     before, begun = list(saved.snapshot()), []
-    tables.pop.for_each = lambda *_: None
+    tables.cleanup.for_each = lambda *_: None
     assert allocated_by(lambda: begun.append(saved.snapshot())) < rows
     delete, run = saved.operations()["topic_del"], [(topic, 0) for topic in ("other", "orders", "T")]
     assert allocated_by(lambda: (delete.apply_run(1, run), [delete.apply(1, *each) for each in run])) < 2 * rows

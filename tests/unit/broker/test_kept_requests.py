@@ -13,6 +13,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from broker.service import ErrorCode
 from broker.state.pop_batches import BatchKey
+from broker.state.table import Cleanup
 from broker.state.windows import FREED_AT_ONCE, Committed, WindowTable
 from broker.turns import BUSY
 from quorate import _limits
@@ -221,10 +222,11 @@ def test_the_windows_of_a_deleted_topic_are_freed_in_steps() -> None:
         gc.collect()
         return sum(type(each) is Committed for each in gc.get_objects())
 
-    table, before = WindowTable(Mock(), float, leases := Mock()), count_windows()
+    table, before = WindowTable(Mock(), float, cleanup := Cleanup()), count_windows()
+    cleanup.for_each = Mock()
     for queue_id in range(4 * FREED_AT_ONCE):
         table._put(G, T, queue_id, "w", 1, {"end": 1, "unfinished": [0]})
     table._remove(1, {T})
     assert table.shares.total == 0 and table.get((G, T, 0)) is None
-    numbers, free = leases.for_each.call_args.args
+    numbers, free = cleanup.for_each.call_args.args
     assert [free(number) or count_windows() - before for number in numbers] == [n * FREED_AT_ONCE for n in (3, 2, 1, 0)]

@@ -140,6 +140,26 @@ async def test_a_second_purge_does_not_visit_each_queue_for_each_group(tmp_path:
     assert not rig.broker.expired.counts
 
 
+@pytest.mark.parametrize(("part", "name"), [(0, "g"), (1, "T")])
+async def test_a_deletion_removes_many_locks_with_little_work_for_each(part: int, name: str) -> None:
+    def propose(rows: list[Any], done: Any) -> None:
+        locks.stage(rows)
+        locks.apply(rows)
+        done(None)
+
+    locks, kept = QueueLocks(propose, float, 60), MessageQueue("U", "", 0)
+    queues = [MessageQueue("T", "", number) for number in range(1_000)]
+    locks.lock("g", "c", queues, ignore_result, "owner")
+    locks.lock("h", "c", [kept], ignore_result, "other owner")
+    assert locks.is_ordered("g")
+    with lines_per_pass() as lines:
+        locks._remove(part, {name})
+    assert max(lines) < 8 * len(queues)
+    assert (locks.count, locks.shares.total, list(locks.owned)) == (1, 1, ["other owner"])
+    assert (locks.queues_of("g", "c"), locks.queues_of("h", "c")) == ([], [kept])
+    assert not locks.is_ordered("g") and len(locks._leases) == 1
+
+
 async def test_retries_do_not_each_scan_the_expired_locks() -> None:
     def propose(rows: list[Any], done: Any) -> None:
         locks.stage(rows)
@@ -308,7 +328,7 @@ async def test_a_deletion_does_not_visit_each_reset_or_ordered_pop(tmp_path: Pat
     log(rig, *[("pop_lease", "c", *key, True, True, "", "", [[*key, 0, 1, 1]]) for key in keys])
     log(rig, ("resets_unseen", keys))
     later = []
-    tables.pop_leases.for_each = lambda items, call: later.extend(call for _item in items)
+    tables.cleanup.for_each = lambda items, call: later.extend(call for _item in items)
     with lines_per_pass() as lines:
         log(rig, *[("topic_reset", deletion[1])] * (deletion[0] == "topic_del"), deletion)
     assert max(lines) < 3 * len(queues)  # the offsets take a line or two for each queue

@@ -425,7 +425,7 @@ async def test_many_pops_are_confirmed_and_deleted_in_steps(tmp_path: Path) -> N
             lost = await rig.ok("root", Request(Code.CONFIRM_OWNED, {"consumerGroup": G}, body))
         assert json.loads(bytes(lost.body)) == [[WIDE, 0, [pops]]]
         lagging = rig.broker(rig.follower).state.tables
-        lagging.pop_leases.for_each = lambda *_: None
+        lagging.cleanup.for_each = lambda *_: None
         with at_most_per_pass(PART_CALLS, tables.pop_leases, "finish"):
             await rig.ok("root", Request(Code.DELETE_TOPIC_IN_BROKER, {"topic": WIDE}))
             await wait_until(lambda: not tables.pop_leases.owners())

@@ -18,6 +18,7 @@ from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
 from broker.state.topics import HALF_TOPIC
+from broker.state.windows import EMPTY_ROWS
 from broker.timers.delay_service import DelayService
 from broker.transactions.checkback import CheckBackScheduler
 from dledger.driver.applier import Applier
@@ -161,10 +162,10 @@ async def test_windows_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyP
         window = {"end": 0, "retries": [[offset, 1, 0] for offset in range(rows)]}
         return (await rig.ok(user, Request(RequestCode.COMMIT_WINDOW, ext, window))).ext["outcome"]
 
-    monkeypatch.setattr("broker.consume.windows.WINDOW_ROWS", LIMIT)
+    monkeypatch.setattr("broker.consume.windows.WINDOW_ROWS", 200 + EMPTY_ROWS)
     async with secured(tmp_path) as rig:
-        assert await commit("consumer", T, G, LIMIT) == await commit("other", U, H, 1) == "stored"
-        assert await commit("consumer", T, G, LIMIT + 1) == "offset only"
+        assert await commit("consumer", T, G, 200) == await commit("other", U, H, 1) == "stored"
+        assert await commit("consumer", T, G, 201) == "offset only"
 
 
 def test_a_new_process_admits_only_half_of_what_is_left_of_a_reserve() -> None:
