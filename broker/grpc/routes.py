@@ -40,7 +40,8 @@ USABLE_S: Final = 30.0
 """An older route is used only if no name server responds."""
 ROUTES_MAX: Final = 10_000
 WAITING_MAX: Final = 10_000
-"""Maximum number of calls that wait for a name server."""
+"""Maximum number of calls that wait for a name server. A call counts once more for each `_WAITING_BYTES`."""
+_WAITING_BYTES: Final = 8_192
 RESOLVED_S: Final = 30.0
 """How long the IP address of a broker's host name is cached."""
 RESOLVED_MAX: Final = 1_000
@@ -142,8 +143,8 @@ class RouteCache:
         self._clock = broker.env.clock
         self._routes: dict[str, tuple[float, Route]] = {}
         """Maps a topic to the time of its last lookup and its route, oldest first."""
-        self._waiting: dict[str, list[tuple[Rpc, Callback[Route]]]] = {}
-        """The calls and callbacks of each lookup that is in flight."""
+        self._waiting: dict[str, list[tuple[Rpc, Callback[Route], int]]] = {}
+        """The calls, callbacks and weights of each lookup that is in flight."""
         self._waiting_count = Shares()
         self._in_turn = Shares()
         """The calls that have their route, and wait for their user's turn. Its later calls must not overtake them."""
@@ -172,8 +173,8 @@ class RouteCache:
         elif not self._waiting_count.room(user, WAITING_MAX) or not self._start(topic, user):
             done(_TOO_MANY)
         else:
-            self._waiting[topic].append((rpc, done))
-            self._waiting_count.add(user, 1)
+            self._waiting[topic].append((rpc, done, weight := 1 + len(rpc.body) // _WAITING_BYTES))
+            self._waiting_count.add(user, weight)
 
     def _user_of(self, rpc: Rpc) -> str:
         """With access control, unsigned calls count as one user, because jobs without a user may fill the limit."""
@@ -205,9 +206,9 @@ class RouteCache:
 
     def _finish(self, topic: str, result: Route | Failure) -> None:
         waiting = self._waiting.pop(topic, [])
-        for rpc, _done in waiting:
-            self._waiting_count.add(self._user_of(rpc), -1)
-        for rpc, done in waiting:
+        for rpc, _done, weight in waiting:
+            self._waiting_count.add(self._user_of(rpc), -weight)
+        for rpc, done, _weight in waiting:
             self._deliver(rpc, done, result)
 
     def _deliver(self, rpc: Rpc, done: Callback[Route], result: Route | Failure) -> None:

@@ -63,7 +63,8 @@ class SendHandler:
         self._gathered: list[_Gathered] = []
         self._decoded: list[DecodedSend] = []
         """The message of each gathered send."""
-        self._awaiting_route: dict[Rpc, Callable[[Route | Failure], None]] = {}
+        self._awaiting_route: dict[Rpc, None] = {}
+        """These calls are parsed again, because only their encoded size is charged."""
         broker.state.on_role.append(self._role_changed)
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
@@ -71,8 +72,15 @@ class SendHandler:
         self._inflating_s: float | None = None
         """How long the current call has spent on decompression, if it has begun."""
 
-    def handle(self, rpc: Rpc, call: pb.SendMessageRequest) -> None:
+    def handle(self, rpc: Rpc, call: pb.SendMessageRequest, route: Route | Failure | None = None) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
+        if route is None and not rpc.is_final and call.messages:
+            topic = rpc.name_of(call.messages[0].topic)
+            if (route := self._routes.get(rpc, topic)) is None:
+                if is_usable_topic(rpc, topic, self._config):
+                    self._awaiting_route[rpc] = None
+                    self._routes.fetch(rpc, topic, partial(self._route_found, rpc))
+                return
         try:
             if user := user_of(rpc.principal):
                 check_values(call.messages)
@@ -84,20 +92,20 @@ class SendHandler:
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))
             return
-        if rpc.is_final:
+        if route is None:
             self._submit(rpc, request, ids, call.messages[0].system_properties.queue_id)
-        elif (route := self._routes.get(rpc, request.topic)) is not None:
-            self._place(rpc, call, request, ids, group, route)
-            if type(rpc) is ClientRpc and rpc.unhandled and self._gathered and self._gathered[-1][0] is rpc:
-                for _ in range(self._gather_followers(rpc, call.messages[0], request, route.writable)):
-                    rpc.unhandled.popleft()
-        elif is_usable_topic(rpc, request.topic, self._config):
-            self._awaiting_route[rpc] = partial(self._place, rpc, call, request, ids, group)
-            self._routes.fetch(rpc, request.topic, partial(self._route_found, rpc))
+            return
+        self._place(rpc, call, request, ids, group, route)
+        is_gathered = self._gathered and self._gathered[-1][0] is rpc
+        if type(rpc) is ClientRpc and rpc.unhandled and is_gathered and not isinstance(route, Failure):
+            for _ in range(self._gather_followers(rpc, call.messages[0], request, route.writable)):
+                rpc.unhandled.popleft()
 
     def _route_found(self, rpc: Rpc, route: Route | Failure) -> None:
-        if (place := self._awaiting_route.pop(rpc, None)) is not None:
-            place(route)
+        if rpc in self._awaiting_route:
+            del self._awaiting_route[rpc]
+            if not rpc.is_closed:  # storing it now could put it behind the producer's next message
+                self.handle(rpc, pb.SendMessageRequest.FromString(rpc.body), route)
 
     def _role_changed(self, *_role: object) -> None:
         """Pass the sends that wait for a route to the next leader, before later ones can reach it."""
@@ -153,8 +161,6 @@ class SendHandler:
         route: Route | Failure,
     ) -> None:
         """Choose the queue from the topic's `route`, and send the call's messages there."""
-        if rpc.is_closed:
-            return  # storing it now could put it behind the producer's next message
         if isinstance(route, Failure):
             if group or not self._submit_anywhere(rpc, request, ids):
                 rpc.fail(route)

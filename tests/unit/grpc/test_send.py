@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import trio
 
+from broker.grpc.incoming import read_send
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import java_hash
@@ -219,6 +220,26 @@ async def test_sends_that_wait_for_their_route_keep_their_order_in_a_transfer(tm
             await wait_until(lambda: front.statistics().held_calls == 2)
             assert await old.raft.transfer_and_wait(rig.follower) is None
         assert [(await each.responses())[0].entries[0].offset for each in calls] == [0, 1, 2, 3]
+
+
+async def test_sends_that_wait_for_their_route_count_with_their_size_and_are_not_parsed(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        client, registration, release = await rig.client(), rig.broker().registration, trio.Event()
+        route = registration.route
+
+        async def blocked(topic: str) -> Any:
+            await release.wait()
+            return await route(topic)
+
+        registration.route, requests = blocked, [send_request(message_group="g") for _ in range(3)]
+        for request in requests:
+            request.messages[0].body = bytes(20_000)
+        with patch("broker.grpc.routes.WAITING_MAX", 4), patch("broker.grpc.send.read_send", wraps=read_send) as read:
+            *waiting, rejected = [client.start("SendMessage", request) for request in requests]
+            assert (await rejected.responses())[0].status.code != pb.Code.OK
+            assert read.call_count == 1  # for the rejected send
+            release.set()
+            assert [(await each.responses())[0].entries[0].offset for each in waiting] == [0, 1]
 
 
 async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:
