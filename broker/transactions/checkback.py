@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import islice
+from itertools import batched, islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -196,9 +196,12 @@ class CheckBackScheduler:
 
     async def _reset_answered(self) -> None:
         """Reset the check-back counts of the transactions whose decision is postponed, for the next leader."""
-        answered = filter(self._table.times_checked, self._resolver.postponed)
-        if checks := [(transaction, 0) for transaction in islice(answered, REPORTED_AT_ONCE)]:
-            await self._is_logged(checks)
+        pacer = Pacer(16 * PART_ROWS)
+        for part in batched(list(self._resolver.postponed), REPORTED_AT_ONCE, strict=False):
+            if checks := [(transaction, 0) for transaction in filter(self._table.times_checked, part)]:
+                await self._is_logged(checks)
+                return
+            await pacer.add(len(part))
 
     async def _advance_frontier(self) -> None:
         """List the open transactions in steps. Ending a recent one would otherwise list all before it at once."""

@@ -227,10 +227,10 @@ class TransactionResolver:
         self._postponed.log()
         rejections, unreadable, pacer = self._rejections, set(), Pacer(PART_CALLS)
         transactions, monotonic = await self._postponed.in_order(users_of), self._state.env.clock.monotonic
-        until, half = monotonic() + seconds, None
+        until = monotonic() + seconds
         for transaction in transactions:
-            await pacer.add(1 + len(half or b"") // _CALL_BYTES)
-            topic, half = self.postponed.get(transaction), None
+            await pacer.add()
+            topic = self.postponed.get(transaction)
             if monotonic() >= until:
                 return
             if topic in unreadable or transaction in self._ends or transaction in self._logged:
@@ -244,6 +244,7 @@ class TransactionResolver:
                 unreadable.add(topic)
             elif transaction in self.postponed:
                 self._gather({transaction: (Decision.ROLL_BACK if topic is None else Decision.COMMIT, half)})
+            await pacer.add(len(half or b"") // _CALL_BYTES)
 
     def _gather(self, ends: dict[int, Resolution]) -> None:
         self._ends.update(ends)
