@@ -20,6 +20,8 @@ from quorate.remoting.message import java_hash
 from quorate.remoting.names import validate_size
 
 ALL: Final = "*"
+SLOT_BYTES: Final = 1_024
+"""A waiting request counts once more for each such part of what it keeps besides its filter."""
 
 JAVA_BLANKS: Final = "".join(map(chr, range(33)))
 """The characters that Java's `String.trim` removes. Python's `strip` would also remove Unicode whitespace."""
@@ -35,9 +37,11 @@ def validate_filter(expression: str | None) -> str | None:
     return validate_size("the filter expression", len(expression or ""), FILTER_CHARS)
 
 
-def waiting_slots(expression: str | None, kind: str | None = None) -> int:
-    """Return how much of the limit on waiting requests a pull or pop with this filter takes."""
-    return 1 + (text_bytes(expression or "") + text_bytes(kind or "")) // WAITING_FILTER_CHARS
+def waiting_slots(expression: str | None, kind: str | None = None, kept_bytes: int = 0) -> int:
+    """Return how much of the limit on waiting requests a pull or pop takes with its filter, and what else it keeps."""
+    return (
+        1 + (text_bytes(expression or "") + text_bytes(kind or "")) // WAITING_FILTER_CHARS + kept_bytes // SLOT_BYTES
+    )
 
 
 def is_tag_type(expression_type: str | None) -> bool:

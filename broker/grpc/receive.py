@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.consume.groups import group_not_found
 from broker.consume.pop_waits import ANY_QUEUE, Waiting
-from broker.consume.subscriptions import for_grpc, split_tags, tag_hashes
+from broker.consume.subscriptions import SLOT_BYTES, for_grpc, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix, parse_handle
 from broker.grpc.outgoing import (
@@ -161,7 +161,7 @@ class ReceiveHandler:
         deadline = self._clock.monotonic() + wait_ms / 1000
         waiting = Waiting(rpc, deadline, retry, partial(rpc.reply, NO_MESSAGE), user_of(rpc.principal))
         # The parsed request is kept, with every value that a repeated field has replaced.
-        waiting.slots += len(rpc.body) // WAITING_FILTER_CHARS + rpc.sender.nbytes // 1_024
+        waiting.slots += len(rpc.body) // WAITING_FILTER_CHARS + rpc.sender.nbytes // SLOT_BYTES
         if wait_ms <= 0:
             rpc.reply(NO_MESSAGE)
         elif not self._waits.park((group, topic, ANY_QUEUE), (topic,), waiting):

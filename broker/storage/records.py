@@ -30,6 +30,8 @@ HEAD_BYTES: Final = 88
 V1_OVERHEAD_BYTES: Final = 91
 """Size of a message record without its body, topic and properties, in RocketMQ's V1 format with IPv4 addresses."""
 MAX_V1_TOPIC_BYTES: Final = 127
+_INT_CHARS_MAX: Final = 40
+"""Converting a longer number takes quadratic time."""
 UNIT: Final = struct.Struct(">qiq")
 UNIT_RANGE: Final = struct.Struct(">qi8x")
 """Unpacks (log position, message size) from a 20-byte ConsumeQueue entry."""
@@ -275,7 +277,7 @@ def keys_of(words: bytes) -> list[bytes]:
 
 def int_or_zero(text: bytes | None) -> int:
     """Parse a property value as an integer. Return 0 if it is absent, invalid or very long."""
-    if not text or len(text) > 40:  # the conversion takes quadratic time
+    if not text or len(text) > _INT_CHARS_MAX:
         return 0
     try:
         return int(text)
