@@ -422,7 +422,7 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
             broker.ask([request])
         yield name
     used = used_queues(rows)
-    broker.ask((lock(used[at : at + 512], owner="5" * 32, **OWNER) for at in used[::512]), 1)
+    broker.ask((lock(used[at : at + 512], owner="5" * 32, invisibleTime=HOUR_MS) for at in used[::512]), 1)
     yield "locking all queues for an owner"
     broker.ask([frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "wide"})])
     yield "deleting the topic of all locks and windows"

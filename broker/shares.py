@@ -10,7 +10,7 @@ from quorate._limits import RESERVE_PERCENT
 from quorate.access.control import Principal
 from quorate.access.shares import Shares
 
-__all__ = ["KeyedShares", "RecentRows", "Reserve", "Shares", "user_of"]
+__all__ = ["KeyedShares", "ReaderShares", "RecentRows", "Reserve", "Shares", "user_of"]
 
 _SWEPT_ROWS: Final = 16
 
@@ -48,6 +48,22 @@ class KeyedShares[K: Hashable](Shares):
             self.add(self._users.get(key, ""), -held)
             self.add(user, held)
             self._users[key] = user
+
+
+class ReaderShares(KeyedShares[str]):
+    """Shares by consumer group that know each topic's part, so that a deletion need not add up its rows."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._by_reader: dict[tuple[str, str], int] = {}
+
+    def count_in(self, group: str, topic: str, amount: int) -> None:
+        self.count(group, amount)
+        if held := self._by_reader.pop((group, topic), 0) + amount:
+            self._by_reader[group, topic] = held
+
+    def remove(self, group: str, topic: str) -> None:
+        self.count(group, -self._by_reader.pop((group, topic), 0))
 
 
 class RecentRows[K: Hashable, V]:

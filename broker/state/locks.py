@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import chain, count, filterfalse, islice, takewhile
+from itertools import chain, count, islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
@@ -353,8 +353,7 @@ class QueueLocks:
     def _index(self, key: LockKey) -> None:
         self._live.pop(key[0], None)
         if (holder := self._holders.get(key)) is None:
-            if not self._holders.is_pending(key):
-                self._leases.pop(key, None)
+            self._drop_lease(key)
             return
         self.shares.count(key[0], 1)
         self._keys.setdefault(key[0], {}).setdefault(key[1], {}).setdefault(holder.client_id, {})[key] = None
@@ -377,15 +376,23 @@ class QueueLocks:
                 self._live.pop(group, None)
                 _delete(self._keys, group, topic)
         holders, owned = list(map(self._holders.committed.pop, keys)), self.owned
-        for key in filterfalse(self._holders.pending_keys().__contains__, keys):
-            self._leases.pop(key, None)
         for key, holder in zip(keys, holders, strict=True):
             if owner := holder.owner:
                 self._gone_at.pop(key, None)
                 del owned[owner][key]
                 if not owned[owner]:
                     del owned[owner]
-        self._cleanup.free(keys + holders, PART_ROWS)
+
+        def free(_number: int) -> None:
+            for key in keys[-PART_ROWS:]:
+                self._drop_lease(key)
+            del keys[-PART_ROWS:], holders[-PART_ROWS:]
+
+        self._cleanup.for_each(range(math.ceil(len(keys) / PART_ROWS)), free)
+
+    def _drop_lease(self, key: LockKey) -> None:
+        if self._holders.get(key) is None and not self._holders.is_pending(key):
+            self._leases.pop(key, None)
 
     def snapshot(self) -> LazyRows:
         return LazyRows.of(self._holders.committed, lambda key, holder: [*key, *holder.fields])

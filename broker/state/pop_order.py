@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from operator import attrgetter
 from typing import Any, Final
 
 from attrs import define, evolve
 
-from broker.shares import KeyedShares
+from broker.shares import ReaderShares
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import PopLeases
@@ -22,7 +21,6 @@ from broker.state.table import LazyRows, Operation, QueueRows, deletions
 
 _NEXT: Final = 3
 """In each item of a `pop` log operation (see `PopTable.operations`), the index of the group's next offset."""
-_MESSAGES: Final = attrgetter("messages")
 
 
 @define(eq=False)
@@ -89,7 +87,7 @@ class PopOrder:
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: QueueRows[Window] = QueueRows()
-        self.shares: KeyedShares[str] = KeyedShares()
+        self.shares = ReaderShares()
         """The number of messages in the windows, by consumer group."""
         self.opening: deque[tuple[str, int, int]] = deque()
         """The (topic, queue id, first offset) of each pop that is not committed yet, oldest first."""
@@ -155,7 +153,7 @@ class PopOrder:
 
     def _add(self, key: QueueKey, window: Window) -> None:
         self._windows[key] = window
-        self.shares.count(key[0], len(window.messages))
+        self.shares.count_in(key[0], key[1], len(window.messages))
 
     def _window(self, pop_ms: int, attempt_id: str, rows: list[list[Any]]) -> Window:
         now = self._monotonic()
@@ -221,7 +219,7 @@ class PopOrder:
 
     def _remove(self, part: int, names: Collection[str]) -> None:
         for (group, topic), rows in self._windows.remove(part, names).items():
-            self.shares.count(group, -sum(map(len, map(_MESSAGES, rows.values()))))
+            self.shares.remove(group, topic)
             self._leases.finish_later(self._ended(group, topic, rows), len(rows))
 
     def _ended(self, group: str, topic: str, rows: Mapping[int, Window]) -> Iterator[BatchKey]:
@@ -233,7 +231,7 @@ class PopOrder:
     def _drop(self, key: QueueKey) -> None:
         if (window := self._windows.get(key)) is not None:
             del self._windows[key]
-            self.shares.count(key[0], -len(window.messages))
+            self.shares.count_in(key[0], key[1], -len(window.messages))
             self._leases.finish(window.batch_key(key))
 
     def snapshot(self) -> LazyRows:
@@ -245,6 +243,6 @@ class PopOrder:
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self.opening.clear()
-        self._windows, self.shares = QueueRows(), KeyedShares()
+        self._windows, self.shares = QueueRows(), ReaderShares()
         for group, topic, queue_id, pop_ms, attempt_id, rows in snapshot or ():
             self._add((group, topic, queue_id), self._window(pop_ms, attempt_id, rows))

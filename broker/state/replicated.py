@@ -42,6 +42,7 @@ from broker.state.timers import DelayProgress, TimerTable
 from broker.state.topics import TopicTable, owner_of, retry_topic
 from broker.state.transactions import TransactionTable
 from broker.state.windows import WindowTable
+from broker.steps import PART_ROWS
 from broker.storage.records import Record, find_property
 from quorate.remoting.pop_info import normal_topic
 from quorate.runtime.env import Files
@@ -82,10 +83,11 @@ class ReplicatedTables:
         self._log = log
         self._tables: dict[str, ReplicatedTable] = {}
         """The tables by their names in a checkpoint, in checkpoint order."""
+        self.cleanup = Cleanup()
         self._queue_operations = {
             "topic_del": Operation(
                 stage=lambda name, _wall_ms: queues.stage_delete(name.encode()),
-                apply=lambda _term, name, _wall_ms: queues.apply_delete(name),
+                apply=lambda _term, name, _wall_ms: self.cleanup.free(queues.apply_delete(name), PART_ROWS),
                 discard=lambda _name, _wall_ms: queues.discard_delete(),
             )
         }
@@ -105,7 +107,6 @@ class ReplicatedTables:
         self.moves = self.add("moves", self.offsets.moves)  # it must apply a move before the offsets do
         self.add("offsets", self.offsets)
         self.add("former_offsets", self.offsets.former)
-        self.cleanup = Cleanup()
         lease_s = config.lock_lease_ms / 1000
         self.locks = self.add("locks", QueueLocks(propose_locks, env.clock.monotonic, lease_s, self.cleanup))
         self.delay = self.add("delay", DelayProgress())
@@ -128,9 +129,8 @@ class ReplicatedTables:
         self.known = self.add("known_subscribers", KnownSubscribers(self.topics))
         self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic, self.cleanup))
-        self.task_readers = self.add(
-            "task_readers", TaskReaders(self.groups, self.offsets, self.pop_order, self.windows)
-        )
+        task_readers = TaskReaders(self.groups, self.offsets, self.pop_order, self.windows, self.cleanup)
+        self.task_readers = self.add("task_readers", task_readers)
         self.raft_groups = self.add("raft_groups", KnownRaftGroups())
         self.gained = self.add("gained_topics", UnpolledTopics("topic_gained", "subscribers_known"))
         """The topics that have been empty since the last complete poll, and may be read elsewhere."""

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.shares import text_bytes
 from broker.state.offsets import BEGUN
-from broker.state.table import Operation
+from broker.state.table import Cleanup, Operation
+from broker.steps import PART_ROWS
 from quorate.runtime.collector import uncollected
 
 if TYPE_CHECKING:
@@ -69,7 +70,10 @@ class TaskReaders:
     Snapshots share all but the outermost dicts. So values are replaced, and modified only after `_unshare`.
     """
 
-    def __init__(self, groups: GroupTable, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable) -> None:
+    def __init__(
+        self, groups: GroupTable, offsets: OffsetTable, pop_order: PopOrder, windows: WindowTable, cleanup: Cleanup
+    ) -> None:
+        self._cleanup = cleanup
         self._groups = groups
         self._pop_order = pop_order
         self._windows = windows
@@ -176,10 +180,11 @@ class TaskReaders:
         if not subscribed and backlog is None:  # an earlier release has recorded the finished tasks in these offsets
             return
         lowest, no_offsets = ({} if was_filtered else _slowest(subscribed)).get, list[int]()
-        for group, row in sorted(rows.items()):
-            ahead = ((at, low, end, no_offsets) for at, end in sorted(row.items()) if end > (low := lowest(at, 0)))
-            self._credit_ranges(group, topic, None, ahead)
-            self._credit_windows(group, topic, None)
+        with uncollected():
+            for group, row in sorted(rows.items()):
+                ahead = ((at, low, end, no_offsets) for at, end in sorted(row.items()) if end > (low := lowest(at, 0)))
+                self._credit_ranges(group, topic, None, ahead)
+                self._credit_windows(group, topic, None)
 
     def _end(self, _term: int, topic: str) -> None:
         if self.is_filtered(topic):
@@ -293,8 +298,10 @@ class TaskReaders:
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         self.filter_bytes -= _bytes_in(self._filters.get(topic, {}).values())
         self._unshared.discard(topic)
+        credits = list(chain.from_iterable(map(dict.values, self._credits.get(topic, {}).values())))
         for table in (self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked):
             table.pop(topic, None)
+        self._cleanup.free(credits, PART_ROWS)
 
     def _unshare(self, topic: str) -> None:
         """Call this before modifying a topic's dicts, which a snapshot may share."""

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from broker.shares import KeyedShares
+from broker.shares import ReaderShares
 from broker.state.moves import QueueMoves
 from broker.state.pop_batches import QueueKey
 from broker.state.table import Cleanup, LazyRows, Operation, QueueRows, deletions
@@ -38,10 +38,8 @@ class WindowTable:
         self._moves = moves
         self._monotonic = monotonic
         self._rows: QueueRows[Committed] = QueueRows()
-        self.shares: KeyedShares[str] = KeyedShares()
+        self.shares = ReaderShares()
         """The sizes of the windows, by consumer group."""
-        self._sizes: dict[tuple[str, str], int] = {}
-        """The same by group and topic, so that a deletion does not add them up."""
 
     def get(self, key: QueueKey) -> Window | None:
         row = self._rows.get(key)
@@ -69,23 +67,18 @@ class WindowTable:
         key = group, topic, queue_id
         self._forget([key])
         row = self._rows[key] = Committed(writer, serial, msgspec.convert(window, Window), self._monotonic())
-        self._count(group, topic, EMPTY_ROWS + row.window.size)
+        self.shares.count_in(group, topic, EMPTY_ROWS + row.window.size)
 
     def _forget(self, rows: Iterable[Any]) -> None:
         for group, topic, queue_id, *_rest in rows if self._rows else ():
             if (row := self._rows.get(key := (group, topic, queue_id))) is not None:
                 del self._rows[key]
-                self._count(group, topic, -EMPTY_ROWS - row.window.size)
-
-    def _count(self, group: str, topic: str, rows: int) -> None:
-        self.shares.count(group, rows)
-        if size := self._sizes.pop((group, topic), 0) + rows:
-            self._sizes[group, topic] = size
+                self.shares.count_in(group, topic, -EMPTY_ROWS - row.window.size)
 
     def _remove(self, part: int, names: Collection[str]) -> None:
         removed: list[Committed] = []
         for reader, rows in self._rows.remove(part, names).items():
-            self._count(*reader, -self._sizes[reader])
+            self.shares.remove(*reader)
             removed += rows.values()
         self._cleanup.free(removed, FREED_AT_ONCE)
 
@@ -104,6 +97,6 @@ class WindowTable:
         return self._rows.lazy(lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._rows, self.shares, self._sizes = QueueRows(), KeyedShares(), {}
+        self._rows, self.shares = QueueRows(), ReaderShares()
         for row in snapshot or ():
             self._put(*row)

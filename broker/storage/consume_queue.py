@@ -182,8 +182,8 @@ class QueueTable:
         if queues:
             self.pending[topic] = queues
 
-    def apply_delete(self, topic: str) -> None:
-        """Delete a topic's queues, and move their files to the trash directory, which is emptied in the background."""
+    def apply_delete(self, topic: str) -> list[QueueState]:
+        """Delete and return a topic's queues. Their files go to the trash, which is emptied in the background."""
         _topic, removed = self._deleting.popleft()
         self.deletions += 1
         for queue in removed.values():
@@ -195,6 +195,7 @@ class QueueTable:
         self._topics.pop(topic, None)
         self._names.discard(topic)
         self.files.drop_folder(folder_name(topic))
+        return list(removed.values())
 
     # ------------------------------------------------------------------------------------------------------ reading
 

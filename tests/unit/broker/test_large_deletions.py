@@ -29,6 +29,7 @@ from broker.state.locks import QueueLocks
 from broker.state.offsets import BEGUN, LATEST_START
 from broker.state.pop_batches import QueueKey
 from broker.state.pop_order import Window
+from broker.state.table import Cleanup
 from broker.state.timers import TimerTable
 from broker.steps import PART_CALLS, PART_ROWS
 from broker.storage.records import UNIT
@@ -147,7 +148,9 @@ async def test_a_deletion_removes_many_locks_with_little_work_for_each(part: int
         locks.apply(rows)
         done(None)
 
-    locks, kept = QueueLocks(propose, float, 60), MessageQueue("U", "", 0)
+    cleanup, later = Cleanup(), []
+    cleanup.for_each = lambda items, call: later.extend(call for _item in items)
+    locks, kept = QueueLocks(propose, float, 60, cleanup), MessageQueue("U", "", 0)
     queues = [MessageQueue("T", "", number) for number in range(1_000)]
     locks.lock("g", "c", queues, ignore_result, "owner")
     locks.lock("h", "c", [kept], ignore_result, "other owner")
@@ -157,7 +160,11 @@ async def test_a_deletion_removes_many_locks_with_little_work_for_each(part: int
     assert max(lines) < 8 * len(queues)
     assert (locks.count, locks.shares.total, list(locks.owned)) == (1, 1, ["other owner"])
     assert (locks.queues_of("g", "c"), locks.queues_of("h", "c")) == ([], [kept])
-    assert not locks.is_ordered("g") and len(locks._leases) == 1
+    assert not locks.is_ordered("g")
+    locks.lock("g", "d", queues[:1], ignore_result)
+    for call in later:
+        call(0)
+    assert locks.is_locked_by("g", queues[0], "d") and len(locks._leases) == 2
 
 
 async def test_retries_do_not_each_scan_the_expired_locks() -> None:
