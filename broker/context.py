@@ -219,7 +219,9 @@ class BrokerContext:
             state, loop, due_times, self.send_counters, self.requesters.note, count_dead, may_send, access.check_width
         )
         self.quotas = self.sends.quotas
-        self.send_backs = SendBackService(state, due_times, clients, self.subscribers, self.stats, self.jobs, access)
+        self.send_backs = SendBackService(
+            state, due_times, clients, self.subscribers, self.stats, self.jobs, access, self.sends.parked
+        )
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends, relay)
         self.recalls = RecallService(state, due_times)

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.request import IncomingSend, RestartSend, SendRequest
-from broker.service import NOT_LEADER, ErrorCode, Failure, failure_before_logging
+from broker.service import NOT_LEADER, Done, ErrorCode, Failure, failure_before_logging
 from broker.shares import Shares, text_bytes, user_of
 from broker.state.groups import retry_topic_config
 from broker.state.topics import open_queues
@@ -29,6 +29,12 @@ RELEASED_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of waiting sends to append at once, so that neither the event loop nor the log is overloaded."""
 USER_BYTES: Final = 64 * 1024
 """Beyond this, a user's one-way sends wait before they are parked, because a transfer cannot wait for many."""
+
+
+def size_of(send: IncomingSend) -> int:
+    request = send.request
+    names = text_bytes(request.producer_group) + text_bytes(request.template)
+    return len(request.body) + len(request.properties) + names + SEND_BYTES
 
 
 class ParkedSends:
@@ -77,13 +83,10 @@ class ParkedSends:
             if self._check_width and (denied := self._check_width(send.caller.principal, name, open_queues(config))):
                 send.done(denied)
                 return True
-        nbytes, user = self._size(send), user_of(send.caller.principal)
-        has_place = self._count.room(user, self._config.max_parked_sends)
-        if not has_place or nbytes > self._bytes.room(user, self._config.max_parked_bytes):
-            send.done(Failure(ErrorCode.OVERLOADED, f"[REJECTREQUEST]too many sends wait for topic[{name}]"))
+        nbytes, user = size_of(send), user_of(send.caller.principal)
+        if (rejection := self._admit(user, name, nbytes)) is not None:
+            send.done(rejection)
             return True
-        self._count.add(user, 1)
-        self._bytes.add(user, nbytes)
         if parked is not None:
             parked.append((send, user))
             return True
@@ -95,11 +98,37 @@ class ParkedSends:
             state.proposer.after_in_flight(state.raft.before_transfer(ready))
         return True
 
-    @staticmethod
-    def _size(send: IncomingSend) -> int:
-        request = send.request
-        names = text_bytes(request.producer_group) + text_bytes(request.template)
-        return len(request.body) + len(request.properties) + names + SEND_BYTES
+    def park_copy(
+        self, user: str, config: TopicConfig, nbytes: int, retry: Callable[[], None], fail: Callable[[Failure], None]
+    ) -> bool:
+        """Like `park`, for a retry or dead letter that keeps `nbytes` while its topic is created from `config`."""
+        if self._is_settled(config.topic_name):
+            return False
+
+        def resume(failure: Failure | None) -> None:
+            self._leave(user, nbytes)
+            if failure is None:
+                retry()
+            else:
+                fail(failure_before_logging(failure))
+
+        if (rejection := self._admit(user, config.topic_name, nbytes)) is not None:
+            fail(rejection)
+        else:
+            self._state.proposer.ensure_topic(config, partial(self._in_turn, user, resume, may_reject=True))
+        return True
+
+    def _admit(self, user: str, name: str, nbytes: int) -> Failure | None:
+        has_place = self._count.room(user, self._config.max_parked_sends)
+        if not has_place or nbytes > self._bytes.room(user, self._config.max_parked_bytes):
+            return Failure(ErrorCode.OVERLOADED, f"[REJECTREQUEST]too many sends wait for topic[{name}]")
+        self._count.add(user, 1)
+        self._bytes.add(user, nbytes)
+        return None
+
+    def _leave(self, user: str, nbytes: int) -> None:
+        self._count.add(user, -1)
+        self._bytes.add(user, -nbytes)
 
     def _is_settled(self, name: str) -> bool:
         topics = self._state.topics
@@ -117,15 +146,19 @@ class ParkedSends:
 
     def _release_in_turn(self, name: str, since_s: float, failure: Failure | None) -> None:
         """Parking is cheap, so a user can have sends for many topics become ready at once."""
-        state, term, user = self._state, self._state.term, self._parked[name][0][1]
+        self._in_turn(self._parked[name][0][1], partial(self._release, name, since_s), failure)
 
-        def release(_busy: Failure | None) -> None:
-            self._release(name, since_s, None if state.is_ready_leader and state.term == term else NOT_LEADER)
+    def _in_turn(self, user: str, then: Done, failure: Failure | None, *, may_reject: bool = False) -> None:
+        state, term = self._state, self._state.term
+
+        def release(busy: Failure | None) -> None:
+            is_deposed = not state.is_ready_leader or state.term != term
+            then(NOT_LEADER if is_deposed else busy if may_reject else None)
 
         if user and failure is None:
             state.turns.take(Principal(user, ""), state.raft.before_transfer(release))
         else:
-            self._release(name, since_s, failure)
+            then(failure)
 
     def _release(self, name: str, since_s: float, failure: Failure | None) -> None:
         """Process the sends that are waiting for topic `name`, or fail them all if `failure` is set.
@@ -163,11 +196,10 @@ class ParkedSends:
         until = (monotonic := self._state.env.clock.monotonic)() + SOFT_LIMIT_S
         while parked and count < RELEASED_SENDS and nbytes < RELEASED_BYTES:
             send, user = parked.popleft()
-            size = self._size(send)
+            size = size_of(send)
             count += 1
             nbytes += size
-            self._count.add(user, -1)
-            self._bytes.add(user, -size)
+            self._leave(user, size)
             yield send
             if user and monotonic() > until:
                 return

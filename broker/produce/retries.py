@@ -12,11 +12,12 @@ from attrs import Factory, define, frozen
 
 from broker.delay_levels import DELAYS_MS
 from broker.jobs import TOO_MANY_READS, Jobs
+from broker.produce.pending_topics import SEND_BYTES, ParkedSends
 from broker.produce.policy import invalid_size
 from broker.produce.spent_properties import ERROR_TEXT, ERROR_TYPE, pairs_of_retry
 from broker.produce.target import Target, delayed
-from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
-from broker.shares import RecentRows, user_of
+from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_of
+from broker.shares import RecentRows, text_bytes, user_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
 from broker.state.origins import carried_position
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
@@ -198,7 +199,9 @@ class SendBackService:
         stats: BrokerStats,
         jobs: Jobs,
         access: AccessService,
+        parked: ParkedSends,
     ) -> None:
+        self._parked = parked
         self._state = state
         self._due_times = due_times
         self._access = access
@@ -241,7 +244,7 @@ class SendBackService:
 
         data = from_disk or (state.reader.read_message(position, is_named=True) if position >= 0 else None)
         if data is not None:
-            self._redeliver(principal, request, group, decode_record(data), done)
+            self._redeliver(caller, principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):
             may_exist = state.reader.is_damaged(position)
             done(LOG_UNAVAILABLE if may_exist else Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
@@ -269,7 +272,13 @@ class SendBackService:
         return state.check_open() or group
 
     def _redeliver(
-        self, principal: Principal | None, request: SendBack, group: SubscriptionGroupConfig, record: Record, done: Done
+        self,
+        caller: Caller,
+        principal: Principal | None,
+        request: SendBack,
+        group: SubscriptionGroupConfig,
+        record: Record,
+        done: Done,
     ) -> None:
         """Schedule the redelivery of the failed message `record`, or store it as a dead letter.
 
@@ -289,12 +298,16 @@ class SendBackService:
                 return
             self._subscribers.subscribe(name, origin, user_of(principal))  # only a subscriber's copies are held
             state.proposer.log_offsets()
-        self._stats.count_send_back(request.origin_topic, name)
         stored = record
         record = record._replace(reconsume_times=max(0, record.reconsume_times, request.local_retries))
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times
         dead = record.reconsume_times >= limit or request.delay_level < 0 or group.retry_queue_nums <= 0
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)
+        retry = partial(self._send_back, caller, principal, request, done, None)  # it does not keep the message
+        nbytes = SEND_BYTES + text_bytes(request.error_type + request.error_text + request.origin_topic)
+        if self._parked.park_copy(user_of(principal), topic, nbytes, retry, done):
+            return
+        self._stats.count_send_back(request.origin_topic, name)
         preferred = 0 if dead else self._rng.randrange(group.retry_queue_nums)
         level = request.delay_level if request.delay_level > 0 else 3 + record.reconsume_times
         levels = self._due_times.levels
@@ -306,28 +319,20 @@ class SendBackService:
         if finish is None:
             return
 
-        def ready(failure: Failure | None) -> None:
-            if failure is not None:
-                finish(failure_before_logging(failure))
-                return
-            queue_id = state.topics.queue_to_write(topic.topic_name, preferred)
-            if queue_id is None:
-                state.proposer.ensure_topic(topic, ready)  # it is being deleted
-                return
-            target = self._target(user_of(principal), record, request, queue_id, level, dead=dead)
-            if isinstance(target, Failure):
-                finish(target)
-            else:
-                first = carried_position(stored, target.topic)
-                with state.log_reserve.share(principal, record.size):
-                    self._store(partial(count, target) if dead else finish, record, target, first)
-
         def count(target: Target, failure: Failure | None) -> None:
             if failure is None:
                 count_dead_letter(state, self._stats, target.topic, target.properties)
             finish(failure)
 
-        state.proposer.ensure_topic(topic, ready)
+        queue_id = state.topics.queue_to_write(topic.topic_name, preferred)
+        assert queue_id is not None
+        target = self._target(user_of(principal), record, request, queue_id, level, dead=dead)
+        if isinstance(target, Failure):
+            finish(target)
+        else:
+            first = carried_position(stored, target.topic)
+            with state.log_reserve.share(principal, record.size):
+                self._store(partial(count, target) if dead else finish, record, target, first)
 
     def _why_unreadable(self, group_name: str, version: int) -> str | None:
         """Return an error message if some client of the group could not read the group's retry topic, else None.

@@ -25,7 +25,7 @@ from broker.produce.deferral import Deferral
 from broker.produce.destinations import HALF, HALF_RESERVE_BYTES, Destinations
 from broker.produce.duplicates import Duplicates
 from broker.produce.native import FastSends
-from broker.produce.pending_topics import CheckWidth, ParkedSends
+from broker.produce.pending_topics import CheckWidth, ParkedSends, size_of
 from broker.produce.plain import PlainSender
 from broker.produce.policy import SendPolicy, invalid_size
 from broker.produce.properties import PropertyCompleter
@@ -190,7 +190,7 @@ class SendService:
                 lambda failed: send.done(failure_before_logging(failed)) if failed else self.process(send),
             )
         elif self._destinations.is_dead_letter(send):
-            self._store_dead_letter(send)
+            self._store_dead_letter(send, self._destinations.dead_letters(send))
         else:
             self._store(send, self._destinations.of(send, policy.config), policy)
 
@@ -202,9 +202,8 @@ class SendService:
         group = group_of(topic)
         return self._state.holds.claim(group, possible_origins(group, origin.decode(errors="replace")))
 
-    def _store_dead_letter(self, send: IncomingSend) -> None:
+    def _store_dead_letter(self, send: IncomingSend, target: Target) -> None:
         """Store the message in its group's dead-letter topic, which may have to be created first."""
-        target = self._destinations.dead_letters(send)
         name, done = target.topic.decode(), send.done
 
         def stored(result: SendResult | Failure) -> None:
@@ -212,14 +211,10 @@ class SendService:
                 self._on_dead_letter(target.topic, target.properties)
             done(result)
 
-        def ready(failure: Failure | None) -> None:
-            if failure is None:
-                send.done = stored
-                self._store(send, target, self.policy_of(self._state.topics.committed[name]))
-            else:
-                send.done(failure_before_logging(failure))
-
-        self._state.proposer.ensure_topic(one_queue_topic(name), ready)
+        user, retry = user_of(send.caller.principal), partial(self._store_dead_letter, send, target)
+        if not self.parked.park_copy(user, one_queue_topic(name), size_of(send), retry, done):
+            send.done = stored
+            self._store(send, target, self.policy_of(self._state.topics.committed[name]))
 
     def _store(self, send: IncomingSend, target: Target, policy: SendPolicy) -> None:
         """Append the message to `target`, unless the send is a retry of a message that is already stored.

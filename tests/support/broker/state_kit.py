@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import trio
 import trio.lowlevel
@@ -21,6 +22,7 @@ from broker.counters import SendCounters
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
 from broker.produce.due_times import DueTimes
+from broker.produce.pending_topics import ParkedSends
 from broker.produce.retries import SendBackService
 from broker.produce.service import SendService
 from broker.remoting.send import SendProcessor
@@ -257,7 +259,16 @@ def send_backs_of(node: Node) -> SendBackProcessor:
     jobs = Jobs(node.loop)
     access = AccessService(AccessControl(AccessMode.OFF, AuditLog(state.env.clock, state.log)), state)
     stats = BrokerStats("DefaultCluster", START_MS)
-    service = SendBackService(state, node.due_times, clients, Subscribers(state, clients), stats, jobs, access)
+    service = SendBackService(
+        state,
+        node.due_times,
+        clients,
+        Subscribers(state, clients),
+        stats,
+        jobs,
+        access,
+        ParkedSends(state, Mock(), None),
+    )
     return SendBackProcessor(state, node.loop, service)
 
 
