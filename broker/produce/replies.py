@@ -66,6 +66,8 @@ _FOUND: Final = b"found "
 """Reported before the outcome, with the name of the requester's user appended."""
 
 SENDERS_MAX: Final = 100_000
+CONNECTIONS_TRIED: Final = 8
+"""How many of a client's connections may get a reply. They are those with the latest heartbeats."""
 
 
 class ReplyPush(Protocol):
@@ -141,7 +143,8 @@ class Requesters:
         """Return the open connection to this node of the client, and any user, that a REPLY_TO_CLIENT names."""
         client_id, suffix = split_requester(reply_to)
         sender = self._senders.get(client_id)
-        for caller, principal in chain(self._clients.producer_connections(client_id), [sender] if sender else ()):
+        newest = islice(self._clients.producer_connections(client_id), CONNECTIONS_TRIED)
+        for caller, principal in chain(newest, [sender] if sender else ()):
             is_usable = not caller.is_closed and (not suffix or suffix == user_suffix(user_of(principal)))
             if is_usable and self._access.may_receive_reply(principal, client_id):
                 return caller

@@ -135,6 +135,7 @@ class CheckBackScheduler:
         self._next_s = 0.0
         self._scan_s = max(0.001, min(SCAN_S, self._interval_s / 4, self._timeout_s / 4))
         self._backlog = Backlog()
+        self._read_bytes = Pacer(STEP_BYTES)
         self._pause_s = 0.0
         """What each transaction of the current round adds to the pause after its batch."""
         self._asked_last: set[int] = set()
@@ -278,6 +279,7 @@ class CheckBackScheduler:
         if self._resolver.is_ending(transaction) or not self._table.is_open(transaction):
             return None
         half = await self._resolver.read(transaction)
+        await self._read_bytes.add(0 if half is None else half.size)
         if half is None and self._resolver.is_lost(transaction):
             self._state.log.warning("a half message was removed to free the disk", transaction=transaction)
             self._resolver.settle(transaction, b"", Decision.ROLL_BACK, ignore_result)
