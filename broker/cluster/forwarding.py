@@ -162,6 +162,7 @@ class _Pending:
 
     __slots__ = (
         "caller",
+        "is_returned",
         "last_response",
         "maybe_done",
         "nbytes",
@@ -186,6 +187,8 @@ class _Pending:
         self.respond_until = arrived + budget_s
         self.maybe_done = False
         """True if a former leader may have executed the request. An error must then report "outcome unknown"."""
+        self.is_returned = False
+        """True once it has come back from a leader."""
         self.last_response: bytes | None = None
         self.rejected_by = ("", 0)
         """The leader and term of `last_response`."""
@@ -257,6 +260,8 @@ class Forwarder:
         """Whether sends time out. Backpressure would then only delay the errors."""
         self._queued: deque[_Pending] = deque()
         self._queued_count, self._queued_bytes = Shares(), Shares()
+        self._returned_count = self._returned_bytes = 0
+        """Their part that has been in flight. It is queued beyond the limits, and must not use up their reserve."""
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self._in_flight_count = Shares()
         self._sends_in_flight = Shares()
@@ -530,8 +535,8 @@ class Forwarder:
 
     def _enqueue(self, pending: _Pending) -> None:
         user = _user(pending)
-        has_place = self._queued_count.room(user, QUEUED_REQUESTS_MAX)
-        if not has_place or pending.nbytes > self._queued_bytes.room(user, QUEUED_BYTES_MAX):
+        has_place = self._queued_count.room(user, QUEUED_REQUESTS_MAX + self._returned_count)
+        if not has_place or pending.nbytes > self._queued_bytes.room(user, QUEUED_BYTES_MAX + self._returned_bytes):
             self._give_up(pending)
             return
         self._queued.append(pending)
@@ -541,6 +546,9 @@ class Forwarder:
     def _count_queued(self, pending: _Pending, sign: int) -> None:
         self._queued_count.add(_user(pending), sign)
         self._queued_bytes.add(_user(pending), sign * pending.nbytes)
+        if pending.is_returned:
+            self._returned_count += sign
+            self._returned_bytes += sign * pending.nbytes
 
     def _drop_queued(self, is_dropped: Callable[[_Pending], bool]) -> None:
         kept: deque[_Pending] = deque()
@@ -555,6 +563,7 @@ class Forwarder:
         """Put a request back among those that wait for a leader, at the position given by its arrival time."""
         if self._is_rejected(pending):
             return
+        pending.is_returned = True
         insort(self._queued, pending, key=attrgetter("order"))
         self._count_queued(pending, 1)
         self._wake()
