@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from broker.service import Callback, Caller, ErrorCode, Failure
-from broker.shares import Reserve, user_of
+from broker.shares import Reserve, text_bytes, user_of
 from broker.state.timers import TOKEN_START, recall_key
 from quorate._limits import NAME_CHARS
 from quorate.remoting.codes import PERM_WRITE
@@ -51,8 +51,9 @@ class RecallService:
             return Failure(ErrorCode.INVALID_OPERATION, "recall handle is invalid")
         if not unique:
             return _failed(ErrorCode.INVALID_OPERATION, "a message that was sent with a message_id cannot be recalled")
-        if len(unique) > NAME_CHARS:
-            return _failed(ErrorCode.INVALID_OPERATION, f"the message's id is longer than {NAME_CHARS} characters")
+        if (text_bytes(unique) if user else len(unique)) > NAME_CHARS:
+            text = f"the message's id is longer than {NAME_CHARS} characters, or a quarter of that if it is not ASCII"
+            return _failed(ErrorCode.INVALID_OPERATION, text)
         if of_topic != topic:
             return _failed(ErrorCode.INVALID_OPERATION, "topic not match")
         if broker_name != self._config.broker_name:
