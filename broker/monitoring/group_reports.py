@@ -114,6 +114,7 @@ class GroupReporter:
             part.in_flight = sum(
                 each.bits.bit_count() for _, each in self._state.tables.pop.of_topic(group, part.topic)
             )
+            yield
             if may_read(part.topic):
                 self._add_messages(group, part, lagging, messages)
             page.count(len(msgspec.json.encode(part)), rows=len(part.queues))

@@ -143,6 +143,9 @@ class MessageMetrics:
                 yield from (1 for _ in add_inherited(self._state, topic, self._inherited))
                 if not broker.raft.is_ready_leader:
                     return
+                yield self._state.tables.pop.count_in(group, topic)
+                if not broker.raft.is_ready_leader:
+                    return
                 queues = []
                 for queue in self._queue_backlogs(group, topic):
                     queues.append(queue)

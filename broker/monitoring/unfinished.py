@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 def holder_of(state: BrokerState, queue: QueueKey, offset: int) -> tuple[str, int] | None:
     """Return the id of the client that has a lease on an in-flight message, and the Unix time of its pop."""
     leases = state.tables.pop_leases
-    if state.tables.pop_order.get(queue) is None:
-        batches = ((key, batch.bits) for key, batch in state.tables.pop.of_topic(*queue[:2]))
+    if (window := state.tables.pop_order.get(queue)) is None:
+        batches = state.tables.pop.of_topic(*queue[:2])
+        keys = (key for key, batch in batches if key.queue_id == queue[2] and batch.bits & bit_of(key, offset))
+        key = max(keys, key=lambda each: each.pop_ms, default=None)
     else:
-        batches = (each for lease in leases if lease.is_ordered for each in lease.batches.items())
-    keys = (key for key, bits in batches if key[:3] == queue and bits & bit_of(key, offset))
-    key = max(keys, key=lambda each: each.pop_ms, default=None)
+        key = window.batch_key(queue) if window.find(offset) else None
     return (lease.receiver.client_id, key.pop_ms) if key and (lease := leases.of_batch(key)) else None
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
@@ -16,6 +15,7 @@ import trio
 
 from broker.remoting.responses import Client, start_job
 from broker.shares import user_of
+from broker.steps import SLICE_S
 from quorate._limits import LONG_RESPONSES
 from quorate.remoting.bodies import encode_body
 from quorate.remoting.codes import ResponseCode
@@ -126,12 +126,12 @@ class LongResponses:
         If the generator finishes within a few iterations, return the response. Otherwise return None: a background job
         then sends it. The job also reads those store times of `ages` that are not in the page cache.
         """
-        user = user_of(conn.principal)
+        user, monotonic = user_of(conn.principal), self._broker.env.clock.monotonic
 
         async def finish(_request: Command, _conn: Client) -> bytes:
             try:
                 async with self._builders.turn_of(user):
-                    while not _take_steps(steps):
+                    while not _take_steps(steps, monotonic):
                         await trio.lowlevel.checkpoint()
                     if ages is not None:
                         await ages.read_cold(COLD_READS_S)
@@ -139,13 +139,14 @@ class LongResponses:
             except ListingTooLarge as error:
                 return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
 
-        if _take_steps(steps) and not (ages is not None and ages.has_cold):
+        if _take_steps(steps, monotonic) and not (ages is not None and ages.has_cold):
             return encode()
         if start_job(self._broker.jobs, finish, request, conn):
             return None
         return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries are running")
 
 
-def _take_steps(steps: Iterator[None]) -> bool:
+def _take_steps(steps: Iterator[None], monotonic: Callable[[], float]) -> bool:
     """Advance the generator `steps` by as many iterations as may run without a pause. Return whether it has ended."""
-    return sum(1 for _ in islice(steps, STEPS_AT_ONCE)) < STEPS_AT_ONCE
+    until = monotonic() + SLICE_S  # a step that scans a group's pops is as long as thousands of others
+    return not any(taken >= STEPS_AT_ONCE or monotonic() >= until for taken, _step in enumerate(steps, 1))

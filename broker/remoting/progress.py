@@ -93,6 +93,7 @@ class ProgressProcessor:
             inherited: dict[str, int] = {}
             yield from add_inherited(self._state, topic, inherited)
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
+            yield
             holds = self._state.holds
             lowest = holds.lowest(group, topic, self._queues.queues_of(topic)) if holds.is_work_queue(topic) else {}
             for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic, inherited):
@@ -104,6 +105,7 @@ class ProgressProcessor:
                     lowest_offset=lowest.get(queue_id),
                 )
                 if queue_id == message[0]:
+                    yield
                     offsets.message_state = message_state(self._state, group, topic, *message)
                     if offsets.message_state == "in_flight":
                         holder = holder_of(self._state, (group, topic, queue_id), message[1])

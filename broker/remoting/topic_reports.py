@@ -191,7 +191,7 @@ class TopicReportProcessor:
             lags = [each.lag or 0 for each in queue_lags(self._state, clients, group, topic, work.inherited)]
             consumer.lag = sum(lags)
             work.lags_left -= len(lags)
-            await work.step(len(lags))
+            await work.step(len(lags) + self._state.tables.pop.count_in(group, topic))
         return consumer
 
     async def _ranges(self, config: TopicConfig, work: _Work) -> list[QueueRange]:

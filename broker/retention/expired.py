@@ -239,13 +239,18 @@ class ExpiredMessages:
         """Count the deleted messages that were popped and not acknowledged. Retention rarely deletes any."""
         state, table = self._state, self._state.tables.pop
         for group, topic in table.readers():
-            for queue_id, first in table.first_in_flight(group, topic).items():
-                if first < self._first_kept(topic, queue_id) or not self._is_settled(topic, queue_id):
-                    # After a reset, the messages from the group's offset on are counted as waiting.
-                    end = state.offsets.query(group, topic, queue_id) or 0
-                    batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
-                    offsets = {at for key, batch in batches for at in offsets_of(key.start, batch.bits) if at < end}
-                    self._count_popped((group, topic, queue_id), offsets)
+            popped: dict[int, set[int]] = {
+                queue_id: set()
+                for queue_id, first in table.first_in_flight(group, topic).items()
+                if first < self._first_kept(topic, queue_id) or not self._is_settled(topic, queue_id)
+            }
+            for key, batch in table.of_topic(group, topic) if popped else ():
+                if key.queue_id in popped:
+                    popped[key.queue_id].update(offsets_of(key.start, batch.bits))
+            for queue_id, offsets in popped.items():
+                # After a reset, the messages from the group's offset on are counted as waiting.
+                end = state.offsets.query(group, topic, queue_id) or 0
+                self._count_popped((group, topic, queue_id), {at for at in offsets if at < end})
             yield
 
     def _first_kept(self, topic: str, queue_id: int) -> int:

@@ -208,6 +208,10 @@ class PopTable:
         """Iterate over a consumer group's in-flight batches in a topic."""
         return iter(self._batches.get((group, topic), {}).items())
 
+    def count_in(self, group: str, topic: str) -> int:
+        """Return the number of those batches."""
+        return len(self._batches.get((group, topic), ()))
+
     def first_in_flight(self, group: str, topic: str) -> dict[int, int]:
         """Return the offset of the group's first in-flight message in each queue of the topic."""
         return lower_to_first({}, self.of_topic(group, topic))
