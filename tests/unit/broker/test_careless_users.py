@@ -31,7 +31,7 @@ from broker.jobs import JOBS_MAX, Jobs
 from broker.loop import NodeLoop
 from broker.peer_messages import OWNERS_DETACHED
 from broker.pop.owners import RECONNECT_S
-from broker.produce.replies import Requesters
+from broker.produce.replies import CONNECTIONS_TRIED, Requesters
 from broker.produce.validation import SendValidator
 from broker.remoting.forward import OFFSET_QUERY_S
 from broker.remoting.pull_native import NativePulls
@@ -39,6 +39,8 @@ from broker.service import ErrorCode, Failure, ignore_result
 from broker.shares import RecentRows
 from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
+from broker.state.pop_batches import PopTable
+from broker.state.proposer import Proposer
 from broker.steps import SLICE_S
 from broker.storage.records import UNIT
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
@@ -56,6 +58,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass
+from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import (
     NO_KEY,
     G,
@@ -65,6 +68,7 @@ from tests.support.broker.secured import (
     T,
     U,
     commit,
+    create_topic,
     heartbeat,
     pop,
     secured,
@@ -631,6 +635,14 @@ def test_a_requester_is_found_without_a_scan_of_the_producers() -> None:
     assert not table._producer_ids
 
 
+def test_few_connections_of_a_client_are_tried_for_a_reply() -> None:
+    table, access = ClientTable(120.0, ignore_result), Mock(may_receive_reply=Mock(return_value=False))
+    for _ in range(3 * CONNECTIONS_TRIED):
+        table.heartbeat_producer(Mock(attributes={}, is_closed=False), "c", "JAVA", 0, "a", 0.0, 0)
+    assert Requesters(table, access).find("c") is None
+    assert access.may_receive_reply.call_count == CONNECTIONS_TRIED
+
+
 def test_a_full_map_evicts_the_oldest_row_of_the_user_with_the_most() -> None:
     rows = RecentRows[int, None](4)
     for key, user in enumerate(["other", *["careless"] * 9, "other"]):
@@ -748,6 +760,64 @@ async def test_sends_that_have_waited_for_their_topics_take_turns(tmp_path: Path
         with costly_sends(), at_most_per_pass(2, SendValidator, "validate_message"):
             responses = await burst(rig, rig.leader, *requests)
         assert [each.ext["queueOffset"] for each in responses] == [str(number % 10) for number in range(40)]
+
+
+@pytest.mark.parametrize("kind", ["send-back", "send"])
+async def test_dead_letters_that_have_waited_for_their_topic_take_turns(tmp_path: Path, kind: str) -> None:
+    def slowly(*arguments: Any, **options: Any) -> Any:
+        trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
+        return append(*arguments, **options)
+
+    append = Proposer.append
+    async with secured(tmp_path) as rig:
+        ext = {"group": G, "offset": position_of(await rig.ok("root", send()))}
+        await rig.ok("root", create_topic(f"%RETRY%{G}"))
+        requests = [
+            send(f"%RETRY%{G}", j=99)
+            if kind == "send"
+            else Request(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "delayLevel": -level})
+            for level in range(1, 21)
+        ]
+        with patch.object(Proposer, "append", slowly), at_most_per_pass(2, Proposer, "append"):
+            responses = await burst(rig, rig.leader, *[("root", each) for each in requests])
+        assert {each.code for each in responses} == {ResponseCode.SUCCESS}
+        assert rig.broker().state.queues.max_offset(f"%DLQ%{G}", 0) == len(requests)
+        assert not rig.broker().sends.parked._bytes.total
+
+
+async def test_requests_that_return_from_a_leader_leave_the_reserve_of_the_queue(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(forwarding, "QUEUED_REQUESTS_MAX", 16)
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", pop())
+        for _ in range(40):
+            rig.in_background("consumer", pop(pollTime=20_000), rig.follower)
+        await wait_until(lambda: len(rig.broker().pop_waits) == 40)
+        forwarder = rig.broker(rig.follower).forwarder
+        with patch.object(forwarding.Forwarder, "_send", return_value=False):
+            for request_id in list(forwarder._in_flight):
+                forwarder._bounced(request_id, is_deposed=False)
+            responses = rig.in_background("other", commit(U, H), rig.follower, via="other")
+            await wait_until(lambda: responses or len(forwarder._queued) == 41)
+        await wait_until(lambda: responses)
+        assert responses[0].code == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize("code", [RequestCode.TOPIC_DESCRIBE, RequestCode.GET_CONSUME_STATS])
+async def test_a_report_pauses_between_scans_of_many_pops(tmp_path: Path, monkeypatch, code: int) -> None:
+    def slowly(table: PopTable, group: str, topic: str) -> Any:
+        trio.lowlevel.current_clock().jump(1.1 * SLICE_S)
+        return of_topic(table, group, topic)
+
+    of_topic = PopTable.of_topic
+    monkeypatch.setattr("broker.remoting.topic_reports.STEPS_AT_ONCE", 20)
+    async with secured(tmp_path) as rig:
+        for _ in range(20):
+            await rig.ok("root", send())
+        for group, _number in product((G, H), range(20)):
+            await rig.ok("root", pop(group=group))
+        ext = {"topic": T, "consumerGroup": G, "withLag": "true"}
+        with patch.object(PopTable, "of_topic", slowly), at_most_per_pass(1, PopTable, "of_topic"):
+            await rig.ok("root", Request(code, ext))
 
 
 @pytest.mark.parametrize("is_malformed", [False, True])

@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 
 import ngh2
 import pytest
+import trio
 from trio.testing import wait_all_tasks_blocked
 
 from broker.service import ErrorCode
@@ -22,9 +23,10 @@ from quorate.grpc import messages as pb
 from quorate.grpc.http2 import SERVICE_PATH, Http2, frame_message
 from quorate.grpc.server import ENDING_BYTES, GrpcConnection
 from quorate.grpc.wire import field
-from quorate.remoting.codes import ResponseCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.windows import TEXT_CHARS, DelayedKey, Window
-from tests.support.broker.secured import G, T, heartbeat, pop, pull, secured, send
+from tests.support.broker.processor_rig import position_of
+from tests.support.broker.secured import G, Request, T, end_transaction, heartbeat, pop, pull, secured, send
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.rig import (
@@ -230,3 +232,26 @@ def test_the_windows_of_a_deleted_topic_are_freed_in_steps() -> None:
     assert table.shares.total == 0 and table.get((G, T, 0)) is None
     numbers, free = cleanup.for_each.call_args.args
     assert [free(number) or count_windows() - before for number in numbers] == [n * FREED_AT_ONCE for n in (3, 2, 1, 0)]
+
+
+async def test_no_request_leaves_a_message_in_a_reference_cycle(tmp_path: Path) -> None:
+    """Only a garbage collection frees such a message, and its size does not make one due."""
+    async with secured(tmp_path) as rig:
+        gc.collect()
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        try:
+            sent = await rig.ok("root", send(body=(body := bytes(100_000))))
+            for level in (1, 2, -1, -2):
+                ext = {"group": G, "offset": position_of(sent), "delayLevel": level}
+                await rig.ok("root", Request(RequestCode.CONSUMER_SEND_MSG_BACK, ext))
+            half = await rig.ok("root", send(T, "TRAN_MSG\x01true\x02", body, f=4))
+            dead, delayed = send(f"%RETRY%{G}", "", body, j=99), send(T, "TIMER_DELAY_SEC\x011\x02", body)
+            for request in (end_transaction(half), dead, delayed, send("new", "", body), pop(), pull()):
+                await rig.ok("root", request, rig.follower)
+            await trio.sleep(10)
+            gc.collect()
+            kept = [each for each in gc.get_referents(*gc.garbage) if isinstance(each, bytes | bytearray | memoryview)]
+        finally:
+            gc.set_debug(0)
+            gc.garbage.clear()
+        assert max(map(len, kept), default=0) < len(body)

@@ -200,6 +200,7 @@ async def test_recalls_leave_a_share(tmp_path: Path) -> None:
 
     async with secured(tmp_path, max_recalled=LIMIT) as rig:
         assert not await is_recalled("producer", T, f"UNIQ_KEY\x01{'k' * 30_000}\x02")
+        assert not await is_recalled("producer", T, f"UNIQ_KEY\x01{'é' * 200}\x02")
         assert sum([await is_recalled("producer", T) for _ in range(2 * LIMIT)]) == LIMIT + 2
         assert await is_recalled("other", U)
 

@@ -21,6 +21,7 @@ from broker.transactions.checkback import ROWS_MAX, CheckBackScheduler, Transact
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.transactions import COMMIT, ROLL_BACK, end, half_ext, send_half, stored
 from tests.support.env import wait_until
@@ -103,6 +104,17 @@ async def test_another_producer_of_the_group_ends_the_transaction(tmp_path: Path
     assert message.properties["TRANSACTION_CHECK_TIMES"] == "1"
     (message,) = decode_stored_many(bytes(second.body))
     assert message.properties["TRANSACTION_CHECK_TIMES"] == "2"
+
+
+async def test_half_messages_without_a_producer_are_read_in_steps(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.transactions.checkback.STEP_BYTES", 1)
+    rig = make_rig(tmp_path)
+    for number in range(10):
+        send_half(rig, f"K{number}")
+    resolver = rig.broker.transactions.resolver
+    with at_most_per_pass(1, resolver, "read"):
+        async with running(rig):
+            await wait_until(lambda: len(rig.group.sent) >= 20)
 
 
 async def test_a_follower_asks_the_producers_that_are_connected_to_it(tmp_path: Path) -> None:
