@@ -29,7 +29,6 @@ from benchmarks.harness import kernel, wire
 from broker.access.topic_sizes import QUEUES_MIN
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
-from broker.state.windows import EMPTY_ROWS
 from dledger.config import GroupConfig
 from quorate import _limits
 from quorate.grpc import messages as pb
@@ -264,7 +263,7 @@ def fill(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     broker.ask([frame(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, {"groupName": "keyed"})])
     broker.ask((lock(range(rows["locks"])[at : at + 512]) for at in range(0, rows["locks"], 512)), 1)
     yield "locks"
-    retries = rows["window rows"] // rows["locks"] - EMPTY_ROWS
+    retries = rows["window rows"] // rows["locks"]
     window = {"end": 1, "retries": [[1_000 + each, 1, HOUR_MS] for each in range(retries)]}
     ext = {"consumerGroup": "keyed", "topic": "wide", "writer": "w", "clientID": "client", "serial": 1}
     for code, body in (Code.OPEN_WINDOW, b""), (Code.COMMIT_WINDOW, window):

@@ -79,7 +79,9 @@ USER_OWNERS: Final = 25_000
 WINDOW_MESSAGES: Final = 2_048
 """The unfinished messages that one window lists, for a group that consumes in order by key."""
 WINDOW_ROWS: Final = 1_000_000
-"""The unfinished messages and retries, plus 5 for each window and 16 for each delayed key. Then offsets are stored."""
+"""The unfinished messages and retries in all windows, plus 16 for each delayed key. Then commits store only offsets."""
+WINDOWS: Final = 100_000
+"""The windows of a Raft group, if access control is on. A member that gets a further queue stores only its offset."""
 FILTER_CHARS: Final = 65_536
 """A subscription's filter expression, with all its tags."""
 SQL92_CHARS: Final = 8_192

@@ -17,8 +17,7 @@ from broker.service import Callback, Caller, Done, ErrorCode, Failure
 from broker.shares import user_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
-from broker.state.windows import EMPTY_ROWS
-from quorate._limits import OWNER_TOKEN_CHARS, WINDOW_ROWS
+from quorate._limits import OWNER_TOKEN_CHARS, WINDOW_ROWS, WINDOWS
 from quorate.remoting.names import validate_size
 from quorate.remoting.windows import Outcome, Window
 
@@ -53,10 +52,11 @@ class WindowService:
         failure = self._validate(key, writer)
         if failure is None and not state.locks.is_holder(key, client_id):
             failure = Failure(ErrorCode.FAILED, "the client does not have the queue's lock")
-        if (row := self._table.committed(key)) is None and self._room(caller) < EMPTY_ROWS:
-            failure = failure or Failure(
-                ErrorCode.NOT_SUPPORTED, "the table of windows is full: commit offsets instead"
-            )
+        row, user = self._table.committed(key), user_of(caller.principal)
+        if failure is None and row is None and user:
+            self._table.counts.claim(key[0], user)
+            if not self._table.counts.room(user, WINDOWS):
+                failure = Failure(ErrorCode.NOT_SUPPORTED, f"this Raft group has its limit of {WINDOWS} windows")
         if failure is not None:
             done(failure)
             return
@@ -102,13 +102,10 @@ class WindowService:
             done("ignored")
         elif failure := self._offsets.tasks.advance(caller, key, _finished_to(row.window, window)):
             done(failure)
-        elif window.size - row.window.size > self._room(caller):
+        elif window.size - row.window.size > self._table.shares.room(user_of(caller.principal), WINDOW_ROWS):
             self._log(caller, key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
         else:
             self._log(caller, key, writer, serial, window, lambda failed: done(failed or "stored"))
-
-    def _room(self, caller: Caller) -> int:
-        return self._table.shares.room(user_of(caller.principal), WINDOW_ROWS)
 
     def _reserve(self, key: QueueKey, offset: int) -> bool:
         """Keep the tasks from `offset` on for the group. Return False if it may not go back that far."""
@@ -134,6 +131,7 @@ class WindowService:
 
         def logged(failure: Failure | None) -> None:
             self._table.shares.claim(key[0], user)
+            self._table.counts.claim(key[0], user)
             done(failure)
 
         ops = [("offsets", [[*key, window.offset]]), ("window", *key, writer, serial, msgspec.to_builtins(window))]

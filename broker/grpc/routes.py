@@ -40,8 +40,10 @@ USABLE_S: Final = 30.0
 """An older route is used only if no name server responds."""
 ROUTES_MAX: Final = 10_000
 WAITING_MAX: Final = 10_000
-"""Maximum number of calls that wait for a name server. A call counts once more for each `_WAITING_BYTES`."""
-_WAITING_BYTES: Final = 8_192
+"""Maximum number of calls that wait for a name server."""
+WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The same for the size of those that are larger than `_SMALL_BYTES`."""
+_SMALL_BYTES: Final = 8_192
 RESOLVED_S: Final = 30.0
 """How long the IP address of a broker's host name is cached."""
 RESOLVED_MAX: Final = 1_000
@@ -144,8 +146,8 @@ class RouteCache:
         self._routes: dict[str, tuple[float, Route]] = {}
         """Maps a topic to the time of its last lookup and its route, oldest first."""
         self._waiting: dict[str, list[tuple[Rpc, Callback[Route], int]]] = {}
-        """The calls, callbacks and weights of each lookup that is in flight."""
-        self._waiting_count = Shares()
+        """The calls, callbacks and charged bytes of each lookup that is in flight."""
+        self._waiting_count, self._waiting_bytes = Shares(), Shares()
         self._in_turn = Shares()
         """The calls that have their route, and wait for their user's turn. Its later calls must not overtake them."""
         self._resolved: dict[str, tuple[float, str | None]] = {}
@@ -167,14 +169,18 @@ class RouteCache:
 
     def fetch(self, rpc: Rpc, topic: str, done: Callback[Route], *, may_be_cached: bool = True) -> None:
         """Ask the name servers for the topic's route. The callbacks for one topic are called in order of arrival."""
-        user = self._user_of(rpc)
+        user, nbytes = self._user_of(rpc), len(rpc.body) if len(rpc.body) > _SMALL_BYTES else 0
+        has_room = self._waiting_count.room(user, WAITING_MAX) and nbytes <= self._waiting_bytes.room(
+            user, WAITING_BYTES_MAX
+        )
         if may_be_cached and (route := self._cached(rpc, topic)) is not None:
             self._deliver(rpc, done, route)
-        elif not self._waiting_count.room(user, WAITING_MAX) or not self._start(topic, user):
+        elif not has_room or not self._start(topic, user):
             done(_TOO_MANY)
         else:
-            self._waiting[topic].append((rpc, done, weight := 1 + len(rpc.body) // _WAITING_BYTES))
-            self._waiting_count.add(user, weight)
+            self._waiting[topic].append((rpc, done, nbytes))
+            self._waiting_count.add(user, 1)
+            self._waiting_bytes.add(user, nbytes)
 
     def _user_of(self, rpc: Rpc) -> str:
         """With access control, unsigned calls count as one user, because jobs without a user may fill the limit."""
@@ -206,9 +212,10 @@ class RouteCache:
 
     def _finish(self, topic: str, result: Route | Failure) -> None:
         waiting = self._waiting.pop(topic, [])
-        for rpc, _done, weight in waiting:
-            self._waiting_count.add(self._user_of(rpc), -weight)
-        for rpc, done, _weight in waiting:
+        for rpc, _done, nbytes in waiting:
+            self._waiting_count.add(self._user_of(rpc), -1)
+            self._waiting_bytes.add(self._user_of(rpc), -nbytes)
+        for rpc, done, _nbytes in waiting:
             self._deliver(rpc, done, result)
 
     def _deliver(self, rpc: Rpc, done: Callback[Route], result: Route | Failure) -> None:

@@ -74,6 +74,7 @@ class SendHandler:
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest, route: Route | Failure | None = None) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
+        has_turn = route is not None
         if route is None and not rpc.is_final and call.messages:
             topic = rpc.name_of(call.messages[0].topic)
             if (route := self._routes.get(rpc, topic)) is None:
@@ -84,8 +85,9 @@ class SendHandler:
         try:
             if user := user_of(rpc.principal):
                 check_values(call.messages)
-                self._inflating_s = None
-                meter = partial(self._decompress_for, user)
+                # Calls that have waited come as a burst. They take turns, and so need no limit on their rate.
+                self._inflating_s = 0.0 if has_turn else None
+                meter = partial(self._decompress_for, "" if has_turn else user)
                 request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of, meter)
             else:
                 request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)

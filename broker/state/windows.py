@@ -15,8 +15,6 @@ from broker.state.table import Cleanup, LazyRows, Operation, QueueRows, deletion
 from quorate.remoting.windows import Window
 
 FREED_AT_ONCE: Final = 16
-EMPTY_ROWS: Final = 5
-"""An empty window takes as much memory as this many unfinished messages."""
 
 
 class Committed(NamedTuple):
@@ -40,6 +38,8 @@ class WindowTable:
         self._rows: QueueRows[Committed] = QueueRows()
         self.shares = ReaderShares()
         """The sizes of the windows, by consumer group."""
+        self.counts = ReaderShares()
+        """Their numbers."""
 
     def get(self, key: QueueKey) -> Window | None:
         row = self._rows.get(key)
@@ -67,18 +67,21 @@ class WindowTable:
         key = group, topic, queue_id
         self._forget([key])
         row = self._rows[key] = Committed(writer, serial, msgspec.convert(window, Window), self._monotonic())
-        self.shares.count_in(group, topic, EMPTY_ROWS + row.window.size)
+        self.shares.count_in(group, topic, row.window.size)
+        self.counts.count_in(group, topic, 1)
 
     def _forget(self, rows: Iterable[Any]) -> None:
         for group, topic, queue_id, *_rest in rows if self._rows else ():
             if (row := self._rows.get(key := (group, topic, queue_id))) is not None:
                 del self._rows[key]
-                self.shares.count_in(group, topic, -EMPTY_ROWS - row.window.size)
+                self.shares.count_in(group, topic, -row.window.size)
+                self.counts.count_in(group, topic, -1)
 
     def _remove(self, part: int, names: Collection[str]) -> None:
         removed: list[Committed] = []
         for reader, rows in self._rows.remove(part, names).items():
             self.shares.remove(*reader)
+            self.counts.remove(*reader)
             removed += rows.values()
         self._cleanup.free(removed, FREED_AT_ONCE)
 
@@ -97,6 +100,6 @@ class WindowTable:
         return self._rows.lazy(lambda key, row: [*key, row.writer, row.serial, msgspec.to_builtins(row.window)])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self._rows, self.shares = QueueRows(), ReaderShares()
+        self._rows, self.shares, self.counts = QueueRows(), ReaderShares(), ReaderShares()
         for row in snapshot or ():
             self._put(*row)

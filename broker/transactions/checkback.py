@@ -197,12 +197,14 @@ class CheckBackScheduler:
 
     async def _reset_answered(self) -> None:
         """Reset the check-back counts of the transactions whose decision is postponed, for the next leader."""
-        pacer = Pacer(16 * PART_ROWS)
+        pacer, answered = Pacer(16 * PART_ROWS), list[int]()
         for part in batched(list(self._resolver.postponed), REPORTED_AT_ONCE, strict=False):
-            if checks := [(transaction, 0) for transaction in filter(self._table.times_checked, part)]:
-                await self._is_logged(checks)
-                return
+            answered += filter(self._table.times_checked, part)
+            if len(answered) >= REPORTED_AT_ONCE:
+                break
             await pacer.add(len(part))
+        if answered:
+            await self._is_logged([(transaction, 0) for transaction in answered[:REPORTED_AT_ONCE]])
 
     async def _advance_frontier(self) -> None:
         """List the open transactions in steps. Ending a recent one would otherwise list all before it at once."""

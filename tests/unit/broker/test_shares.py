@@ -18,7 +18,6 @@ from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
 from broker.state.topics import HALF_TOPIC
-from broker.state.windows import EMPTY_ROWS
 from broker.timers.delay_service import DelayService
 from broker.transactions.checkback import CheckBackScheduler
 from dledger.driver.applier import Applier
@@ -162,10 +161,27 @@ async def test_windows_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyP
         window = {"end": 0, "retries": [[offset, 1, 0] for offset in range(rows)]}
         return (await rig.ok(user, Request(RequestCode.COMMIT_WINDOW, ext, window))).ext["outcome"]
 
-    monkeypatch.setattr("broker.consume.windows.WINDOW_ROWS", 200 + EMPTY_ROWS)
+    monkeypatch.setattr("broker.consume.windows.WINDOW_ROWS", LIMIT)
     async with secured(tmp_path) as rig:
-        assert await commit("consumer", T, G, 200) == await commit("other", U, H, 1) == "stored"
-        assert await commit("consumer", T, G, 201) == "offset only"
+        assert await commit("consumer", T, G, LIMIT) == await commit("other", U, H, 1) == "stored"
+        assert await commit("consumer", T, G, LIMIT + 1) == "offset only"
+
+
+async def test_empty_windows_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def is_opened(user: str, topic: str, group: str) -> bool:
+        await rig.ok(user, create_group(group))
+        queue = {"topic": topic, "brokerName": "broker-a", "queueId": 0}
+        lock = {"consumerGroup": group, "clientId": user, "mqSet": [queue]}
+        await rig.ok(user, Request(RequestCode.LOCK_BATCH_MQ, body=lock))
+        ext = {**queue, "consumerGroup": group, "clientID": user, "writer": "w", "startOffset": 0}
+        return (await rig.ask(user, Request(RequestCode.OPEN_WINDOW, ext))).code == ResponseCode.SUCCESS
+
+    monkeypatch.setattr("broker.consume.windows.WINDOWS", LIMIT)
+    async with secured(tmp_path) as rig:
+        assert sum([await is_opened("root", T, f"g{number}") for number in range(2 * LIMIT)]) == LIMIT
+        assert await is_opened("root", T, "g0") and await is_opened("other", U, H)
+        await rig.ok("root", Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": T}))
+        assert await is_opened("root", U, G)
 
 
 def test_a_new_process_admits_only_half_of_what_is_left_of_a_reserve() -> None:

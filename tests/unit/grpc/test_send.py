@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -9,6 +10,7 @@ from unittest.mock import patch
 import trio
 
 from broker.grpc.incoming import read_send
+from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import java_hash
@@ -16,7 +18,7 @@ from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import T
 from tests.support.env import wait_until
-from tests.support.grpc.rig import NAME_SERVER, GrpcRig, grpc_rig, send_request, status_in
+from tests.support.grpc.rig import NAME_SERVER, GrpcRig, grpc_rig, headers_of, send_request, status_in
 from tests.support.grpc.sends import remote, stored, timestamp
 
 COMMIT, ROLLBACK = pb.TransactionResolution.COMMIT, pb.TransactionResolution.ROLLBACK
@@ -234,12 +236,35 @@ async def test_sends_that_wait_for_their_route_count_with_their_size_and_are_not
         registration.route, requests = blocked, [send_request(message_group="g") for _ in range(3)]
         for request in requests:
             request.messages[0].body = bytes(20_000)
-        with patch("broker.grpc.routes.WAITING_MAX", 4), patch("broker.grpc.send.read_send", wraps=read_send) as read:
+        with (
+            patch("broker.grpc.routes.WAITING_BYTES_MAX", 50_000),
+            patch("broker.grpc.send.read_send", wraps=read_send) as read,
+        ):
             *waiting, rejected = [client.start("SendMessage", request) for request in requests]
             assert (await rejected.responses())[0].status.code != pb.Code.OK
             assert read.call_count == 1  # for the rejected send
+            waiting.append(client.start("SendMessage", send_request(message_group="g")))
+            await trio.sleep(0.1)
             release.set()
-            assert [(await each.responses())[0].entries[0].offset for each in waiting] == [0, 1]
+            assert [(await each.responses())[0].entries[0].offset for each in waiting] == [0, 1, 2]
+
+
+async def test_compressed_sends_that_have_waited_for_their_route_do_not_count_as_a_burst(tmp_path: Path) -> None:
+    with patch("broker.grpc.send.GRPC_DECOMPRESSED_BYTES", 100_000):
+        async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+            client, registration = await rig.connect(headers=headers_of("producer")), rig.broker().registration
+            route, calls = registration.route, []
+
+            async def slowly(topic: str) -> Any:
+                await trio.sleep(3)
+                return await route(topic)
+
+            registration.route = slowly
+            for _ in range(20):
+                request = send_request(body=gzip.compress(bytes(5_000)), body_encoding=pb.Encoding.GZIP)
+                calls.append(client.start("SendMessage", request))
+                await trio.sleep(0.1)
+            assert {status_in(await each.responses()).code for each in calls} == {pb.Code.OK}
 
 
 async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import trio
 
 import quorate
 from broker.consume import windows as window_service
-from broker.state.windows import EMPTY_ROWS
 from quorate._consume.process_queue import CACHE_MESSAGES
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.windows import DELAYED_ROWS
@@ -272,22 +271,21 @@ async def test_brokers_without_windows_keep_the_order_and_cause_a_warning(caplog
     assert caplog.text.count("the brokers store only offsets") == 1
 
 
-@pytest.mark.parametrize("cause", ["older member", "full table", "room for empty windows"])
+@pytest.mark.parametrize("cause", ["older member", "full table"])
 async def test_a_raft_group_that_cannot_store_a_window_stores_its_offset(tmp_path, monkeypatch, caplog, cause):
     seen = Seen()
     async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
         state = cluster.nodes["n0"].broker.state
         await send_events(mq, "ab", 3)
-        rows = {"full table": 0, "room for empty windows": EMPTY_ROWS}.get(cause)
-        if rows is not None:
-            monkeypatch.setattr(window_service, "WINDOW_ROWS", rows)
+        if cause == "full table":
+            monkeypatch.setattr(window_service, "WINDOW_ROWS", 0)
         else:
             monkeypatch.setattr(type(state.raft), "older_members", lambda _raft, version: ["n9"] * (version > 6))
         async with worker(namesrv, failing(seen, b"a1")):
             await wait_until(lambda: seen.count == 4)
-            assert bool(state.locks.owned) == (rows is not None)
+            assert bool(state.locks.owned) == (cause == "full table")
         assert state.offsets.query("g", "events", 0) == 2
-        assert state.tables.windows.shares.total == (rows or 0)
+        assert not state.tables.windows.shares.total
     assert "the brokers store only offsets" in caplog.text
 
 
