@@ -69,12 +69,15 @@ class SendHandler:
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
         self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
+        self._decompressed_late = Rate()
+        """For the calls that have waited for a route. They come as a burst, but take turns."""
+        self._decompressed_late.per_second, self._decompressed_late.burst_s = GRPC_DECOMPRESSED_BYTES, 4.0
         self._inflating_s: float | None = None
         """How long the current call has spent on decompression, if it has begun."""
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest, route: Route | Failure | None = None) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
-        has_turn = route is not None
+        has_waited = route is not None
         if route is None and not rpc.is_final and call.messages:
             topic = rpc.name_of(call.messages[0].topic)
             if (route := self._routes.get(rpc, topic)) is None:
@@ -85,9 +88,10 @@ class SendHandler:
         try:
             if user := user_of(rpc.principal):
                 check_values(call.messages)
-                # Calls that have waited come as a burst. They take turns, and so need no limit on their rate.
-                self._inflating_s = 0.0 if has_turn else None
-                meter = partial(self._decompress_for, "" if has_turn else user)
+                self._inflating_s = None
+                meter = partial(
+                    self._decompress_for, self._decompressed_late if has_waited else self._decompressed, user
+                )
                 request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of, meter)
             else:
                 request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
@@ -140,17 +144,17 @@ class SendHandler:
             decoded.append((topic, queue_id, born_ms, properties, body))
         return len(gathered) - before
 
-    def _decompress_for(self, user: str, step: Callable[[], bytes]) -> bytes:
+    def _decompress_for(self, rate: Rate, user: str, step: Callable[[], bytes]) -> bytes:
         """Run one step of decompressing the current call, or raise InvalidMessage if that would delay other users."""
         began, spent_s = self._monotonic(), self._inflating_s
         limit_s = max(self._config.max_message_bytes, MESSAGE_BYTES // 2) / GRPC_DECOMPRESSED_BYTES
-        if not (self._decompressed.allowance(user, began) if spent_s is None else spent_s < limit_s):
+        if not (rate.allowance(user, began) if spent_s is None else spent_s < limit_s):
             text = "decompressing this user's sends takes too long: send more slowly, or without compression"
             raise InvalidMessage(pb.Code.TOO_MANY_REQUESTS, text)
         piece = step()
         took_s = self._monotonic() - began
         self._inflating_s = (spent_s or 0.0) + took_s
-        self._decompressed.take(user, max(len(piece), int(took_s * _USUAL_BYTES_PER_S)), began)
+        rate.take(user, max(len(piece), int(took_s * _USUAL_BYTES_PER_S)), began)
         return piece
 
     def _place(

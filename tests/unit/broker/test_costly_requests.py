@@ -308,6 +308,7 @@ async def test_a_user_can_have_only_so_much_decompressed(tmp_path: Path) -> None
             response = await rig.call("SendMessage", pb.SendMessageRequest(messages=[message]), who=who)
             return pb.Code(status_in(response).code).name
 
+        await code("root")  # it fetches the route
         codes = [await code("topic-owner") for _ in range(6)]
         assert (codes[3], codes[5]) == ("MESSAGE_BODY_TOO_LARGE", "TOO_MANY_REQUESTS")
         assert await code("root") == "MESSAGE_BODY_TOO_LARGE"
