@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
+from itertools import batched, filterfalse
 from typing import TYPE_CHECKING, Final
 
 from attrs import define
@@ -65,7 +66,8 @@ class PopWaits:
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
         self._by_group: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
-        self._woken_retries: dict[tuple[str, str], None] = {}
+        self._woken_retries: dict[str, set[str]] = {}
+        """The woken groups of each retry topic."""
         self._grown: dict[tuple[str, int], None] = {}
         """The queues that have got messages in this driver iteration."""
         self._retrying: set[WaitKey] = set()
@@ -129,7 +131,7 @@ class PopWaits:
                 self._schedule(key)
         if topic.startswith(RETRY_TOPIC_PREFIX) and topic in self._by_topic:
             self._defer_retry()
-            self._woken_retries[group, topic] = None  # any number of keys wait for the original topic
+            self._woken_retries.setdefault(topic, set()).add(group)  # any number of keys wait for the original topic
         if self._woken or self._woken_retries:
             self._state.raft.schedule_iteration()
 
@@ -150,9 +152,9 @@ class PopWaits:
 
     def fire_timers(self, now: float) -> None:
         """Retry the waiting pops whose timers are due at `now`. The timers are set by `wake_at`."""
-        for key in [key for key, opens_at in self._timers.items() if opens_at <= now]:
+        for key in (due := [key for key, opens_at in self._timers.items() if opens_at <= now]):
             del self._timers[key]
-            self.wake(*key)
+        self._loop.steps.for_each(due, lambda key: self.wake(*key))
 
     def _schedule(self, key: WaitKey) -> None:
         self._defer_retry()
@@ -166,11 +168,12 @@ class PopWaits:
     def _retry_woken(self) -> None:
         woken, self._woken, self._grown = self._woken | self._keys_of(self._grown), {}, {}
         while self._woken_retries:
-            (group, topic), _none = self._woken_retries.popitem()
-            woken |= {key: None for key in self._by_topic.get(topic, ()) if key[0] == group}
-        keys = [key for key in woken if key in self._by_key and key not in self._retrying]
+            topic, groups = self._woken_retries.popitem()
+            woken |= {key: None for key in self._by_topic.get(topic, ()) if key[0] in groups}
+        keys, for_each = list(filterfalse(self._retrying.__contains__, woken)), self._loop.steps.for_each
         self._retrying.update(keys)
-        self._loop.steps.for_each(keys, self._retry_once, self._user_of)
+        parts = list(batched(keys, PART_ROWS, strict=False))
+        for_each(parts, lambda part: for_each(part, self._retry_once, self._user_of))
 
     def _user_of(self, key: WaitKey) -> str:
         return self._by_key[key].waiting[0].user if self.count(key) else ""

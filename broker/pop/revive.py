@@ -6,8 +6,9 @@ log entry both stores the copy and marks the original as finished, so a crash ne
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator
+from heapq import heappop, heappush, heapreplace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
@@ -60,6 +61,30 @@ class _Redelivery:
     is_dead: bool
 
 
+class _Due:
+    """The batches that await redelivery. The next one is of the user whose redeliveries have cost least."""
+
+    def __init__(self) -> None:
+        self.by_user: dict[str, deque[BatchKey]] = {}
+        self._costs: list[tuple[float, str]] = []
+        """A heap. A user without batches stays until it comes first, so that its cost counts if it gets more."""
+
+    def add(self, user: str, key: BatchKey) -> None:
+        if user not in self.by_user:
+            heappush(self._costs, (self._costs[0][0] if self._costs else 0.0, user))
+        self.by_user.setdefault(user, deque()).append(key)
+
+    def take(self) -> BatchKey | None:
+        while self._costs and not self.by_user[self._costs[0][1]]:
+            del self.by_user[heappop(self._costs)[1]]
+        return self.by_user[self._costs[0][1]].popleft() if self._costs else None
+
+    def charge(self, cost: float) -> None:
+        """Add to the cost of the user whose batch was just taken."""
+        total, user = self._costs[0]
+        heapreplace(self._costs, (total + cost, user))
+
+
 class PopReviver:
     """Redelivers popped messages that were not acknowledged in time.
 
@@ -94,16 +119,16 @@ class PopReviver:
         Users take turns, so that none waits for all the messages that another has abandoned.
         """
         state, table = self._state, self._table
-        due: OrderedDict[str, deque[BatchKey]] = OrderedDict()
+        due = _Due()
         try:
             while now >= self._paused_until and state.is_ready_leader:
-                keys = table.take_due(now, PART_ROWS)
-                for key in keys:
-                    due.setdefault(state.tables.turn_of(key.group), deque()).append(key)
-                if not due:
+                for key in table.take_due(now, PART_ROWS):
+                    due.add(state.tables.turn_of(key.group), key)
+                has_more = table.has_due(now)
+                if not due.by_user and not has_more:
                     return
                 await trio.lowlevel.checkpoint()
-                if len(keys) < PART_ROWS:
+                if not has_more:
                     await self._revive(self._take_part(due, now))
                     if self._copied_bytes >= COPIED_AT_ONCE_BYTES:
                         self._copied_bytes = 0
@@ -111,23 +136,21 @@ class PopReviver:
                     now = max(now, state.env.clock.monotonic())
                     self._waits.fire_timers(state.env.clock.monotonic())
         finally:
-            for key in chain.from_iterable(due.values()):
+            for key in chain.from_iterable(due.by_user.values()):
                 table.reschedule(key, now)
 
-    def _take_part(self, due: OrderedDict[str, deque[BatchKey]], now: float) -> Iterator[BatchKey]:
+    def _take_part(self, due: _Due, now: float) -> Iterator[BatchKey]:
         """Remove the batches of one step from `due`. They become due again unless their redelivery succeeds."""
         part: set[BatchKey] = set()
         count = 0
-        while due and count < PART_CALLS and self._copied_bytes < COPIED_AT_ONCE_BYTES:
-            user, keys = due.popitem(last=False)
-            key = keys.popleft()
+        while count < PART_CALLS and self._copied_bytes < COPIED_AT_ONCE_BYTES and (key := due.take()):
             self._table.reschedule(key, now + RETRY_AFTER_S)
-            count += self._batcher.in_flight(key).bit_count() or 1
-            if keys:
-                due[user] = keys
+            messages, before = self._batcher.in_flight(key).bit_count() or 1, self._copied_bytes
+            count += messages
             if key not in part:
                 part.add(key)
                 yield key
+            due.charge(max(messages / PART_CALLS, (self._copied_bytes - before) / COPIED_AT_ONCE_BYTES))
 
     async def _revive(self, keys: Iterable[BatchKey]) -> None:
         redeliveries: list[_Redelivery] = []

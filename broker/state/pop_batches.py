@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -31,6 +31,7 @@ The redelivery then does not count against the retry limit. Earlier broker versi
 """
 SPAN_MAX: Final = 4_096
 """The messages that one pop takes from a queue must lie within this many consecutive offsets."""
+_SWEPT_AT_ONCE: Final = 8
 BATCHES_PER_PART: Final = 16
 STALE_DEADLINES: Final = 256
 """The heap of redelivery deadlines is rebuilt when it has this many more obsolete entries than live ones.
@@ -146,6 +147,8 @@ class PopTable:
         """The number of in-flight messages in each partition of `_batches`."""
         self._deadlines: list[tuple[float, BatchKey]] = []
         """Heap of redelivery deadlines. Entries of finished batches are removed lazily."""
+        self._unswept: list[tuple[float, BatchKey]] = []
+        """A former heap with many such entries. Its others move to `_deadlines` a few at a time."""
         self._count = 0
         self.shares: KeyedShares[str] = KeyedShares()
         """The in-flight messages by consumer group."""
@@ -225,16 +228,27 @@ class PopTable:
         return list(self._batches)
 
     def take_due(self, now: float, limit: int) -> list[BatchKey]:
-        """Return up to `limit` popped batches whose invisible time has expired by `now`.
+        """Examine up to `limit` deadlines, and return the popped batches whose invisible time has expired by `now`.
 
         A batch is returned only once. If its redelivery fails, call `reschedule` to get it again.
         """
         due: dict[BatchKey, None] = {}
-        while self._deadlines and self._deadlines[0][0] <= now and len(due) < limit:
-            _deadline, key = heappop(self._deadlines)
+        for _ in range(limit):
+            if not self.has_due(now):
+                break
+            _deadline, key = heappop(self._earlier_heap())
             if self.get(key) is not None:
                 due[key] = None  # a rescheduled batch can have several deadlines
         return list(due)
+
+    def has_due(self, now: float) -> bool:
+        """Return whether `take_due` has a deadline to examine."""
+        heap = self._earlier_heap()
+        return bool(heap) and heap[0][0] <= now
+
+    def _earlier_heap(self) -> list[tuple[float, BatchKey]]:
+        old, new = self._unswept, self._deadlines
+        return old if old and (not new or old[0] < new[0]) else new
 
     def reschedule(self, key: BatchKey, deadline: float) -> None:
         """Make `take_due` return this batch again at `deadline`, if it still has unacknowledged messages then."""
@@ -304,9 +318,13 @@ class PopTable:
         self._count += 1
         self._count_messages(reader, batch.bits.bit_count())
         heappush(self._deadlines, (now + batch.invisible_ms / 1000, key))
-        if len(self._deadlines) > 2 * self._count + STALE_DEADLINES:
-            self._deadlines = [row for row in self._deadlines if self.get(row[1]) is not None]
-            heapify(self._deadlines)
+        if self._unswept:
+            for row in self._unswept[-_SWEPT_AT_ONCE:]:
+                if self.get(row[1]) is not None:
+                    heappush(self._deadlines, row)
+            del self._unswept[-_SWEPT_AT_ONCE:]  # the start of a heap is a heap
+        elif len(self._deadlines) > 2 * self._count + STALE_DEADLINES:
+            self._unswept, self._deadlines = self._deadlines, []
 
     def _count_messages(self, reader: tuple[str, str], amount: int) -> None:
         self.shares.count(reader[0], amount)
@@ -363,7 +381,7 @@ class PopTable:
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches, self._messages = Partitions(), {}
-        self._deadlines.clear()
+        self._deadlines, self._unswept = [], []
         self.shares = KeyedShares()
         self._next.clear()
         self._opening.clear()

@@ -3,7 +3,7 @@
 from base64 import b64encode
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -14,6 +14,7 @@ from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.pop_waits import PopWaits, Waiting
 from broker.consume.subscriptions import AnyFilter
 from broker.pop import ack
+from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import STEP_BYTES
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
 from broker.timers import service as timers
@@ -21,7 +22,7 @@ from broker.transactions.resolve import Decision
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
-from tests.support.broker.passes import at_most_per_pass, set_step_clock, slow_clock
+from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import HOUR_MS, G, H, Request, T, U, create_topic, heartbeat, pop, secured, send
 from tests.support.env import wait_until
 
@@ -43,6 +44,38 @@ async def test_abandoned_messages_are_redelivered_in_steps_and_users_take_turns(
             await broker.reviver.revive_due(trio.current_time() + 86_400)
         assert [key.group for key in redelivered].index(H) <= 32
         await wait_until(lambda: broker.state.queues.max_offset(pop_retry_topic(G, T, RETRY_V2), 0) == count)
+
+
+async def test_a_user_gets_many_cheap_redeliveries_for_a_costly_one_of_another(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.pop.revive.COPIED_AT_ONCE_BYTES", 100_000)
+    async with secured(tmp_path) as rig:
+        reviver, groups = rig.broker().reviver, []
+        for _ in range(20):
+            for who, topic, group, size in ("consumer", T, G, 100_000), ("other", U, H, 1):
+                await rig.ok("root", send(topic, body=bytes(size), e=0))
+                await rig.ok(who, pop(topic, group))
+        copy_of = reviver._redelivery_of
+        with patch.object(reviver, "_redelivery_of", lambda *row: groups.append(row[0].group) or copy_of(*row)):
+            await reviver.revive_due(trio.current_time() + 86_400)
+        assert groups[:16].count(H) == 15 and len(groups) == 40
+
+
+async def test_the_deadlines_of_finished_pops_are_removed_in_steps() -> None:
+    def add(*starts: int) -> None:
+        for start in starts:
+            table._add(BatchKey(G, T, 0, start, 0), Batch(start, 1), 0.0)
+
+    table = PopTable(Mock(), float, Mock())
+    add(*range(1_000))
+    for start in range(1_000):
+        table._close(BatchKey(G, T, 0, start, 0), start % 100 != 0)
+    with lines_per_pass() as lines:
+        add(*range(1_000, 1_005))
+        assert [key.start for key in table.take_due(10.0, 10)] == [0]
+    assert sum(lines) < 1_000
+    add(*range(1_005, 1_200))
+    assert len(table._deadlines) + len(table._unswept) == 209
+    assert [key.start for key in table.take_due(10.0, 1_000)] == [*range(100, 1_000, 100), *range(1_000, 1_200)]
 
 
 async def test_a_loop_over_large_cached_messages_lets_other_tasks_run(tmp_path: Path) -> None:

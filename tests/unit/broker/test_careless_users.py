@@ -41,7 +41,7 @@ from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
 from broker.state.pop_batches import PopTable
 from broker.state.proposer import Proposer
-from broker.steps import SLICE_S
+from broker.steps import PART_CALLS, SLICE_S
 from broker.storage.records import UNIT
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from namesrv.relay import Place
@@ -57,7 +57,7 @@ from quorate.remoting.pop_owners import Attachment
 from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG
-from tests.support.broker.passes import at_most_per_pass, lines_per_pass
+from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import (
     NO_KEY,
@@ -692,6 +692,28 @@ async def test_many_wake_ups_of_a_retry_topic_scan_its_waiting_pops_once(tmp_pat
                 waits.wake(G, name, 0)
         assert sum(lines) < 3_000
         await wait_until(lambda: retry.call_count == 100)
+
+
+async def test_the_wake_ups_of_many_groups_scan_a_topics_waiting_pops_once(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        waits, retry, name = rig.broker().pop_waits, Mock(return_value=True), f"%RETRY%{G}+{T}"
+        for number in range(500):
+            waits.park((G, T, number), (T, name), Waiting(Mock(is_closed=False), 1e9, retry, Mock(), "careless"))
+        with lines_per_pass() as lines:
+            for number in range(100):
+                waits.wake(f"idle-{number}", name, 0)
+            waits._retry_woken()
+        assert sum(lines) < 5_000 and not retry.called
+
+
+async def test_many_timers_of_waiting_pops_fire_in_steps(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        waits = rig.broker().pop_waits
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with at_most_per_pass(PART_CALLS, waits, "wake"):
+            for number in range(4 * PART_CALLS):
+                waits.wake_at(0.0, G, T, number)
+            await wait_until(lambda: not waits.has_timers)
 
 
 async def test_a_users_large_grpc_settings_are_passed_on_at_a_limited_rate(tmp_path: Path, monkeypatch) -> None:
