@@ -48,6 +48,7 @@ async def test_abandoned_messages_are_redelivered_in_steps_and_users_take_turns(
 
 async def test_a_user_gets_many_cheap_redeliveries_for_a_costly_one_of_another(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.pop.revive.COPIED_AT_ONCE_BYTES", 100_000)
+    monkeypatch.setattr("broker.pop.revive._PROPERTY_BYTES", 1)
     async with secured(tmp_path) as rig:
         reviver, groups = rig.broker().reviver, []
         for _ in range(20):
@@ -57,7 +58,7 @@ async def test_a_user_gets_many_cheap_redeliveries_for_a_costly_one_of_another(t
         copy_of = reviver._redelivery_of
         with patch.object(reviver, "_redelivery_of", lambda *row: groups.append(row[0].group) or copy_of(*row)):
             await reviver.revive_due(trio.current_time() + 86_400)
-        assert groups[:16].count(H) == 15 and len(groups) == 40
+        assert groups[:22].count(H) == 20 and len(groups) == 40  # the first message of T is small
 
 
 async def test_the_deadlines_of_finished_pops_are_removed_in_steps() -> None:
@@ -68,7 +69,7 @@ async def test_the_deadlines_of_finished_pops_are_removed_in_steps() -> None:
     table = PopTable(Mock(), float, Mock())
     add(*range(1_000))
     for start in range(1_000):
-        table._close(BatchKey(G, T, 0, start, 0), start % 100 != 0)
+        table._close(BatchKey(G, T, 0, start, 0), int(start % 100 != 0))
     with lines_per_pass() as lines:
         add(*range(1_000, 1_005))
         assert [key.start for key in table.take_due(10.0, 10)] == [0]
