@@ -8,9 +8,9 @@ gRPC clients talk to one node only, so `broker.consume.sessions` enters them int
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, Final
 
 from attrs import Factory, define
@@ -18,6 +18,8 @@ from attrs import Factory, define
 from broker.consume.subscriptions import Subscription
 from broker.service import Caller
 from broker.shares import KeyedShares, text_bytes, user_of
+from broker.state.table import Cleanup
+from broker.steps import Steps
 from quorate.access.control import Principal
 
 SCAN_INTERVAL_S: Final = 10.0
@@ -30,6 +32,8 @@ _MEMBER_BYTES: Final = 400
 _SUBSCRIPTION_BYTES: Final = 300
 """The estimated memory of a consumer group, a membership and a subscription, without their texts."""
 _EXPIRED_AT_ONCE: Final = 10_000
+_LEFT_AT_ONCE: Final = 20_000
+"""How many subscriptions one step removes."""
 PRODUCERS_TRIED: Final = 64
 """How many of one user's producers a check-back tries. Any user can join any producer group."""
 
@@ -182,7 +186,7 @@ class ConsumerGroup:
         """Record a connected client's subscriptions, and return its previous ones."""
         before = self.reported.get(client_id, {})
         if client_id not in self.reported and len(self.reported) >= 2 * len(self.members) + CLIENTS_GONE_MAX:
-            for name in self.reported.keys() - self._connections.keys():
+            for name in list(islice(filterfalse(self._connections.__contains__, self.reported), 2)):
                 self.nbytes -= text_bytes(name) + bytes_of(self.reported.pop(name).values())
         self.nbytes += 0 if client_id in self.reported else text_bytes(client_id)
         own = {subscription.topic: subscription for subscription in subscriptions}
@@ -193,6 +197,10 @@ class ConsumerGroup:
         self._count_subscriber(before.keys() - own.keys(), -1)
         self.nbytes += bytes_of(own.values()) - bytes_of(before.values())
         return before
+
+    def weight_of_change(self) -> int:
+        """Return how many subscriptions a change of members may visit at most."""
+        return self.nbytes // _SUBSCRIPTION_BYTES
 
     def find(self, client_id: str) -> Member | None:
         """Return the member with this client id, or None. If the client has several connections, the newest wins."""
@@ -227,7 +235,10 @@ def _memberships(conn: Caller) -> _Memberships:
 class ClientTable:
     """Tracks a node's connected clients, and calls `notify(group)` when a consumer group's members or topics change."""
 
-    def __init__(self, expiry_s: float, notify: Callable[[ConsumerGroup], None]) -> None:
+    def __init__(
+        self, expiry_s: float, notify: Callable[[ConsumerGroup], None], cleanup: Cleanup | None = None
+    ) -> None:
+        self._cleanup = cleanup or Cleanup()
         self._expiry_s = expiry_s
         self._notify = notify
         self._consumers: dict[str, ConsumerGroup] = {}
@@ -409,13 +420,22 @@ class ClientTable:
 
     def disconnected(self, conn: Caller) -> None:
         """Remove a closed connection from all groups."""
+        deque(self.disconnected_in_steps(conn), maxlen=0)
+
+    def disconnected_in_steps(self, conn: Caller) -> Steps[None]:
         own: _Memberships | None = conn.attributes.get(_MEMBERSHIP)
         if own is None:
             return
         for name in list(own.producers):
             self._leave_producers(own, name, conn)
+        weight = 0
         for name in list(own.consumers):
-            self._leave_consumers(own, name, conn)
+            if weight >= _LEFT_AT_ONCE:
+                weight = 0
+                yield None
+            if name in own.consumers:
+                weight += self._consumers[name].weight_of_change()
+                self._leave_consumers(own, name, conn)
 
     def drop_producers(self, conn: Caller, is_valid: Callable[[Principal | None], bool]) -> None:
         """Remove a connection from the producer groups that it has joined with a principal that is no longer valid."""
@@ -428,7 +448,7 @@ class ClientTable:
 
         If very many are due, the next call continues.
         """
-        limit, examined, silent = now - self._expiry_s, 0, []
+        limit, examined, weight, silent = now - self._expiry_s, 0, 0, []
         for conn, own in [row for row in self._connections.items() if row[1].seen_since < limit]:
             if examined >= _EXPIRED_AT_ONCE:
                 break
@@ -438,11 +458,14 @@ class ClientTable:
             ]
             examined += len(rows)
             own.seen_since = min((row[0] for row in rows if row[0] >= limit), default=now)
-            for seen, leave, name in rows:
-                if seen < limit:
-                    leave(own, name, conn)
-            if len(rows) > len(own.producers) + len(own.consumers) and not isinstance(conn, Session):
+            expired, is_closing = [row for row in rows if row[0] < limit], not isinstance(conn, Session)
+            if expired and is_closing:
                 silent.append(conn)
+                weight += sum(self._consumers[name].weight_of_change() for name in own.consumers)
+                if weight > _LEFT_AT_ONCE:
+                    continue  # it leaves its groups in steps once it is closed
+            for _seen, leave, name in expired:
+                leave(own, name, conn)
         return silent
 
     def _forget_if_idle(self, own: _Memberships, conn: Caller) -> None:
@@ -480,3 +503,6 @@ class ClientTable:
             self._notify(group)
         else:
             self.shares.count(name, -self._consumers.pop(name).nbytes)
+            if group.weight_of_change() > _LEFT_AT_ONCE:
+                reports, group.reported = list(group.reported.values()), {}
+                self._cleanup.free(reports, 1)

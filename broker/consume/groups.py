@@ -84,7 +84,7 @@ class GroupService:
         self._creators = Shares()
         self._departures: dict[Caller, dict[int, Departures]] = {}
         self._unnotified: set[str] = set()
-        self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
+        self.clients = ClientTable(state.config.client_expiry_s, self._notify_members, state.tables.cleanup)
         self.subscribers = Subscribers(state, self.clients)
         self.on_rebalance: list[Callable[[Caller, str], None]] = []
         """Callbacks that tell a consumer to rebalance. Each gets the member's connection and the group name."""
@@ -186,8 +186,10 @@ class GroupService:
         def weight(consumer: ConsumerInfo) -> int:
             """It may create a group and a retry topic, and replaces or restores the client's former subscriptions."""
             group = self.clients.consumer_group(consumer.group)
-            former = () if group is None else group.reported.get(client.client_id, ())
-            return 16 + sum(1 + len(each.expression) // 128 for each in consumer.subscriptions or ()) + len(former)
+            former = 0 if group is None else len(group.reported.get(client.client_id, ()))
+            if group is not None and getattr(group.members.get(caller), "client_id", None) != client.client_id:
+                former = group.weight_of_change()
+            return 16 + sum(1 + len(each.expression) // 128 for each in consumer.subscriptions or ()) + former
 
         yield from _compile_filters(consumers)
         consumer_parts = in_parts(consumers, weight=weight)

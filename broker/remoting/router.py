@@ -166,11 +166,14 @@ class Router:
     def on_close(self, conn: DirectClient) -> None:
         """Unregister the producers and consumers that used a closed connection, and drop its queued requests."""
         self.open_connections -= 1
-        leave = self._broker.clients.disconnected
+
+        def leave(_busy: Failure | None = None) -> None:
+            self._broker.loop.steps.once(id(conn), self._broker.clients.disconnected_in_steps(conn), conn.user)
+
         if conn.user:  # leaving large groups is costly, and a process closes all its connections at once
-            self._turns.take(Principal(conn.user, ""), lambda _busy: leave(conn))
+            self._turns.take(Principal(conn.user, ""), leave)
         else:
-            leave(conn)
+            leave()
         self._broker.owner_presence.disconnected(conn)
         if (front := self._broker.grpc.front) is not None:
             front.disconnected(conn)
