@@ -28,7 +28,7 @@ SHORT_POLLING_MS: Final = 1_000
 SUSPEND_MAX_MS: Final = 30_000
 """The longest time that a pull waits for messages. Older Go clients ask for longer, but time out after 30 s."""
 TAG_TESTS_MAX: Final = 16_384
-"""Bounds the tags that are compared for one user's pulls while entries are applied. Its other pulls just resume."""
+"""Bounds the offsets and tags that are compared for one user's pulls while entries are applied. Its others resume."""
 _TESTS_PER_PULL: Final = 8
 _USER: Final = attrgetter("user")
 
@@ -102,10 +102,12 @@ class LongPollTable:
         keep = []
         codes: frozenset[int] | None = None
         for parked in waiting:
-            if parked.offset >= max_offset:
+            may_wait = not parked.user or self._tests[parked.user] <= TAG_TESTS_MAX
+            if may_wait and parked.offset >= max_offset:
+                self._tests[parked.user] += _TESTS_PER_PULL
                 keep.append(parked)
                 continue
-            if parked.codes is not None and not (parked.user and self._tests[parked.user] > TAG_TESTS_MAX):
+            if may_wait and parked.codes is not None:
                 if codes is None:
                     codes = frozenset(tags_code & 0xFFFFFFFF for _at, _size, tags_code in UNIT.iter_unpack(units))
                 if parked.user:

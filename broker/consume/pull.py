@@ -588,7 +588,7 @@ class PullService:
             queue = queue or (request.topic, request.queue_id)
             parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull, request.offset))
             parked.user = user_of(pull.principal)
-            parked.slots = waiting_slots(request.expression, request.expression_type)
+            parked.slots = waiting_slots(request.expression, request.expression_type, compiled=pull.sql92)
             if pull.sql92 is None:
                 parked.codes = tag_hashes(request.expression)
             else:

@@ -22,6 +22,8 @@ from quorate.remoting.names import validate_size
 ALL: Final = "*"
 SLOT_BYTES: Final = 1_024
 """A waiting request counts once more for each such part of what it keeps besides its filter."""
+_TERM_BYTES, _FREE_TERMS = 512, 16
+"""The memory of each node of a compiled SQL92 filter, and how many a usual filter has at most."""
 
 JAVA_BLANKS: Final = "".join(map(chr, range(33)))
 """The characters that Java's `String.trim` removes. Python's `strip` would also remove Unicode whitespace."""
@@ -37,11 +39,13 @@ def validate_filter(expression: str | None) -> str | None:
     return validate_size("the filter expression", len(expression or ""), FILTER_CHARS)
 
 
-def waiting_slots(expression: str | None, kind: str | None = None, kept_bytes: int = 0) -> int:
+def waiting_slots(
+    expression: str | None, kind: str | None = None, kept_bytes: int = 0, compiled: Filter | None = None
+) -> int:
     """Return how much of the limit on waiting requests a pull or pop takes with its filter, and what else it keeps."""
-    return (
-        1 + (text_bytes(expression or "") + text_bytes(kind or "")) // WAITING_FILTER_CHARS + kept_bytes // SLOT_BYTES
-    )
+    texts = (text_bytes(expression or "") + text_bytes(kind or "")) // WAITING_FILTER_CHARS
+    terms = 0 if compiled is None else max(0, compiled.size - _FREE_TERMS)
+    return 1 + texts + (kept_bytes + _TERM_BYTES * terms) // SLOT_BYTES
 
 
 def is_tag_type(expression_type: str | None) -> bool:

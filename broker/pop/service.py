@@ -796,7 +796,7 @@ class PopService:
             pop.wanted = MessageFilter(sql92=own, own=own)
         key = request.wait_key
         retry, expire = partial(self._retry, pop), partial(self._complete_empty, pop)
-        slots = waiting_slots(request.expression, request.expression_type, request.kept_bytes)
+        slots = waiting_slots(request.expression, request.expression_type, request.kept_bytes, pop.wanted.sql92)
         if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, slots):
             pop.done(TOO_MANY_POLLS)
 

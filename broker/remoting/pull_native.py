@@ -49,10 +49,10 @@ if TYPE_CHECKING:
 
 READ_BYTES: Final = 1_048_576
 """The most bytes that one call reads from all clients together. It is below the limit for one frame."""
-CACHED_MAX: Final = 256
-"""How many pulls every connection may cache. A client has one or two for each queue and group."""
-LARGE_CACHES_MAX: Final = 16_384
-"""How many pulls the caches that have grown beyond `CACHED_MAX` may hold together."""
+CACHED_MAX: Final = 32_768
+"""How many pulls all connections may cache together. One with a long filter counts as several."""
+RESET_EVERY_S: Final = 10.0
+"""Full caches are emptied this often, so that pulls which are no longer made give way to others."""
 CACHE: Final = "cached pulls"
 """Key of the `CachedPulls` in a connection's attributes."""
 
@@ -111,7 +111,8 @@ class NativePulls:
         self._control = broker.access_control
         self._access = NativeAccess(broker.access) if broker.access_control.is_on else None
         self._served = self._epoch
-        self._large: dict[DirectClient, CachedPulls] = {}
+        self._caches: list[CachedPulls] = []
+        self._cached_count, self._reset_at = 0, 0.0
         self._now = broker.env.clock.monotonic
         self._buffer = memoryview(b"" if hot is None else hot.unfilled(READ_BYTES))
         self.read_sends_and_pulls: ShortCut | None = None if hot is None else self._serve
@@ -337,7 +338,7 @@ class NativePulls:
         if not is_stable or broker.settings.slave_read_enable or queue is None or found is None or frame[2]:
             return "uncacheable"
         epoch = self._current_epoch()
-        cached = conn.attributes.get(CACHE)
+        has_room, cached = self._has_room(epoch), conn.attributes.get(CACHE)
         if cached is None or cached.epoch is not epoch:
             cached = CachedPulls(epoch)
         if found[0] in cached:
@@ -345,15 +346,16 @@ class NativePulls:
             if not queue.min_offset <= request.offset <= queue.max_offset:
                 return "invalid_offset"
             return "not_in_memory" if request.offset < queue.tail_offset else "mixed_read"
-        if not is_key_of(found, frame):
+        if not has_room or not is_key_of(found, frame):
             return "uncacheable"
         signature = None
         if self._access is not None:
             signature = self._access.pull_check(conn.principal, group, topic, decode_frame(frame).ext)
             if signature is None:
                 return "uncacheable"
-        if len(cached) >= CACHED_MAX and not self._may_grow(conn, cached):
-            cached.popitem()  # the newest: a client pulls its queues in turn, so it needs the oldest next
+        if not cached:
+            self._caches.append(cached)
+        self._cached_count += waiting_slots(request.expression)
         messages_max = min(max(1, request.messages_max), broker.settings.pull_max_messages)
         codes, wait_s = tag_hashes(request.expression), broker.pulls.seconds_to_wait(wait_ms)
         gets = lru_cache(None)(partial(broker.stats.gets_of, topic, group))
@@ -365,15 +367,15 @@ class NativePulls:
         conn.enable_fast_path(cached)
         return "first"
 
-    def _may_grow(self, conn: DirectClient, cached: CachedPulls) -> bool:
-        """Return whether the node's budget has room for another entry. If so, the cache counts against it."""
-        for other, pulls in list(self._large.items()):
-            if other.is_closed or pulls.epoch is not cached.epoch:
-                self._large.pop(other).clear()
-        used = len(cached) + sum(len(pulls) for pulls in self._large.values() if pulls is not cached)
-        if used < LARGE_CACHES_MAX:
-            self._large[conn] = cached
-        return used < LARGE_CACHES_MAX
+    def _has_room(self, epoch: object) -> bool:
+        """Return whether a pull may be cached. This first empties all caches if they are outdated, or full and old."""
+        is_full = self._cached_count >= CACHED_MAX
+        if self._caches and (self._caches[0].epoch is not epoch or (is_full and self._now() >= self._reset_at)):
+            for pulls in self._caches:
+                pulls.clear()
+                pulls.epoch = None
+            self._caches, self._cached_count, self._reset_at = [], 0, self._now() + RESET_EVERY_S
+        return self._cached_count < CACHED_MAX
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:

@@ -20,7 +20,7 @@ from broker.cluster import forwarding
 from broker.cluster.forward_server import ForwardServer
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
-from broker.consume.clients import PRODUCERS_TRIED, ClientTable, Session, bytes_of
+from broker.consume.clients import PRODUCERS_TRIED, ClientTable, ConsumerGroup, Session, bytes_of
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.consume.pop_waits import Waiting
 from broker.consume.sessions import Event, Report, SessionTable, _encode
@@ -71,6 +71,7 @@ from tests.support.broker.secured import (
     create_topic,
     heartbeat,
     pop,
+    pull,
     secured,
     send,
 )
@@ -557,16 +558,16 @@ async def test_a_follower_keeps_a_limited_number_of_a_users_receives(tmp_path: P
 
 
 async def test_closed_connections_leave_their_groups_in_turns(tmp_path: Path) -> None:
-    disconnected = ClientTable.disconnected
+    name, disconnected = "disconnected_in_steps", ClientTable.disconnected_in_steps
 
-    def slowly(*arguments: Any) -> None:
+    def slowly(*arguments: Any) -> Any:
         trio.lowlevel.current_clock().jump(1.1 * SOFT_LIMIT_S)
-        disconnected(*arguments)
+        return disconnected(*arguments)
 
     async with secured(tmp_path) as rig:
         for number in range(10):
             await rig.ok("consumer", heartbeat(f"c{number}", {G: [T]}), via=str(number))
-        with patch.object(ClientTable, "disconnected", slowly), at_most_per_pass(2, ClientTable, "disconnected"):
+        with patch.object(ClientTable, name, slowly), at_most_per_pass(2, ClientTable, name):
             for connection in rig.broker().clients.connections():
                 connection.close("its process has ended")
             await wait_until(lambda: rig.broker().clients.consumer_group(G) is None)
@@ -591,6 +592,63 @@ def test_the_tags_of_a_users_waiting_pulls_get_a_limited_number_of_tests(pulls: 
         table.notify(T, 0, 1, b"".join(UNIT.pack(0, 0, tags + each) for each in range(tags)))
     assert [each.user for each in table._queues[T, 0]].count("careless") < pulls
     assert table._queues[T, 0][-1].user == "other"
+
+
+def test_few_of_a_users_pulls_keep_waiting_beyond_the_end_of_a_queue() -> None:
+    table = LongPollTable(Mock())
+    for user in [*["careless"] * 5_000, "other"]:
+        table.park(Parked(None, (T, 0), 10**9, 1.0, ignore_result, None, user))
+    for offset in range(1, 3):
+        table.notify(T, 0, offset, UNIT.pack(0, 0, 0))
+    assert [each.user for each in table._queues[T, 0]] == ["other"] and len(table._notified) == 5_000
+
+
+@pytest.mark.parametrize("kind", [pull, pop])
+async def test_a_waiting_request_counts_with_its_compiled_filter(tmp_path: Path, kind: Any) -> None:
+    text = " OR ".join(["a<>1"] * 200)
+    ext = {
+        "sysFlag": 6,
+        "suspendTimeoutMillis": 9_000,
+        "queueOffset": 1,
+        "subscription": text,
+        "expressionType": "SQL92",
+    }
+    async with secured(tmp_path) as rig:
+        table = rig.broker().long_poll if kind is pull else rig.broker().pop_waits
+        rig.in_background("consumer", kind(**ext, pollTime=9_000, exp=text, expType="SQL92"))
+        await wait_until(lambda: len(table) == 1)
+        assert 1_600 * table._slots.total > 250 * len(text) // 2
+
+
+@pytest.mark.parametrize("event", ["close", "expiry", "new id"])
+async def test_a_connection_leaves_groups_with_many_subscriptions_in_steps(tmp_path, monkeypatch, event: str) -> None:
+    monkeypatch.setattr("broker.consume.clients._LEFT_AT_ONCE", 1_000)
+    groups, topics = [f"g{number}" for number in range(4)], [f"t{number}" for number in range(1_100)]
+    async with secured(tmp_path) as rig:
+        clients = rig.broker().clients
+        for group in groups:
+            await rig.ok("root", heartbeat("keeper", {group: []}))
+            await rig.ok("root", heartbeat("c", {group: topics}), via="leaving")
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with at_most_per_pass(2, ConsumerGroup, "count_member"):
+            if event == "new id":
+                await rig.ok("root", heartbeat("d", {group: [] for group in groups}), via="leaving")
+            elif event == "close":
+                clients.connections()[-1].close("its process has ended")
+            else:
+                for conn in clients.expire(trio.current_time() + 1e6)[::-1]:
+                    conn.close("no heartbeat for too long")
+            await wait_until(lambda: not clients.groups_of_topic("t0"))
+
+
+def test_a_new_member_forgets_few_departed_ones() -> None:
+    table, sessions = ClientTable(120.0, ignore_result), [Session(str(number)) for number in range(41)]
+    for number, each in enumerate(sessions):
+        if number == 40:
+            for departed in sessions[1:40]:
+                table.disconnected(departed)
+        table.heartbeat_consumer(each, each.client_id, "JAVA", 0, G, ("", "", ""), [Subscription(T)], 0.0, 0)
+    assert list(table.consumer_group(G).reported) == ["0", *map(str, range(3, 41))]
 
 
 def test_a_check_back_tries_few_producers_of_each_user_and_all_in_turn() -> None:

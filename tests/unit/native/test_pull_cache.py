@@ -1,7 +1,8 @@
-"""Every connection may cache some pulls, and larger caches share one budget."""
+"""The cached pulls of all connections share one budget."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -14,13 +15,12 @@ from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.env import needs_extension
 
 pytestmark = needs_extension
-QUEUES, OWN, SHARED = 12, 3, 10
+QUEUES, SHARED = 12, 10
 
 
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ProcessorRig:
-    monkeypatch.setattr(pull_native, "CACHED_MAX", OWN)
-    monkeypatch.setattr(pull_native, "LARGE_CACHES_MAX", SHARED)
+    monkeypatch.setattr(pull_native, "CACHED_MAX", SHARED)
     rig = mapped_rig(tmp_path)
     rig.create_topic("T", QUEUES)
     for queue in range(QUEUES):
@@ -30,30 +30,32 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ProcessorRig:
     return rig
 
 
-def cached_after_pulls(rig: ProcessorRig, conn: RigConnection) -> list[int]:
+def cached_after_pulls(rig: ProcessorRig, conn: RigConnection, **ext: object) -> list[int]:
     for queue in range(QUEUES):
-        rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, queueId=queue), conn=conn)
-    return [each.queue_key[2] for each in conn.attributes[pull_native.CACHE].values()]
+        rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, queueId=queue, **ext), conn=conn)
+    return [each.queue_key[2] for each in conn.attributes.get(pull_native.CACHE, {}).values()]
 
 
-async def test_a_full_cache_replaces_one_entry(rig: ProcessorRig) -> None:
-    conn = RigConnection()
-    for _ in range(2):
-        assert cached_after_pulls(rig, conn) == [*range(SHARED - 1), QUEUES - 1]
+async def test_full_caches_take_no_further_pull_until_they_are_reset(rig: ProcessorRig) -> None:
+    now, first, second = 0.0, RigConnection(), RigConnection()
+    rig.pull._native._now = lambda: now
+    rig.pull._native._reset_at = pull_native.RESET_EVERY_S
+    assert (cached_after_pulls(rig, first), cached_after_pulls(rig, second)) == (list(range(SHARED)), [])
+    now += 2 * pull_native.RESET_EVERY_S
+    assert cached_after_pulls(rig, second) == list(range(SHARED))
+    assert cached_after_pulls(rig, first) == []
 
 
-async def test_a_connection_keeps_its_own_share_when_the_budget_is_used_up(rig: ProcessorRig) -> None:
-    assert [len(cached_after_pulls(rig, RigConnection())) for _ in range(3)] == [SHARED, OWN, OWN]
+async def test_a_pull_with_a_long_filter_counts_as_several(rig: ProcessorRig) -> None:
+    rig.pull._native._reset_at = math.inf
+    tags = "||".join(f"tag-{number:04}" for number in range(60))
+    assert len(cached_after_pulls(rig, RigConnection(), subscription=tags)) == 2
 
 
-@pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "invalidated"])
-async def test_an_unusable_cache_returns_its_memory_to_the_budget(rig: ProcessorRig, is_closed: bool) -> None:
+async def test_an_outdated_cache_returns_its_memory_to_the_budget(rig: ProcessorRig) -> None:
     first = RigConnection()
     cached_after_pulls(rig, first)
-    if is_closed:
-        first.close("closed by peer")
-    else:
-        rig.create_topic("U")
+    rig.create_topic("U")
     assert len(cached_after_pulls(rig, RigConnection())) == SHARED
     assert not first.attributes[pull_native.CACHE]
 
