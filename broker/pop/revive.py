@@ -16,7 +16,14 @@ import trio
 from attrs import define
 
 from broker.pop.migration import bytes_per_entry, pop_retry_queue
-from broker.produce.reappend import NO_SPACE_PAUSE_S, STEP_PROPERTIES, Reappend, as_sent, propose_reappends
+from broker.produce.reappend import (
+    NO_SPACE_PAUSE_S,
+    STEP_PROPERTIES,
+    Reappend,
+    as_sent,
+    properties_in,
+    propose_reappends,
+)
 from broker.produce.retries import count_dead_letter
 from broker.produce.spent_properties import pairs_of_retry
 from broker.service import Failure, ignore_result
@@ -175,7 +182,7 @@ class PopReviver:
                         redeliveries, nbytes = [], 0
                     redeliveries.append(redelivery)
                     nbytes += size
-                    self._copied_bytes += size + _PROPERTY_BYTES * redelivery.message.properties.count(2)
+                    self._copied_bytes += size + _PROPERTY_BYTES * properties_in(redelivery.message.properties)
         if redeliveries:
             self._log(redeliveries)
         # A change of leader during a read may have discarded an uncommitted deletion.

@@ -93,12 +93,17 @@ def count_fitting(state: BrokerState, sizes: Iterable[int]) -> int:
     return bisect_right(totals, limit, min(1, len(totals)))
 
 
+def properties_in(data: bytes, start: int = 0) -> int:
+    """Estimate what copying a message costs, in properties. Spaces separate its keys, four of which cost as much."""
+    return data.count(2, start) + data.count(b" ", start) // 4
+
+
 def count_in_step(records: Sequence[bytes | None]) -> int:
     """Return how many of the stored messages to copy in one step, given their properties. The first always fits."""
     total = 0
     for number, data in enumerate(records):
         if data and len(data) > _FEW_PROPERTIES_BYTES:
-            total += data.count(2, properties_start(data, 0))
+            total += properties_in(data, properties_start(data, 0))
             if total > STEP_PROPERTIES:
                 return max(1, number)
     return len(records)

@@ -14,6 +14,7 @@ from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.pop_waits import PopWaits, Waiting
 from broker.consume.subscriptions import AnyFilter
 from broker.pop import ack
+from broker.produce.reappend import STEP_PROPERTIES, properties_in
 from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import STEP_BYTES
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
@@ -257,3 +258,7 @@ async def test_large_commits_that_wait_for_the_log_leave_room_for_a_small_one(tm
             resolver.settle(number, await resolver.read_encoded(number), Decision.COMMIT, results.append)
         assert len(results) == 6 and all(results), "these large ones are postponed"
         await wait_until(lambda: results[6:] == [None] * 3)
+
+
+def test_the_keys_of_copied_messages_count_towards_a_step() -> None:
+    assert properties_in(b"KEYS\x01" + b"k " * 16_000 + b"\x02") > STEP_PROPERTIES // 8
