@@ -20,13 +20,14 @@ import trio
 
 from broker.access.service import real_topic
 from broker.delay_levels import MAX_LEVEL
+from broker.state.offsets import BEGUN
 from broker.state.pop_batches import QueueKey, offsets_of
 from broker.state.topics import dlq_topic, owner_of, retry_topic
 from broker.storage.queue_files import first_untrimmed
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, decode_record, find_property
 from dledger.wake_up import WakeUp
-from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.pop_info import normal_topic
 from quorate.runtime.clock import next_tick
 
@@ -79,6 +80,8 @@ class ExpiredMessages:
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
+        self._owner_of_letters = lru_cache(1)(lambda topic, _applied_index: state.holds.owner_of_letters(topic))
+        """It may scan all topics of a group, and one entry can ask for each of thousands of groups."""
         self._clear()
         state.offsets.on_moving.append(self._offset_moving)
         self._delayed: deque[Iterator[int | None]] = deque()
@@ -94,6 +97,7 @@ class ExpiredMessages:
         state.on_groups_changed.append(self._groups_changed)
 
     def _clear(self) -> None:
+        self._owner_of_letters.cache_clear()
         self._first_scan_ms: int | None = None
         self.counts: dict[str, Counter[str]] = {}
         """The number of expired messages by topic and group."""
@@ -143,17 +147,18 @@ class ExpiredMessages:
 
     # -------------------------------------------------------------------------------------------------------- counting
 
-    def _count_now(self, topic: str, groups: Iterable[str]) -> None:
+    def _count_now(self, topic: str, groups: Iterable[str], queue_ids: Iterable[int] | None = None) -> None:
         if not self._is_scan_due or not self._is_in_log_order:
             return
         queues, scanned, floors = self._state.queues, self._scanned.get(topic, {}), self._state.tables.floors
         # Most queues have nothing to count, whatever the group. That includes those that were only purged.
-        lows = ((at, queues.min_offset(topic, at)) for at in queues.queues_of(topic))
+        lows = (
+            (at, queues.min_offset(topic, at)) for at in (queues.queues_of(topic) if queue_ids is None else queue_ids)
+        )
         due = [(at, low) for at, low in lows if low > max(scanned.get(at, 0), floors.purged_to(topic, at))]
         is_filtered = bool(due) and self._state.holds.is_filtered(topic)
         for group in groups if due else ():
-            count = sum(self._count_up_to(low, group, topic, queue_id, is_filtered) for queue_id, low in due)
-            self._count_left(group, topic, count)
+            self._count_up_to(due, group, topic, is_filtered)
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, _distance: int, _by_pop: bool) -> None:
         state = self._state
@@ -162,9 +167,7 @@ class ExpiredMessages:
         is_new = not state.offsets.is_subscribed(group, topic)
         if is_new and group not in (owner_of(topic), self._keeper_of(topic)) and (lows := self._unscanned(topic)):
             self._joined.setdefault(topic, {})[group] = lows  # it has not needed the messages before these
-        self._count_left(
-            group, topic, self._count_up_to(state.queues.min_offset(topic, queue_id), group, topic, queue_id)
-        )
+        self._count_up_to([(queue_id, state.queues.min_offset(topic, queue_id))], group, topic)
 
     def _unscanned(self, topic: str) -> dict[int, int]:
         """Return the minimum offsets of a topic's queues that have risen since the last scan. The result is shared."""
@@ -176,28 +179,43 @@ class ExpiredMessages:
             self._lows[topic] = {at: low for at, low in lows if low > scanned.get(at, 0)}
         return self._lows[topic]
 
-    def _count_up_to(self, low: int, group: str, topic: str, queue_id: int, is_filtered: bool | None = None) -> int:
-        """Count the messages from the group's offset to `low`, the queue's minimum, unless they have been counted."""
-        scanned = self._scanned[topic].get(queue_id, 0) if topic in self._scanned else 0
-        joined = self._joined.get(topic, {}).get(group, {}).get(queue_id, 0)
-        purged = self._state.tables.floors.purged_to(topic, queue_id)
-        if low <= max(scanned, joined, purged):
-            return 0
-        offsets, offset = self._state.offsets, self._state.holds.offset_of(group, topic, queue_id)
-        if offsets.query(group, topic, queue_id) is None and group != owner_of(topic):
-            # Only an earlier scan shows that the messages were needed at the time of the trim.
-            has_begun = offsets.is_subscribed(group, topic) or group == self._keeper_of(topic)
-            offset = 0 if self._state.holds.is_work_queue(topic) else offset  # a closed queue keeps its tasks too
-            offset = offset if has_begun and self._scanned_to is not None else None
-        elif self._scanned_to is not None and group == self._state.holds.owner_of_letters(topic):
-            offset = 0  # reading dead letters does not finish them
-        offset = low if offset is None else min(offset, self._state.holds.checked_to(topic, queue_id, is_filtered))
-        ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
-        if self._state.holds.owner_of_letters(topic) is not None and group == self._keeper_of(topic):
-            purged = self._state.queues.floor(topic, queue_id)  # a floor passes only the resent ones
-        self._add(group, topic, count := low - max(offset, scanned, joined, purged, ahead.get(group, 0)))
-        ahead[group] = max(low, ahead.get(group, 0))
-        return max(0, count)
+    def _count_up_to(
+        self, lows: Iterable[tuple[int, int]], group: str, topic: str, is_filtered: bool | None = None
+    ) -> None:
+        """Count the messages from a group's offsets to the `lows`, (queue id, minimum), unless they are counted."""
+        state, holds = self._state, self._state.holds
+        scanned, joined = self._scanned.get(topic, {}), self._joined.get(topic, {}).get(group, {})
+        purged_to = state.tables.floors.purged_to
+        due = [
+            (at, low, counted, purged)
+            for at, low in lows
+            if low > (counted := max(scanned.get(at, 0), joined.get(at, 0))) and low > (purged := purged_to(topic, at))
+        ]
+        if not due:
+            return
+        is_filtered = holds.is_filtered(topic) if is_filtered is None else is_filtered
+        letters_of, total = self._owner_of_letters(topic, state.applied_index), 0
+        row, ahead_of = state.offsets.row_of(group, topic), self._ahead.setdefault(topic, {})
+        is_keeper = group in (NO_GROUP, letters_of) and group == self._keeper_of(topic)
+        for at, low, counted, purged in due:
+            offset: int | None
+            is_unset = (offset := row.get(at, BEGUN)) < 0
+            if is_unset and group != owner_of(topic):
+                # Only an earlier scan shows that the messages were needed at the time of the trim.
+                has_begun = state.offsets.is_subscribed(group, topic) or is_keeper
+                # A closed queue keeps its tasks too.
+                offset = 0 if holds.is_work_queue(topic) else holds.offset_of(group, topic, at)
+                offset = offset if has_begun and self._scanned_to is not None else None
+            elif is_unset or (self._scanned_to is not None and group == letters_of):
+                offset = 0  # reading dead letters does not finish them
+            first = low if offset is None else min(offset, holds.checked_to(topic, at, is_filtered))
+            # A floor of dead letters passes only the resent ones.
+            hidden = state.queues.floor(topic, at) if letters_of is not None and is_keeper else purged
+            ahead = ahead_of.setdefault(at, {})
+            total += max(0, low - max(first, counted, hidden, before := ahead.get(group, 0)))
+            ahead[group] = max(low, before)
+        self._add(group, topic, total)
+        self._count_left(group, topic, total)
 
     def _count_left(self, group: str, topic: str, count: int) -> None:
         """Count a deleted group's lost retries for the work queues to which they would have returned."""
@@ -211,14 +229,15 @@ class ExpiredMessages:
     def _keeper_of(self, topic: str) -> str | None:
         """Return the group for which a topic's messages are held although it has no offsets in them, if any."""
         holds = self._state.holds
-        if (owner := holds.owner_of_letters(topic)) is not None:
+        if (owner := self._owner_of_letters(topic, self._state.applied_index)) is not None:
             return owner if self._state.groups.get(owner) else NO_GROUP
         return NO_GROUP if topic in holds and next(holds.holders(topic), None) is None else None
 
-    def _floor_rising(self, topic: str) -> None:
-        """Count the losses so far before a floor covers them, below which nothing counts."""
+    def _floor_rising(self, topic: str, queue_ids: list[int], is_purge: bool) -> None:
+        """Count the losses so far before a purge, or a floor of dead letters, covers them."""
         self._count_unreadable()
-        self._count_now(topic, self._groups_of(topic))
+        if is_purge or topic.startswith(DLQ_TOPIC_PREFIX):
+            self._count_now(topic, self._groups_of(topic), queue_ids)
 
     def _deleting_needed(self, position: int) -> Callable[[], None]:
         self._count_unreadable()  # before the minimum offsets rise again
@@ -228,7 +247,7 @@ class ExpiredMessages:
         if self._is_in_log_order or self._state.raft.has_trimmed_alone:
             self._unreadable_delayed = unreadable | self._unreadable_delayed
             for topic in filter(self._state.tables.task_readers.is_filtered, self._state.holds.topics):
-                self._floor_rising(topic)  # before the audit passes the deleted tasks
+                self._count_now(topic, self._groups_of(topic))  # before the audit passes the deleted tasks
             for _ in self._count_in_flight():
                 pass  # without a pause, because the next entry may remove them from the table
             self._state.raft.keep_files_from(self._state.raft.first_position)
@@ -363,7 +382,7 @@ class ExpiredMessages:
                         is_behind = (query(group, topic, queue_id) or 0) < low or topic == dlq_topic(group)
                         if is_behind and not queue.gone:
                             has_filter = is_filtered(topic, state.applied_index)
-                            self._count_left(group, topic, self._count_up_to(low, group, topic, queue_id, has_filter))
+                            self._count_up_to([(queue_id, low)], group, topic, has_filter)
                         yield
                     if not queue.gone:
                         self._scanned.setdefault(topic, {})[queue_id] = low

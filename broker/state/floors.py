@@ -31,7 +31,8 @@ class TopicFloors:
     def __init__(self, queues: QueueTable) -> None:
         self._queues = queues
         self._purged: dict[str, dict[int, int]] = {}
-        self.on_rising: list[Callable[[str], None]] = []
+        self.on_rising: list[Callable[[str, list[int], bool], None]] = []
+        """Called as (topic, queue ids, whether it is a purge) before floors rise."""
         self.on_raised: list[Callable[[], None]] = []
 
     def purged_to(self, topic: str, queue_id: int) -> int:
@@ -50,7 +51,7 @@ class TopicFloors:
 
     def _raise(self, _term: int, topic: str, rows: list[list[int]], is_purge: bool, *_pins: Any) -> None:
         for listener in self.on_rising:
-            listener(topic)
+            listener(topic, [row[0] for row in rows], is_purge)
         for table in (self._queues.floors, self._purged) if is_purge else (self._queues.floors,):
             floors = table[topic] = table.get(topic, {}).copy()  # a snapshot may share the old ones
             for queue_id, offset in rows:

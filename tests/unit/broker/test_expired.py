@@ -199,3 +199,16 @@ async def test_a_purge_does_not_erase_what_a_limit_has_taken_before(tmp_path):
         await log(node, "topic_floor", "T", [[0, 61]], True)
         await trio.sleep(3 * SCAN_INTERVAL_S)
         assert node.broker.expired.of("g", "T") == 50
+
+
+@pytest.mark.parametrize(
+    ("rows", "is_purge", "counted"), [([], False, 0), ([[0, 70]], False, 0), ([[1, 0]], True, 0), ([[0, 70]], True, 50)]
+)
+async def test_a_floor_counts_losses_only_in_the_queues_that_it_purges(tmp_path, rows, is_purge, counted):
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        await just_after_a_scan(node)
+        await log(node, "topic_floor", "T", [[0, 60]], False)
+        await log(node, "topic_floor", "T", rows, is_purge)
+        assert node.broker.expired.counts.get("T", {}).get("g", 0) == counted
