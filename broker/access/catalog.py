@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.shares import Reserve
 from broker.state.task_readers import END_BYTES, START_BYTES, Filters, size_of
@@ -36,14 +36,23 @@ CREATION_S: Final = 60.0
 _ADDING: Final = (Action.PUB, Action.SUB, Action.CREATE, Action.UPDATE)
 
 
+class OfRetries(NamedTuple):
+    """A `Right` on the group or topic that a retry topic belongs to. That group reads none of the other topics."""
+
+    any_of: Action
+    kind: Kind
+    name: str
+
+
 def _subscriptions_in(state: BrokerState, rights: Iterable[Right]) -> Iterator[Subscription]:
     """Yield each consumer group that a request with these rights may give offsets, with each topic concerned."""
-    group = ""
-    for action, kind, name in rights:
-        if kind is Kind.GROUP:
-            group = name if action in _ADDING else group
+    groups = {False: "", True: ""}
+    for right in rights:
+        (action, kind, name), is_derived = right, isinstance(right, OfRetries)
+        if kind is Kind.GROUP and action in _ADDING:
+            groups[is_derived] = name
         elif (
-            group
+            (group := groups[is_derived])
             and kind is Kind.TOPIC
             and action != Action.PUB
             and (topic := state.topics.get_pending(name)) is not None

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from broker.access.catalog import Catalog, new_subscriptions
+from broker.access.catalog import Catalog, OfRetries, new_subscriptions
 from broker.access.catalog import Right as Right
 from broker.access.topic_sizes import QueueCount, TopicSizes
 from broker.service import ErrorCode, Failure, ignore_result
@@ -225,16 +225,16 @@ class AccessService:
             any_of = any_of & ~Action.PUB | Action.SUB
         owner, plus, origin = topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")
         if plus:
-            yield any_of, Kind.GROUP, owner
-            yield any_of, Kind.TOPIC, origin
+            yield OfRetries(any_of, Kind.GROUP, owner)
+            yield OfRetries(any_of, Kind.TOPIC, origin)
             return
         if group and owner.startswith(f"{group}_") and not may_hold_pull_retries(self._state.tables, group, topic):
-            yield any_of, Kind.GROUP, group
-            yield any_of, Kind.TOPIC, owner[len(group) + 1 :]
+            yield OfRetries(any_of, Kind.GROUP, group)
+            yield OfRetries(any_of, Kind.TOPIC, owner[len(group) + 1 :])
         else:
-            yield any_of, Kind.GROUP, owner
+            yield OfRetries(any_of, Kind.GROUP, owner)
         for reader in pop_readers_of(self._state.tables, topic):
-            yield any_of, Kind.GROUP, reader
+            yield OfRetries(any_of, Kind.GROUP, reader)
 
     def group_rights(self, any_of: Action, group: str, topics: Iterable[str] = ()) -> Iterator[Right]:
         """Yield the rights needed for an action on a consumer group and on each of the topics."""

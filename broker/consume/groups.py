@@ -152,7 +152,7 @@ class GroupService:
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
         rejected: dict[str, Failure] = {}
-        deque(self._check_rights(caller, consumers, rejected), maxlen=0)
+        deque(self._check_rights(caller, client.client_id, consumers, rejected), maxlen=0)
         result, joined = self._register(caller, client, consumers, producer_groups, rejected)
         deque(self.subscribers.joined(joined, client.client_id), maxlen=0)
         return result
@@ -202,7 +202,7 @@ class GroupService:
             while version != self._access.control.version:  # rules may change during a pause
                 version = self._access.control.version
                 rejected.clear()
-                for _ in self._check_rights(caller, part, rejected):
+                for _ in self._check_rights(caller, client.client_id, part, rejected):
                     pause = [None]
                     yield None
             if caller.is_closed or len(left) > _DEPARTURES_MAX:
@@ -231,11 +231,14 @@ class GroupService:
         return consumer if len(kept) == len(wanted) else consumer._replace(subscriptions=kept)
 
     def _check_rights(
-        self, caller: Caller, consumers: Sequence[ConsumerInfo], rejected: dict[str, Failure]
+        self, caller: Caller, client_id: str, consumers: Sequence[ConsumerInfo], rejected: dict[str, Failure]
     ) -> Iterator[None]:
         """Add the groups that the caller may not join to `rejected`. Yield where a pause is due."""
         for group, _settings, subscriptions in consumers if self._access.is_on else ():
-            for topics, pause in in_parts([each.topic for each in subscriptions or ()], weight=weight_of):
+            named = [each.topic for each in subscriptions or ()]
+            if subscriptions is None:  # the former ones apply, and their topics may have been created since
+                named = list(self.subscribers.unsubscribed(group, client_id))
+            for topics, pause in in_parts(named, weight=weight_of):
                 if (failure := self._access.check_consume(caller.principal, group, topics)) is not None:
                     rejected[group] = failure
                     break

@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from typing import TYPE_CHECKING, Final
 
 from broker.consume.subscription_queue import TURN_ROWS, SubscriptionQueue
@@ -180,6 +180,14 @@ class Subscribers:
         starts_of = partial(self._starts, group, topic, is_declared=True)
         return (yield from self.log_starts(group, topic, self.count_new(group, topic), starts_of, None))
 
+    def unsubscribed(self, group: str, client_id: str) -> Iterator[str]:
+        """Yield the held topics that a member has reported, and in which its group has no offsets."""
+        state, connected = self._state, self._clients.consumer_group(group)
+        if connected is not None:
+            for topic in list(connected.reported.get(client_id, ())):
+                if topic in state.holds and not state.offsets.has_offsets(group, topic):
+                    yield topic
+
     def joined(self, groups: Iterable[str], client_id: str, *, may_wait: bool = False) -> Steps[None]:
         """Subscribe a member's groups to its held topics. In other topics, the member chooses the start itself.
 
@@ -187,13 +195,8 @@ class Subscribers:
         leaves the rest to a later heartbeat or read.
         """
         state, buffered = self._state, self._state.offsets.delta_size
-        new = (
-            (group, topic)
-            for group in groups
-            if (connected := self._clients.consumer_group(group)) and connected.message_model != "BROADCASTING"
-            for topic in list(connected.reported.get(client_id, ()))
-            if topic in state.holds and not state.offsets.has_offsets(group, topic)
-        )
+        clustering = filterfalse(self._clients.broadcasts, groups)
+        new = ((group, topic) for group in clustering for topic in self.unsubscribed(group, client_id))
         for key, pause in by_weight(new if state.is_ready_leader else (), lambda key: state.offsets.weight_of(key[1])):
             user = self._clients.shares.user_of(key[0])
             if pause:
