@@ -15,8 +15,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from broker.consume.subscriptions import WaitingSlots
 from broker.service import Caller
-from broker.shares import Shares
+from broker.sql92.filters import Filter
 from broker.steps import PART_ROWS, Stepper, Steps
 from broker.storage.records import UNIT
 from quorate._limits import WAITING_POLLS
@@ -48,6 +49,7 @@ class Parked(Struct):
     user: str = ""
     has_match: Callable[[Parked], bool] | None = None
     """Returns whether a new message matches the pull's SQL92 filter."""
+    sql92: Filter | None = None
     has_skipped: bool = False
     """True if messages have arrived that do not match the filter."""
     slots: int = 1
@@ -65,7 +67,7 @@ class LongPollTable:
         self._wakes = 0
         """Counts the calls of `_wake`, which misses the pulls whose filter waits for its step."""
         self._count = 0
-        self._slots = Shares()
+        self._slots = WaitingSlots()
         self._next_skipped = 0.0
 
     def __len__(self) -> int:
@@ -85,7 +87,7 @@ class LongPollTable:
         else:
             waiting.append(parked)
         self._count += 1
-        self._slots.add(parked.user, parked.slots)
+        self._slots.count(1, parked.user, parked.slots, parked.sql92)
         return True
 
     def notify(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
@@ -180,7 +182,7 @@ class LongPollTable:
 
     def _release(self, parked: Parked) -> None:
         self._count -= 1
-        self._slots.add(parked.user, -parked.slots)
+        self._slots.count(-1, parked.user, parked.slots, parked.sql92)
         if not parked.caller.is_closed:
             parked.resume()
 

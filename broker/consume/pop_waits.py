@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import define
 
+from broker.consume.subscriptions import WaitingSlots
 from broker.service import Caller
-from broker.shares import Shares
+from broker.sql92.filters import Filter
 from broker.steps import PART_ROWS, Steps
 from quorate._limits import WAITING_POLLS
 
@@ -45,6 +46,7 @@ class Waiting:
     user: str
     slots: int = 1
     """How much of the limit on waiting requests this one takes."""
+    sql92: Filter | None = None
 
 
 @define(eq=False)
@@ -72,7 +74,7 @@ class PopWaits:
         """The queues that have got messages in this driver iteration."""
         self._retrying: set[WaitKey] = set()
         """The woken keys that wait for their step."""
-        self._count, self._slots = 0, Shares()
+        self._count, self._slots = 0, WaitingSlots()
         self._timers: dict[tuple[str, str, int], float] = {}
         """For each queue that is blocked by unacknowledged ordered messages, the time at which to retry its pops."""
 
@@ -97,7 +99,7 @@ class PopWaits:
                 self._by_topic.setdefault(topic, {})[key] = None
         waiters.waiting.append(waiting)
         self._count += 1
-        self._slots.add(waiting.user, waiting.slots)
+        self._slots.count(1, waiting.user, waiting.slots, waiting.sql92)
         return True
 
     def _dispatched(self, topic: str, queue_id: int, _max_offset: int, _units: bytes) -> None:
@@ -192,7 +194,7 @@ class PopWaits:
                 return
             waiters.waiting.popleft()
             self._count -= 1
-            self._slots.add(first.user, -first.slots)
+            self._slots.count(-1, first.user, first.slots, first.sql92)
         if not waiters.waiting:
             self._remove(key)
         elif key not in self._retrying:
@@ -251,7 +253,7 @@ class PopWaits:
 
     def _release(self, waiting: Waiting) -> None:
         self._count -= 1
-        self._slots.add(waiting.user, -waiting.slots)
+        self._slots.count(-1, waiting.user, waiting.slots, waiting.sql92)
         self._end(waiting)
 
     def _remove(self, key: WaitKey) -> None:

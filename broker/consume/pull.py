@@ -588,10 +588,11 @@ class PullService:
             queue = queue or (request.topic, request.queue_id)
             parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull, request.offset))
             parked.user = user_of(pull.principal)
-            parked.slots = waiting_slots(request.expression, request.expression_type, compiled=pull.sql92)
+            parked.slots = waiting_slots(request.expression, request.expression_type)
             if pull.sql92 is None:
                 parked.codes = tag_hashes(request.expression)
             else:
+                parked.sql92 = pull.sql92
                 parked.has_match = partial(self._has_match, request, pull.sql92)
             if self._long_poll.park(parked):
                 return

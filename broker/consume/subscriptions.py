@@ -9,7 +9,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from broker.shares import text_bytes
+from broker.shares import Shares, text_bytes
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.task_readers import Filters
@@ -22,8 +22,8 @@ from quorate.remoting.names import validate_size
 ALL: Final = "*"
 SLOT_BYTES: Final = 1_024
 """A waiting request counts once more for each such part of what it keeps besides its filter."""
-_TERM_BYTES, _FREE_TERMS = 512, 16
-"""The memory of each node of a compiled SQL92 filter, and how many a usual filter has at most."""
+_TERMS_PER_SLOT: Final = 2
+"""This many nodes of a compiled SQL92 filter take about as much memory as a waiting request."""
 
 JAVA_BLANKS: Final = "".join(map(chr, range(33)))
 """The characters that Java's `String.trim` removes. Python's `strip` would also remove Unicode whitespace."""
@@ -39,13 +39,31 @@ def validate_filter(expression: str | None) -> str | None:
     return validate_size("the filter expression", len(expression or ""), FILTER_CHARS)
 
 
-def waiting_slots(
-    expression: str | None, kind: str | None = None, kept_bytes: int = 0, compiled: Filter | None = None
-) -> int:
+def waiting_slots(expression: str | None, kind: str | None = None, kept_bytes: int = 0) -> int:
     """Return how much of the limit on waiting requests a pull or pop takes with its filter, and what else it keeps."""
     texts = (text_bytes(expression or "") + text_bytes(kind or "")) // WAITING_FILTER_CHARS
-    terms = 0 if compiled is None else max(0, compiled.size - _FREE_TERMS)
-    return 1 + texts + (kept_bytes + _TERM_BYTES * terms) // SLOT_BYTES
+    return 1 + texts + kept_bytes // SLOT_BYTES
+
+
+class WaitingSlots(Shares):
+    """The shares of waiting requests. A compiled filter counts once, for the first user that waits with it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._filters: dict[Filter, tuple[str, int]] = {}
+        """That user, and the number of requests."""
+
+    def count(self, sign: int, user: str, slots: int, wanted: Filter | None) -> None:
+        """Add (1) or remove (-1) a request."""
+        self.add(user, sign * slots)
+        if wanted is None:
+            return
+        for compiled in wanted.sql92 if isinstance(wanted, AnyFilter) else [wanted]:
+            first, before = self._filters.pop(compiled, (user, 0))
+            if before + sign:
+                self._filters[compiled] = first, before + sign
+            if not (before and before + sign):
+                self.add(first, sign * (compiled.size // _TERMS_PER_SLOT))
 
 
 def is_tag_type(expression_type: str | None) -> bool:
@@ -112,14 +130,14 @@ class AnyFilter(Filter):
 
     def __init__(self, filters: Sequence[Sequence[str]]) -> None:
         self._tags = [_tags_of(text) for kind, text in filters if kind == TAG]
-        self._sql92 = [filter_of(text) for kind, text in filters if kind != TAG]
-        self.size = 1 + sum(each.size for each in self._sql92)
+        self.sql92 = [filter_of(text) for kind, text in filters if kind != TAG]
+        self.size = 1 + sum(each.size for each in self.sql92)
 
     def evaluate(self, data: bytes, start: int, end: int) -> bool:
         tag = find_property(data, b"TAGS\x01", start, end) if self._tags else None
-        if not (self._tags or self._sql92) or any(tag in each for each in self._tags):
+        if not (self._tags or self.sql92) or any(tag in each for each in self._tags):
             return True
-        return any(each.matches(data, start, end) for each in self._sql92)
+        return any(each.matches(data, start, end) for each in self.sql92)
 
 
 @frozen

@@ -45,7 +45,7 @@ from broker.service import (
 )
 from broker.settings import BrokerSettings
 from broker.shares import user_of
-from broker.sql92.filters import filter_of
+from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.holds import Hold
 from broker.state.machine import BrokerState
@@ -796,8 +796,8 @@ class PopService:
             pop.wanted = MessageFilter(sql92=own, own=own)
         key = request.wait_key
         retry, expire = partial(self._retry, pop), partial(self._complete_empty, pop)
-        slots = waiting_slots(request.expression, request.expression_type, request.kept_bytes, pop.wanted.sql92)
-        if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, slots):
+        slots = waiting_slots(request.expression, request.expression_type, request.kept_bytes)
+        if not self._park(pop.caller, key, wait_ms, retry, expire, pop.user, slots, pop.wanted.sql92):
             pop.done(TOO_MANY_POLLS)
 
     def _retry(self, pop: _Pop) -> bool:
@@ -827,6 +827,7 @@ class PopService:
         expire: Callable[[], None],
         user: str,
         slots: int = 1,
+        sql92: Filter | None = None,
     ) -> bool:
         """Hold a long-polling request for up to `wait_ms`. Return False if too many requests are already waiting.
 
@@ -839,7 +840,7 @@ class PopService:
         group, topic, _queue_id = key
         topics = (topic, *(pop_retry_topic(group, topic, kind) for kind in (RETRY, RETRY_V2)))
         return self._waits.park(
-            key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire, user, slots)
+            key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire, user, slots, sql92)
         )
 
     def watch(self, caller: Caller, key: WaitKey, wait_ms: int, attempt_id: str | None, done: Callback[bool]) -> None:

@@ -51,8 +51,8 @@ READ_BYTES: Final = 1_048_576
 """The most bytes that one call reads from all clients together. It is below the limit for one frame."""
 CACHED_MAX: Final = 32_768
 """How many pulls all connections may cache together. One with a long filter counts as several."""
-RESET_EVERY_S: Final = 10.0
-"""Full caches are emptied this often, so that pulls which are no longer made give way to others."""
+RESET_EVERY_S: Final = 120.0
+"""Full caches are emptied this often, so that unused pulls give way. It is several times as long as a pull waits."""
 CACHE: Final = "cached pulls"
 """Key of the `CachedPulls` in a connection's attributes."""
 

@@ -617,7 +617,11 @@ async def test_a_waiting_request_counts_with_its_compiled_filter(tmp_path: Path,
         table = rig.broker().long_poll if kind is pull else rig.broker().pop_waits
         rig.in_background("consumer", kind(**ext, pollTime=9_000, exp=text, expType="SQL92"))
         await wait_until(lambda: len(table) == 1)
-        assert 1_600 * table._slots.total > 250 * len(text) // 2
+        first = table._slots.total
+        rig.in_background("consumer", kind(**ext, pollTime=9_000, exp=text, expType="SQL92"))
+        await wait_until(lambda: len(table) == 2)
+        assert 1_600 * first > 250 * len(text) and table._slots.total < 1.1 * first
+        await wait_until(lambda: not table._slots.total, limit=30)
 
 
 @pytest.mark.parametrize("event", ["close", "expiry", "new id"])
