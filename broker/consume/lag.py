@@ -51,8 +51,8 @@ def add_consumed_topics(state: BrokerState, clients: ClientTable, group: str, fo
 
 def queue_lags(
     state: BrokerState, clients: ClientTable, group: str, topic: str, inherited: Mapping[str, int]
-) -> Iterator[QueueLag]:
-    """Yield the group's lag in each queue that is readable or still holds unfinished messages.
+) -> Iterator[QueueLag | None]:
+    """Yield the group's lag in each queue that is readable or still holds unfinished messages, and None for others.
 
     The caller must first call `add_inherited` for the topic.
     """
@@ -67,8 +67,8 @@ def queue_lags(
     for queue_id in (*range(config.read_queue_nums), *closed):
         _low, resume, high = _bounds(state, group, topic, queue_id)
         lag = high - resume + in_flight[queue_id] - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
-        if queue_id < config.read_queue_nums or lag:
-            yield QueueLag(queue_id, resume, None if is_broadcast else lag)
+        is_listed = queue_id < config.read_queue_nums or lag
+        yield QueueLag(queue_id, resume, None if is_broadcast else lag) if is_listed else None
 
 
 def topic_lag(

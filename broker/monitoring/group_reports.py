@@ -216,6 +216,9 @@ class GroupReporter:
         positions: list[int | None] = []
         lagging = []
         for queue in queue_lags(self._state, self._broker.clients, group, topic, self._inherited):
+            if queue is None:
+                yield
+                continue
             report.lag = None if report.lag is None or queue.lag is None else report.lag + queue.lag
             first = min(queue.resume_offset, first_in_flight.get(queue.queue_id, queue.resume_offset))
             positions.append(self.ages.position(topic, queue.queue_id, first) if queue.lag else None)

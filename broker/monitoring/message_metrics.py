@@ -148,7 +148,7 @@ class MessageMetrics:
                     return
                 queues = []
                 for queue in self._queue_backlogs(group, topic):
-                    queues.append(queue)
+                    queues += [] if queue is None else [queue]
                     yield 1
                     if not broker.raft.is_ready_leader:
                         return
@@ -172,13 +172,16 @@ class MessageMetrics:
                 yield group
         yield from remaining
 
-    def _queue_backlogs(self, group: str, topic: str) -> Iterator[_QueueBacklog]:
-        """Yield the group's backlog in each queue of the topic. A broadcasting group has none that is known."""
+    def _queue_backlogs(self, group: str, topic: str) -> Iterator[_QueueBacklog | None]:
+        """Yield the group's backlog in each queue of the topic, or None if it is unknown, or closed and empty."""
         broker, state = self._broker, self._state
         # The messages that a departed consumer had pulled will be delivered again.
         pulled = broker.offsets.pulled if broker.clients.consumer_group(group) is not None else {}
-        for queue_id, resume, lag in queue_lags(broker.state, broker.clients, group, topic, self._inherited):
-            if lag is not None:
+        for queue in queue_lags(broker.state, broker.clients, group, topic, self._inherited):
+            if queue is None or queue.lag is None:
+                yield None
+            else:
+                queue_id, resume, lag = queue.queue_id, queue.resume_offset, queue.lag
                 key, end = (group, topic, queue_id), state.queues.max_offset(topic, queue_id) if lag else resume
                 window = state.tables.pop_order.get(key)
                 popped = window.messages[-1].offset + 1 if window is not None and window.messages else 0
@@ -191,10 +194,10 @@ class MessageMetrics:
         in_flight = self._state.tables.pop.first_in_flight(group, topic)
         unfinished, ready = [], []
         for queue in self._queue_backlogs(group, topic):
-            if queue.messages:
+            if queue is not None and queue.messages:
                 offset = min(queue.resume_offset, in_flight.get(queue.queue_id, queue.resume_offset))
                 unfinished.append(self._ages.position(topic, queue.queue_id, offset))
-            if queue.ready:
+            if queue is not None and queue.ready:
                 ready.append(self._ages.position(topic, queue.queue_id, queue.ready_offset))
             yield 1
             if not self._broker.raft.is_ready_leader:

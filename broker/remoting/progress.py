@@ -23,6 +23,7 @@ from broker.remoting.responses import (
     respond_with,
 )
 from broker.stats import GROUP_GET_NUMS
+from broker.steps import in_parts
 from broker.storage.store_times import earliest_store_time, store_time_at
 from quorate.remoting.bodies import (
     ConsumerOffsetTable,
@@ -95,8 +96,15 @@ class ProgressProcessor:
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             yield
             holds = self._state.holds
-            lowest = holds.lowest(group, topic, self._queues.queues_of(topic)) if holds.is_work_queue(topic) else {}
-            for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic, inherited):
+            lowest: dict[int, int] = {}
+            for part, pause in in_parts(self._queues.queues_of(topic)) if holds.is_work_queue(topic) else ():
+                yield from pause
+                lowest |= holds.lowest(group, topic, part)
+            for queue in queue_lags(self._state, self._broker.clients, group, topic, inherited):
+                if queue is None:
+                    yield
+                    continue
+                queue_id, resume_offset, lag = queue
                 offsets = OffsetWrapper(
                     broker_offset=self._queues.max_offset(topic, queue_id),
                     consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),

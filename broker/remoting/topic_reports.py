@@ -188,10 +188,12 @@ class TopicReportProcessor:
         for _ in add_inherited(self._state, topic, work.inherited):
             await work.step()
         if not consumer.is_broadcast and config.read_queue_nums <= work.lags_left:
-            lags = [each.lag or 0 for each in queue_lags(self._state, clients, group, topic, work.inherited)]
-            consumer.lag = sum(lags)
-            work.lags_left -= len(lags)
-            await work.step(len(lags) + self._state.tables.pop.count_in(group, topic))
+            consumer.lag = 0
+            for queue in queue_lags(self._state, clients, group, topic, work.inherited):
+                consumer.lag += 0 if queue is None else queue.lag or 0
+                work.lags_left -= 1
+                await work.step()
+            await work.step(self._state.tables.pop.count_in(group, topic))
         return consumer
 
     async def _ranges(self, config: TopicConfig, work: _Work) -> list[QueueRange]:

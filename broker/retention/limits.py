@@ -584,20 +584,25 @@ class TopicRetention:
         if purges is not None:
             self._log_purge(topic, ends(topic), ops + purges, done)
 
-    def _count_below(self, queue: QueueState, offset: int) -> int:
-        """Return the number of a queue's visible messages below an offset."""
-        queues, where = self._state.queues, (queue.topic, queue.queue_id)
-        return max(0, offset - queues.min_offset(*where)) + sum(each < offset for each in queues.pinned(*where))
+    def _counts_below(self, floors: Floors) -> Floors:
+        """Return the number of each queue's visible messages below its floor."""
+        queues, counts = self._state.queues, {}
+        for queue, offset in floors.items():
+            counts[queue] = max(0, offset - queues.min_offset(queue.topic, queue.queue_id))
+            if queue.topic in queues.pins:
+                counts[queue] += sum(each < offset for each in queues.pinned(queue.topic, queue.queue_id))
+        return counts
 
-    def _purging(self, topic: str, floors: Floors) -> list[Operation]:
+    def _purging(self, topic: str, floors: Floors, counts: Floors | None = None) -> list[Operation]:
+        counts = self._counts_below(floors) if counts is None else counts
         stay = self._hider.ends(topic)  # a floor behind an uncommitted deletion would apply to the topic's successor
-        rows = {queue.queue_id: to for queue, to in floors.items() if queue in stay and self._count_below(queue, to)}
+        rows = {queue.queue_id: to for queue, to in floors.items() if queue in stay and counts[queue]}
         return [floor_operation(topic, rows, is_purge=True)] if rows else []
 
     def _log_purge(self, topic: str, floors: Floors, ops: list[Operation], done: Callback[int]) -> None:
         state = self._state
-        hidden = sum(self._count_below(queue, offset) for queue, offset in floors.items())
-        ops = [*ops, *self._purging(topic, floors)]
+        counts = self._counts_below(floors)
+        hidden, ops = sum(counts.values()), [*ops, *self._purging(topic, floors, counts)]
 
         def logged(failure: Failure | None) -> None:
             self._purges += failure is None

@@ -27,7 +27,7 @@ from tests.support.broker.compaction import (
 )
 from tests.support.broker.node_rig import cluster_of
 from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
-from tests.support.client.jobs import HELD, declare, fill
+from tests.support.client.jobs import HELD, WORK, declare, fill
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -212,3 +212,16 @@ async def test_a_floor_counts_losses_only_in_the_queues_that_it_purges(tmp_path,
         await log(node, "topic_floor", "T", [[0, 60]], False)
         await log(node, "topic_floor", "T", rows, is_purge)
         assert node.broker.expired.counts.get("T", {}).get("g", 0) == counted
+
+
+@pytest.mark.parametrize("pause_s", [0, 2])
+async def test_tasks_that_are_lost_just_before_the_first_subscription_are_counted(tmp_path, pause_s):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 100, WORK)
+        await just_after_a_scan(node)
+        await delete_all(node)
+        await trio.sleep(pause_s)
+        await mq.admin.create_group("g", topics=["jobs"])
+        await trio.sleep(3 * SCAN_INTERVAL_S)
+        assert node.broker.expired.counts == {"jobs": {"": 100}}

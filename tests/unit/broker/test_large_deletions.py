@@ -471,6 +471,37 @@ async def test_a_topics_queues_times_its_groups_are_limited_with_shares(tmp_path
         await rig.ok("root", resized(queues + 1))
 
 
+@pytest.mark.parametrize("way", ["another group's retry topic", "no subscriptions"])
+async def test_every_heartbeat_counts_towards_a_topics_size(tmp_path: Path, monkeypatch, way: str) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * QUEUES_MIN)
+    name, groups = f"{T}-held", [f"{G}{number}" for number in range(5)]
+    async with secured(tmp_path) as rig:
+        rig.set_users(TENANT)
+        for group in groups if way == "no subscriptions" else ():
+            await rig.ok("tenant", heartbeat("c", {group: [name]}))
+        await rig.ok(
+            "root", Request(create_topic(name).code, {**create_topic(name).ext, "attributes": "+hold.unread=true"})
+        )
+        for group in groups:
+            request = heartbeat("c", {group: [f"%RETRY%{groups[0]}", name]})
+            request.body["withoutSub"] = way == "no subscriptions"
+            await rig.ask("tenant", request)
+        await rig.settle()
+        assert len(rig.broker().state.offsets.readers_of(name)) == 2
+
+
+async def test_a_report_examines_closed_queues_in_steps(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.remoting.topic_reports.STEPS_AT_ONCE", 10)
+    async with secured(tmp_path) as rig:
+        await rig.ok(
+            "root", Request(create_topic(T).code, {**create_topic(T).ext, "readQueueNums": 50, "writeQueueNums": 50})
+        )
+        for request in (*(send(e=number) for number in range(50)), create_topic(T), heartbeat("c", {G: [T]})):
+            await rig.ok("root", request)
+        with at_most_per_pass(10, lag, "_bounds"):
+            await rig.ok("root", Request(RequestCode.TOPIC_DESCRIBE, {"topic": T}))
+
+
 async def test_a_closed_queue_with_a_high_id_counts_towards_a_topics_size(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * 256)
     async with secured(tmp_path) as rig:
