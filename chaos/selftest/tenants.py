@@ -59,7 +59,7 @@ INJECTED = (
     InjectedBug(delivery_count_overflows, 0, "failed to handle a task", CARELESS),
     InjectedBug(redeliveries_fail_together, 0, "deadlines: the redelivery", CARELESS),
     InjectedBug(report_shows_denied_keys, 0, "reads a denied topic", CARELESS),
-    InjectedBug(bursts_served_at_once, 12, "operations in one pass", CARELESS),
+    InjectedBug(bursts_served_at_once, 21, "operations in one pass", CARELESS),
     InjectedBug(empty_locks_scan, 87, "release_expired", CARELESS),
-    InjectedBug(subscriptions_not_limited, 67, "uncommitted at once", CARELESS),
+    InjectedBug(subscriptions_not_limited, 59, "uncommitted at once", CARELESS),
 )
