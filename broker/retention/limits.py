@@ -62,6 +62,9 @@ TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
 OUTDATED_MAX: Final = 15
 """If other deletions outdate this many measurements in a row, the last one stands for the unneeded messages."""
+_PAUSE_MAX_S: Final = 2 * SCAN_INTERVAL_S
+"""One user can make a scan long, and all topics wait for the next."""
+_SEARCHED_AT_ONCE: Final = 16
 _TICK_S: Final = 1.0
 _LOG: Final = ""
 """Stands for the topics without a retention time of their own."""
@@ -134,7 +137,7 @@ class TopicRetention:
                     await _unless_transient(self._scan(), None)
             # Commits are slow when a disk is full, which is the worst time for a long pause.
             worked_s = clock.monotonic() - begun_s - (self._hider.waited_s - waited_s)
-            earliest_s = begun_s + PAUSE_PER_SCAN * min(worked_s, SCAN_INTERVAL_S)
+            earliest_s = min(begun_s + PAUSE_PER_SCAN * worked_s, clock.monotonic() + _PAUSE_MAX_S)
             await clock.sleep_until(max(earliest_s, next_tick(clock, _TICK_S)))
 
     async def measure(self) -> None:
@@ -337,6 +340,7 @@ class TopicRetention:
         """Return the first offset of each queue that was stored at or after `time_ms`, or None if that is unknown."""
         state = self._state
         floors: dict[QueueState, int] = {}
+        pacer = Pacer(_SEARCHED_AT_ONCE)
 
         def search(queue: QueueState, known: dict[int, int]) -> None:
             floors[queue] = search_with_pins(state.queues, topic, queue.queue_id, time_ms, known)
@@ -348,7 +352,8 @@ class TopicRetention:
             # Store times never decrease, so the result rests on this one, which the search has not verified.
             if await state.reader.read_queued(state.queues, topic, queue_id, floors[queue] - 1) is None:
                 return None
-            await trio.lowlevel.checkpoint()
+            await pacer.add()
+        await trio.lowlevel.checkpoint()
         return None if state.topics.is_being_deleted(topic) or any(queue.gone for queue in floors) else floors
 
     # ------------------------------------------------------------------------------------------------- the log's limits
