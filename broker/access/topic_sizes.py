@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Final
 from broker.access.catalog import CREATION_S, Subscription
 from broker.shares import Reserve
 from broker.state.groups import DEFAULT_GROUPS
-from broker.state.topics import open_queues, owner_of
+from broker.state.topics import open_queues, owner_of, retry_topic
 from quorate._limits import GROUP_TOPICS, RAFT_GROUP_QUEUES, TOPIC_OFFSETS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.pop_info import normal_topic
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
@@ -75,7 +76,7 @@ class TopicSizes:
         (group, name), queues = key, self._width(topic)
         count = self._state.offsets.count_topics(group) + len(self._by_group.get(group, ()))
         exists = partial(self._counts, key)
-        is_full = count >= GROUP_TOPICS and not name.startswith(RETRY_TOPIC_PREFIX)
+        is_full = count >= GROUP_TOPICS and not self._has_retries_in(group, name)
         reserve = self._built_in.get(group)
         # Another Raft group has admitted a subscription that has no user here.
         if is_full and not (reserve and (not user or reserve.take(user, GROUP_TOPICS, key, exists))):
@@ -94,6 +95,13 @@ class TopicSizes:
                 return f"User:{user} is adding too many groups to closed queues, such as those of {name}: try again."
             own[key] = max(closed, QUEUES_MIN)
         return None
+
+    def _has_retries_in(self, group: str, name: str) -> bool:
+        """Return whether `name` is a retry topic of the group, for pulls or for a topic that it reads."""
+        origin = normal_topic(group, name)
+        return name == retry_topic(group) or (
+            not origin.startswith(RETRY_TOPIC_PREFIX) and origin != name and self._counts((group, origin))
+        )
 
     def widening_denial(self, user: str, name: str, queues: int) -> str | None:
         """Return an error message if a topic has too many groups to grow to this number of queues."""

@@ -64,6 +64,8 @@ class Subscribers:
         """By (group, topic), the latest filters that are not committed yet, and whether they replace any."""
         self._rollbacks: RecentRows[tuple[str, str], tuple[int, float]] = RecentRows(HEARTBEAT_SUBSCRIPTIONS)
         """By (group, topic), the term and time from which only the former filters have been in use."""
+        self._postponed: dict[tuple[str, str], tuple[int | None, int]] = {}
+        """By (group, topic), the fence and the width of the topic for which a postponed subscription was admitted."""
         self._finished_at = -1
         self._finished_in: dict[str, dict[int, bool]] = {}
         """By topic, what `_finished` has found at that commit position. One entry may add thousands of subscribers."""
@@ -225,12 +227,17 @@ class Subscribers:
             return False
         if self._queue.has_room(user):
             self._state.holds.begin_waiting(group, topic)
+            self._postponed[group, topic] = self._state.tables.fences.get_pending(topic), count
             self._queue.add(user, (group, topic), partial(self._subscribe_postponed, group, topic, user), weight=1)
         return True
 
     def _subscribe_postponed(self, group: str, topic: str, user: str) -> None:
+        state, present = self._state, self._state.tables.fences.get_pending(topic)
+        fence, count = self._postponed.pop((group, topic), (present, 0))
+        # Like the other groups of a deleted topic, this one must then subscribe again, within the limits.
+        is_outgrown = fence != present and self.count_new(group, topic) > count
         try:
-            if self._state.is_ready_leader and self._state.check_open() is None:
+            if state.is_ready_leader and state.check_open() is None and not is_outgrown:
                 self.subscribe(group, topic, user)
         finally:
             self._state.holds.end_waiting(group, topic)

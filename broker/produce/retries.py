@@ -293,8 +293,9 @@ class SendBackService:
             done(denied)
             return
         if (origin := record.topic.decode()) in state.holds and not state.offsets.has_offsets(name, origin):
-            if self._subscribers.postpone(name, origin, user_of(principal)):
-                done(BUSY)
+            denied = self._access.check_consume(principal, name, [origin])  # it admits the subscription
+            if denied is not None or self._subscribers.postpone(name, origin, user_of(principal)):
+                done(denied or BUSY)
                 return
             self._subscribers.subscribe(name, origin, user_of(principal))  # only a subscriber's copies are held
             state.proposer.log_offsets()

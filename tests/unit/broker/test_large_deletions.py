@@ -373,6 +373,9 @@ async def test_a_groups_topics_are_limited(tmp_path: Path, monkeypatch) -> None:
         assert rig.broker().state.offsets.count_topics(G) == LIMIT
         for request in (commit(topics[0]), commit(f"%RETRY%{G}"), commit(topics[-1], f"{G}-source")):
             await rig.ok("tenant", request)
+        for name, is_admitted in (f"{G}_{topics[0]}", True), (f"{G}_{T}-unread", False), (f"{G}-other", False):
+            await rig.ok("root", create_topic(f"%RETRY%{name}"))
+            assert ((await rig.ask("tenant", commit(f"%RETRY%{name}"))).code == ResponseCode.SUCCESS) == is_admitted
         await rig.ok("root", commit(topics[-1]))
 
 
@@ -388,7 +391,7 @@ async def test_each_user_has_a_share_of_a_built_in_groups_topics(tmp_path: Path,
         assert responses[limit].code == ResponseCode.SUCCESS and "GROUP_TOPICS" in responses[-1].remark
         for retries in (f"%RETRY%{G}{number}" for number in range(10)):
             await rig.ok("root", create_topic(retries))
-            await rig.ok("first", commit(retries, "TOOLS_CONSUMER"))
+            assert "GROUP_TOPICS" in await rig.rejected("first", commit(retries, "TOOLS_CONSUMER"))
         await rig.ok("second", commit(topics[-1], "TOOLS_CONSUMER"))
         assert rig.broker().access.may_learn("TOOLS_CONSUMER", topics[-2])
 

@@ -326,3 +326,26 @@ async def test_a_first_commit_does_not_replace_an_uncommitted_start_with_a_later
             assert broker.offsets.update(Mock(peer_text="-", principal=None), G, jobs, 0, 0) is True
         await rig.settle()
         assert state.offsets.query(G, jobs, 0) == 0
+
+
+async def test_a_send_back_subscribes_only_within_the_limits(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * 16)
+    async with with_tenant(tmp_path, 1) as rig:
+        position = position_of(await rig.ok("root", send(e=0)))
+        for group in GROUPS:
+            ext = {"group": group, "offset": position, "delayLevel": 1}
+            await rig.ask("tenant", Request(RequestCode.CONSUMER_SEND_MSG_BACK, ext))
+        assert len(rig.broker().state.offsets.readers_of(T)) == 2
+
+
+@pytest.mark.parametrize(("queues", "is_subscribed"), [(1, True), (2, False)])
+async def test_a_postponed_subscription_does_not_pass_to_a_wider_successor(tmp_path, queues, is_subscribed) -> None:
+    async with with_tenant(tmp_path, 1) as rig:
+        subscribers = rig.broker().subscribers
+        with patch.object(subscribers, "_queue") as queue:
+            assert subscribers.postpone(GROUPS[0], T, "tenant")
+        for request in Request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": T}), put_topic(T, queues):
+            await rig.ok("root", request)
+        queue.add.call_args.args[2]()
+        await rig.settle()
+        assert rig.broker().state.offsets.has_offsets(GROUPS[0], T) == is_subscribed
