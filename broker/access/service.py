@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from broker.access.catalog import Catalog, OfRetries, new_subscriptions
 from broker.access.catalog import Right as Right
 from broker.access.topic_sizes import QueueCount, TopicSizes
@@ -25,6 +27,7 @@ from quorate._limits import NAME_CHARS, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.access.control import AccessControl, Principal
 from quorate.access.model import Action, Kind
+from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import (
     CHECK_MAX_TIME_TOPIC,
     RETRY_TOPIC_PREFIX,
@@ -134,33 +137,45 @@ class AccessService:
             return True
         return self._excess("", [(Action.SUB, Kind.GROUP, group), (Action.SUB, Kind.TOPIC, topic)]) is None
 
+    def _check_room(self, principal: Principal | None, denial: Callable[[str], str | None]) -> Failure | None:
+        """Reject a request for which `denial(user)` finds no room, unless it is an administrator's."""
+        principal = principal or _NOBODY
+        if not self.is_on or self.control.is_super(principal) or (excess := denial(principal.user)) is None:
+            return None
+        return self._reject(principal, excess)
+
     def check_width(self, principal: Principal | None, topic: str, queues: int) -> Failure | None:
         """Check that the principal may give a topic this many queues, in view of its groups and of other topics."""
-        principal = principal or _NOBODY
-        if not self.is_on or self.control.is_super(principal):
-            return None
-        excess = self._sizes.widening_denial(principal.user, topic, queues)
-        excess = excess or self._queue_count.denial(principal.user, topic, queues, self._catalog.used_queues())
-        excess = excess or self._catalog.widening_denial(principal.user, topic, queues)
-        return None if excess is None else self._reject(principal, excess)
+
+        def denial(user: str) -> str | None:
+            excess = self._sizes.widening_denial(user, topic, queues)
+            excess = excess or self._queue_count.denial(user, topic, queues, self._catalog.used_queues())
+            return excess or self._catalog.widening_denial(user, topic, queues)
+
+        return self._check_room(principal, denial)
+
+    def within_width(self, principal: Principal | None, config: TopicConfig) -> TopicConfig:
+        """Return the configuration of a missing retry topic, with one queue if the principal has no room for more."""
+        name, queues = config.topic_name, config.write_queue_nums
+        if queues == 1 or self._state.topics.get_pending(name) or self.check_width(principal, name, queues) is None:
+            return config
+        return replace(config, read_queue_nums=1, write_queue_nums=1)
+
+    def check_change(self, principal: Principal | None, topic: str) -> Failure | None:
+        """Check that a topic is small enough for the principal to change, purge or delete it."""
+        return self._check_room(principal, lambda user: self._sizes.change_denial(user, topic))
 
     def check_growth(
         self, principal: Principal | None, table: ConfigTable[Any], name: str, config: object
     ) -> Failure | None:
         """Check that the principal has room for a new configuration of a topic or a group."""
-        principal = principal or _NOBODY
-        if not self.is_on or self.control.is_super(principal):
-            return None
-        excess = self._catalog.growth_denial(principal.user, table, name, config)
-        return None if excess is None else self._reject(principal, excess)
+        return self._check_room(principal, lambda user: self._catalog.growth_denial(user, table, name, config))
 
     def check_filter(self, principal: Principal | None, group: str, topic: str, filters: Filters) -> Failure | None:
         """Check that the principal has room for a group's new filters in a work queue, which are stored."""
-        principal = principal or _NOBODY
-        if not (self.is_on and self._catalog.is_full()) or self.control.is_super(principal):
+        if not (self.is_on and self._catalog.is_full()):
             return None
-        excess = self._catalog.filter_denial(principal.user, group, topic, filters)
-        return None if excess is None else self._reject(principal, excess)
+        return self._check_room(principal, lambda user: self._catalog.filter_denial(user, group, topic, filters))
 
     def check_unnamed(self, principal: Principal | None, rights: Iterable[Right], what: str) -> Failure | None:
         """Check rights on resources that the request has not named. Only the audit log names them."""

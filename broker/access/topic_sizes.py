@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
-from itertools import islice, takewhile
+from itertools import accumulate, islice, takewhile
 from typing import TYPE_CHECKING, Final
 
 from broker.access.catalog import CREATION_S, Subscription
@@ -30,6 +30,8 @@ ADMITTED_MAX: Final = 65_536
 EXPIRED_AT_ONCE: Final = 1_024
 QUEUES_MIN: Final = 16
 """A narrower topic counts as this wide, because a group costs as much as several of its offsets."""
+CHANGED_FACTOR: Final = 1.5
+"""How far beyond `TOPIC_OFFSETS` an ordinary user may still change a topic. It exceeds the reserve."""
 CLOSED_AT_ONCE: Final = 8_192
 """A new subscriber gets offsets in all closed queues in one step, so a user may be about to add only so many."""
 
@@ -111,6 +113,17 @@ class TopicSizes:
         if is_wider and queues * self._groups(name) > TOPIC_OFFSETS:
             return _too_large(user, name, f"{queues} queues", "choose fewer")
         return None
+
+    def change_denial(self, user: str, name: str) -> str | None:
+        """Return an error message if a topic has too many offsets to be changed in one step, however it got them."""
+        offsets = self._state.offsets
+        sizes = (max(len(offsets.row_of(group, name)), QUEUES_MIN) for group in offsets.readers_of(name))
+        if all(total <= CHANGED_FACTOR * TOPIC_OFFSETS for total in accumulate(sizes)):
+            return None
+        return (
+            f"User:{user} cannot change, purge or delete the topic {name}, because its consumer groups have far more "
+            f"than {TOPIC_OFFSETS} offsets in it (TOPIC_OFFSETS): delete groups first, or ask an administrator."
+        )
 
     def _width(self, topic: TopicConfig) -> int:
         """Return the number of a topic's queues, closed ones too."""

@@ -112,7 +112,8 @@ class GroupService:
         if config is not None and config.retry_queue_nums > 0:
             topic = retry_topic_config(config)
             if self._state.topics.get_pending(topic.topic_name) is None:
-                self.create_once(f"topic {topic.topic_name}", ("topic_put", topic), user_of(principal))
+                op = "topic_put", self._access.within_width(principal, topic)
+                self.create_once(f"topic {topic.topic_name}", op, user_of(principal))
         return config
 
     def create_once(self, what: str, op: tuple[Any, ...], user: str = "") -> None:
@@ -181,7 +182,7 @@ class GroupService:
         """Like `heartbeat`, for any number of groups. It skips those that the client has `left` meanwhile."""
         if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
             return excess
-        results = []
+        results, check = [], partial(self._access.check_consume, caller.principal)
 
         def weight(consumer: ConsumerInfo) -> int:
             """It may create a group and a retry topic, and replaces or restores the client's former subscriptions."""
@@ -212,8 +213,8 @@ class GroupService:
             # Other heartbeats may have reached a limit meanwhile.
             excess = validate_heartbeat(self.clients, caller, client, part, producers) if pause else None
             result, joined = (excess, []) if excess else self._register(caller, client, part, producers, rejected)
-            results.append(result)
-            yield from self.subscribers.joined(joined, client.client_id, may_wait=True)
+            denial = yield from self.subscribers.joined(joined, client.client_id, check)
+            results.append(denial or result)
         return next((each for each in results if isinstance(each, Failure)), any(results))
 
     def _without_foreign_retries(self, consumer: ConsumerInfo) -> ConsumerInfo:

@@ -785,7 +785,8 @@ class OffsetService:
         limits: dict[str, int] = {}
         for name, queue_id in queues:
             if (offset := state.offsets.query(source, name, queue_id)) is not None:
-                wanted.setdefault(name, {})[queue_id] = offset
+                if validate_queue(state, name, queue_id) is None:  # no limit counts a closed queue that was never used
+                    wanted.setdefault(name, {})[queue_id] = offset
             elif queue_id == LATEST_START and (position := state.offsets.latest_start(source, name)) is not None:
                 limits[name] = position  # the source may have begun only in other Raft groups
         rows: list[OffsetRow] = []

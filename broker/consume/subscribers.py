@@ -190,13 +190,17 @@ class Subscribers:
                 if topic in state.holds and not state.offsets.has_offsets(group, topic):
                     yield topic
 
-    def joined(self, groups: Iterable[str], client_id: str, *, may_wait: bool = False) -> Steps[None]:
+    def joined(
+        self, groups: Iterable[str], client_id: str, check: Callable[[str, list[str]], Failure | None] | None = None
+    ) -> Steps[Failure | None]:
         """Subscribe a member's groups to its held topics. In other topics, the member chooses the start itself.
 
-        If too many of the user's subscriptions are postponed, this waits for its turn if it `may_wait`. Otherwise it
-        leaves the rest to a later heartbeat or read.
+        A caller that pauses passes `check(group, topics)`, because a topic may have been created since its own check.
+        Its last failure is returned. If too many of the user's subscriptions are postponed, such a caller waits for its
+        turn. Any other leaves the rest to a later heartbeat or read.
         """
         state, buffered = self._state, self._state.offsets.delta_size
+        denial = None
         clustering = filterfalse(self._clients.broadcasts, groups)
         new = ((group, topic) for group in clustering for topic in self.unsubscribed(group, client_id))
         for key, pause in by_weight(new if state.is_ready_leader else (), lambda key: state.offsets.weight_of(key[1])):
@@ -205,16 +209,19 @@ class Subscribers:
                 state.proposer.log_offsets()
                 yield None
                 buffered = 0
-            if must_wait := may_wait and self._queue.is_full(user) and not self._queue.has_room(user):
+            if must_wait := check is not None and self._queue.is_full(user) and not self._queue.has_room(user):
                 yield None  # which bounds the memory of the heartbeats that wait
                 yield from self._queue.wait(user)
                 buffered = 0
             if not state.is_ready_leader or state.check_open() is not None:
-                return
-            if must_wait or not self.postpone(*key, user):
+                return denial
+            if check is not None and (failure := check(key[0], [key[1]])) is not None:
+                denial = failure
+            elif must_wait or not self.postpone(*key, user):
                 self.subscribe(*key, user)
         if state.offsets.delta_size > buffered:  # no later message may be committed without these subscriptions
             state.proposer.log_offsets()
+        return denial
 
     def postpone(self, group: str, topic: str, user: str) -> bool:
         """Return whether a new subscription must wait for the user's earlier ones. It is then queued, if it fits."""

@@ -304,6 +304,7 @@ class SendBackService:
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times
         dead = record.reconsume_times >= limit or request.delay_level < 0 or group.retry_queue_nums <= 0
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)
+        topic = self._access.within_width(principal, topic)
         retry = partial(self._send_back, caller, principal, request, done, None)  # it does not keep the message
         nbytes = SEND_BYTES + text_bytes(request.error_type + request.error_text + request.origin_topic)
         if self._parked.park_copy(user_of(principal), topic, nbytes, retry, done):

@@ -375,6 +375,8 @@ class AdminProcessor:
                 return _invalid(problem)
             if denied := self._broker.access.check_growth(principal, self._state.topics, config.topic_name, config):
                 return denied
+            if config != old and (denied := self._broker.access.check_change(principal, config.topic_name)):
+                return denied
             changes.append((old, config))
         return changes
 
@@ -440,6 +442,8 @@ class AdminProcessor:
         purged_at = self._state.tables.purges.get_pending(name)
         if position is not None and purged_at is not None and purged_at >= position:
             self._state.proposer.after_in_flight(lambda failure: done(failure or 0))
+        elif denied := self._broker.access.check_change(conn.principal, name):
+            respond(denied)
         else:
             self._broker.topic_retention.purge(conn, name, optional(request.ext, "beforeMs", int, None), done)
         return None
@@ -466,7 +470,10 @@ class AdminProcessor:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
         has_returned = not is_strict and self._broker.subscriptions.was_just_deleted(group_of(name))
         done = respond_when_logged(self._broker.loop, request, conn)
-        delete_topic(self._state, name, done, has_returned=has_returned, user=user_of(conn.principal))
+        if denied := self._broker.access.check_change(conn.principal, name):
+            done(denied)
+        else:
+            delete_topic(self._state, name, done, has_returned=has_returned, user=user_of(conn.principal))
         return None
 
     def all_topic_configs(self, request: Command, conn: Client) -> bytes | None:

@@ -331,6 +331,10 @@ class NativePulls:
         is_stable = is_stable and not broker.rates.of(group) and not broker.offsets.tasks.is_changing(queue_key)
         is_stable = is_stable and broker.offsets.resets.get(*queue_key) is None  # the next pull ends a reset
         is_stable = is_stable and not broker.offsets.doubts_start(conn, queue_key)
+        if commits and self._access is not None:  # a group's first offset in a topic must pass the limits
+            is_stable = is_stable and bool(
+                state.offsets.row_of(group, topic) or state.offsets.uncommitted(*queue_key) is not None
+            )
         if state.holds.is_work_queue(topic) and as_filters(None, request.expression):  # an upgrade delays logging it
             is_stable = is_stable and state.tables.task_readers.has_had_filter(group, topic)
         queue = self._queues.get(topic, queue_id)

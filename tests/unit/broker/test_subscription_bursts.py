@@ -37,7 +37,7 @@ from tests.support.broker.secured import (
     send,
     user,
 )
-from tests.support.env import wait_until
+from tests.support.env import needs_extension, wait_until
 
 GROUPS = [f"{G}-{number}" for number in range(12)]
 WORK_QUEUE = "+work.queue=true"
@@ -349,3 +349,60 @@ async def test_a_postponed_subscription_does_not_pass_to_a_wider_successor(tmp_p
         queue.add.call_args.args[2]()
         await rig.settle()
         assert rig.broker().state.offsets.has_offsets(GROUPS[0], T) == is_subscribed
+
+
+async def test_only_an_administrator_changes_a_topic_with_far_too_many_offsets(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * 16)
+    purge, delete = (
+        Request(code, {"topic": T}) for code in (RequestCode.PURGE_TOPIC, RequestCode.DELETE_TOPIC_IN_BROKER)
+    )
+    async with with_tenant(tmp_path, 1, "") as rig:
+        for group in GROUPS[:4]:
+            await rig.ok("root", commit(T, group))
+        await rig.settle()
+        for request in put_topic(T, 1), purge, delete:
+            assert "delete groups first" in await rig.rejected("tenant", request)
+        await rig.ok("tenant", put_topic(T, 1, ""))
+        await rig.ok("root", purge)
+        await rig.ok(
+            "tenant", Request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": GROUPS[0], "cleanOffset": "true"})
+        )
+        await rig.ok("tenant", delete)
+
+
+async def test_a_clone_omits_closed_queues_that_were_never_used(tmp_path: Path) -> None:
+    clone = Request(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": GROUPS[0], "destGroup": GROUPS[1], "topic": T})
+    async with with_tenant(tmp_path, 4, "") as rig:
+        commits = [Request(commit().code, {**commit(T, GROUPS[0]).ext, "queueId": at}) for at in range(4)]
+        for request in *commits, send(e=2), put_topic(T, 1, ""), clone:
+            await rig.ok("root", request)
+        assert set(rig.broker().state.offsets.of_topic(GROUPS[1], T)) == {0, 2}
+
+
+async def test_a_heartbeat_is_checked_again_when_it_subscribes(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.access.topic_sizes.TOPIC_OFFSETS", 2 * 16)
+    monkeypatch.setattr("broker.consume.groups.GroupService._check_rights", lambda *_: iter(()))  # as for a new topic
+    async with with_tenant(tmp_path, 1) as rig:
+        assert "TOPIC_OFFSETS" in (await rig.ask("tenant", heartbeat("c", {group: [T] for group in GROUPS}))).remark
+        await rig.settle()
+        assert len(rig.broker().state.offsets.readers_of(T)) == 2
+
+
+async def test_a_retry_topic_is_recreated_with_one_queue_if_there_is_no_room(tmp_path: Path, monkeypatch) -> None:
+    wide = Request(
+        RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body={"groupName": GROUPS[0], "retryQueueNums": 500}
+    )
+    monkeypatch.setattr("broker.access.topic_sizes.RAFT_GROUP_QUEUES", 100)
+    async with with_tenant(tmp_path, 1) as rig:
+        await rig.ok("root", wide)
+        await rig.ok("tenant", heartbeat("c", {GROUPS[0]: []}))
+        await rig.settle()
+        assert rig.broker().state.topics.get(f"%RETRY%{GROUPS[0]}").write_queue_nums == 1
+
+
+@needs_extension
+@pytest.mark.parametrize(("offset", "path"), [(-1, "uncacheable"), (0, "first")])
+async def test_a_pull_that_commits_is_cached_only_once_its_group_has_an_offset(tmp_path, offset, path) -> None:
+    async with with_tenant(tmp_path, 1, "") as rig:
+        await rig.ok("tenant", pull(T, GROUPS[0], sysFlag=5, commitOffset=offset))
+        assert rig.broker().paths.pulls[path] == 1
