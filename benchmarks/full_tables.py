@@ -420,6 +420,8 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
         else:
             broker.ask([request])
         yield name
+    broker.ask([frame(Code.PURGE_TOPIC, {"topic": "wide"})])
+    yield "purging a topic with messages in all queues"
     used = used_queues(rows)
     broker.ask((lock(used[at : at + 512], owner="5" * 32, invisibleTime=HOUR_MS) for at in used[::512]), 1)
     yield "locking all queues for an owner"

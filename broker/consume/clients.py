@@ -423,6 +423,7 @@ class ClientTable:
         deque(self.disconnected_in_steps(conn), maxlen=0)
 
     def disconnected_in_steps(self, conn: Caller) -> Steps[None]:
+        """Like `disconnected`, for a connection that may have any number of subscriptions."""
         own: _Memberships | None = conn.attributes.get(_MEMBERSHIP)
         if own is None:
             return

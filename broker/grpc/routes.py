@@ -170,12 +170,10 @@ class RouteCache:
     def fetch(self, rpc: Rpc, topic: str, done: Callback[Route], *, may_be_cached: bool = True) -> None:
         """Ask the name servers for the topic's route. The callbacks for one topic are called in order of arrival."""
         user, nbytes = self._user_of(rpc), len(rpc.body) if len(rpc.body) > _SMALL_BYTES else 0
-        has_room = self._waiting_count.room(user, WAITING_MAX) and nbytes <= self._waiting_bytes.room(
-            user, WAITING_BYTES_MAX
-        )
+        fits = nbytes <= self._waiting_bytes.room(user, WAITING_BYTES_MAX)
         if may_be_cached and (route := self._cached(rpc, topic)) is not None:
             self._deliver(rpc, done, route)
-        elif not has_room or not self._start(topic, user):
+        elif not (fits and self._waiting_count.room(user, WAITING_MAX) and self._start(topic, user)):
             done(_TOO_MANY)
         else:
             self._waiting[topic].append((rpc, done, nbytes))

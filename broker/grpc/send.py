@@ -77,7 +77,7 @@ class SendHandler:
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest, route: Route | Failure | None = None) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
-        has_waited = route is not None
+        rate = self._decompressed if route is None else self._decompressed_late
         if route is None and not rpc.is_final and call.messages:
             topic = rpc.name_of(call.messages[0].topic)
             if (route := self._routes.get(rpc, topic)) is None:
@@ -89,9 +89,7 @@ class SendHandler:
             if user := user_of(rpc.principal):
                 check_values(call.messages)
                 self._inflating_s = None
-                meter = partial(
-                    self._decompress_for, self._decompressed_late if has_waited else self._decompressed, user
-                )
+                meter = partial(self._decompress_for, rate, user)
                 request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of, meter)
             else:
                 request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
