@@ -144,12 +144,14 @@ class AccessService:
             return None
         return self._reject(principal, excess)
 
-    def check_width(self, principal: Principal | None, topic: str, queues: int) -> Failure | None:
+    def check_width(
+        self, principal: Principal | None, topic: str, queues: int, *, is_now: bool = False
+    ) -> Failure | None:
         """Check that the principal may give a topic this many queues, in view of its groups and of other topics."""
 
         def denial(user: str) -> str | None:
             excess = self._sizes.widening_denial(user, topic, queues)
-            excess = excess or self._queue_count.denial(user, topic, queues, self._catalog.used_queues())
+            excess = excess or self._queue_count.denial(user, topic, queues, self._catalog.used_queues(), is_now=is_now)
             return excess or self._catalog.widening_denial(user, topic, queues)
 
         return self._check_room(principal, denial)
@@ -157,7 +159,8 @@ class AccessService:
     def within_width(self, principal: Principal | None, config: TopicConfig) -> TopicConfig:
         """Return the configuration of a missing retry topic, with one queue if the principal has no room for more."""
         name, queues = config.topic_name, config.write_queue_nums
-        if queues == 1 or self._state.topics.get_pending(name) or self.check_width(principal, name, queues) is None:
+        is_checked = queues > 1 and self._state.topics.get_pending(name) is None
+        if not is_checked or self.check_width(principal, name, queues, is_now=True) is None:
             return config
         return replace(config, read_queue_nums=1, write_queue_nums=1)
 

@@ -122,7 +122,8 @@ class TopicSizes:
             return None
         return (
             f"User:{user} cannot change, purge or delete the topic {name}, because its consumer groups have far more "
-            f"than {TOPIC_OFFSETS} offsets in it (TOPIC_OFFSETS): delete groups first, or ask an administrator."
+            f"than {TOPIC_OFFSETS} offsets in it (TOPIC_OFFSETS): first delete groups with their offsets (-r), or ask "
+            "an administrator."
         )
 
     def _width(self, topic: TopicConfig) -> int:
@@ -170,16 +171,17 @@ class QueueCount:
     def _topics_changed(self, names: list[str]) -> None:
         self._admitted_total -= sum(self._admitted.pop(name, 0) for name in names)
 
-    def denial(self, user: str, name: str, queues: int, used: int) -> str | None:
+    def denial(self, user: str, name: str, queues: int, used: int, *, is_now: bool = False) -> str | None:
         """Admit this number of queues for a topic. Return an error message if the further ones do not fit.
 
         `used` is the number of queues that have had a message. They keep their memory even if they are closed.
+        `is_now` is true if a retry topic is being created, and not only configured for its group.
         """
         topics, now = self._state.topics, self._monotonic()
         if now >= self._admitted_until:
             self._admitted, self._admitted_total, self._admitted_until = {}, 0, now + CREATION_S
         # A retry topic may be created at any later time, so only the reserve can count its further queues until then.
-        group = None if topics.get(name) else owner_of(name)
+        group = None if is_now or topics.get(name) else owner_of(name)
         added = queues - (1 if group else topics.width_of(name)) - self._admitted.get(name, 0)
         if added <= 0:
             return None

@@ -46,12 +46,12 @@ def waiting_slots(expression: str | None, kind: str | None = None, kept_bytes: i
 
 
 class WaitingSlots(Shares):
-    """The shares of waiting requests. A compiled filter counts once, for the first user that waits with it."""
+    """The shares of waiting requests. A compiled filter counts once for each user that waits with it."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._filters: dict[Filter, tuple[str, int]] = {}
-        """That user, and the number of requests."""
+        self._filters: dict[tuple[str, Filter], int] = {}
+        """The number of requests by user and filter."""
 
     def count(self, sign: int, user: str, slots: int, wanted: Filter | None) -> None:
         """Add (1) or remove (-1) a request."""
@@ -59,11 +59,11 @@ class WaitingSlots(Shares):
         if wanted is None:
             return
         for compiled in wanted.sql92 if isinstance(wanted, AnyFilter) else [wanted]:
-            first, before = self._filters.pop(compiled, (user, 0))
+            before = self._filters.pop((user, compiled), 0)
             if before + sign:
-                self._filters[compiled] = first, before + sign
+                self._filters[user, compiled] = before + sign
             if not (before and before + sign):
-                self.add(first, sign * (compiled.size // _TERMS_PER_SLOT))
+                self.add(user, sign * (compiled.size // _TERMS_PER_SLOT))
 
 
 def is_tag_type(expression_type: str | None) -> bool:

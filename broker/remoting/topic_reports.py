@@ -51,6 +51,8 @@ from quorate.remoting.topic_reports import (
 if TYPE_CHECKING:
     from broker.context import BrokerContext
 
+_EMPTY_WEIGHT: Final = 1 / 16
+"""How much of `LAGS_MAX` a closed queue without lag takes."""
 LAGS_MAX: Final = 8_192
 """Maximum number of (consumer group, queue) pairs whose lag one request computes. Further lags are unknown."""
 STORE_TIMES_MAX: Final = 16_384
@@ -62,7 +64,7 @@ class _Work:
     """Counts the work of one request, and lets other tasks run at intervals."""
 
     def __init__(self) -> None:
-        self.lags_left = LAGS_MAX
+        self.lags_left: float = LAGS_MAX
         self.consumers_left = TOPIC_CONSUMERS
         self.inherited: dict[str, int] = {}
         self._steps = 0
@@ -188,12 +190,16 @@ class TopicReportProcessor:
         for _ in add_inherited(self._state, topic, work.inherited):
             await work.step()
         if not consumer.is_broadcast and config.read_queue_nums <= work.lags_left:
-            consumer.lag = 0
-            for queue in queue_lags(self._state, clients, group, topic, work.inherited):
-                consumer.lag += 0 if queue is None else queue.lag or 0
-                work.lags_left -= 1
+            queues = queue_lags(self._state, clients, group, topic, work.inherited)
+            # A pause among the open queues would miss the messages that are popped meanwhile.
+            lags = [each.lag or 0 for each in islice(queues, config.read_queue_nums) if each]
+            work.lags_left -= len(lags)
+            await work.step(len(lags) + self._state.tables.pop.count_in(group, topic))
+            for closed in queues:
+                lags += [closed.lag or 0] if closed else []
+                work.lags_left -= 1 if closed else _EMPTY_WEIGHT
                 await work.step()
-            await work.step(self._state.tables.pop.count_in(group, topic))
+            consumer.lag = sum(lags)
         return consumer
 
     async def _ranges(self, config: TopicConfig, work: _Work) -> list[QueueRange]:

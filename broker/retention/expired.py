@@ -165,8 +165,6 @@ class ExpiredMessages:
         if not self._is_scan_due or not self._is_in_log_order:
             return
         is_new = not state.offsets.is_subscribed(group, topic)
-        if is_new and self._keeper_of(topic) == NO_GROUP:
-            self._count_now(topic, [NO_GROUP])  # once a group has subscribed, nothing shows these losses
         if is_new and group not in (owner_of(topic), self._keeper_of(topic)) and (lows := self._unscanned(topic)):
             self._joined.setdefault(topic, {})[group] = lows  # it has not needed the messages before these
         self._count_up_to([(queue_id, state.queues.min_offset(topic, queue_id))], group, topic)
@@ -240,6 +238,8 @@ class ExpiredMessages:
         self._count_unreadable()
         if is_purge or topic.startswith(DLQ_TOPIC_PREFIX):
             self._count_now(topic, self._groups_of(topic), queue_ids)
+        elif self._keeper_of(topic) == NO_GROUP:  # once a group has subscribed, nothing shows these losses
+            self._count_now(topic, [NO_GROUP], queue_ids)
 
     def _deleting_needed(self, position: int) -> Callable[[], None]:
         self._count_unreadable()  # before the minimum offsets rise again

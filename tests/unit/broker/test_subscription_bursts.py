@@ -361,7 +361,7 @@ async def test_only_an_administrator_changes_a_topic_with_far_too_many_offsets(t
             await rig.ok("root", commit(T, group))
         await rig.settle()
         for request in put_topic(T, 1), purge, delete:
-            assert "delete groups first" in await rig.rejected("tenant", request)
+            assert "first delete groups" in await rig.rejected("tenant", request)
         await rig.ok("tenant", put_topic(T, 1, ""))
         await rig.ok("root", purge)
         await rig.ok(
@@ -388,16 +388,19 @@ async def test_a_heartbeat_is_checked_again_when_it_subscribes(tmp_path: Path, m
         assert len(rig.broker().state.offsets.readers_of(T)) == 2
 
 
-async def test_a_retry_topic_is_recreated_with_one_queue_if_there_is_no_room(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize(("limit", "queues"), [(100, 1), (2_000, 500)])
+async def test_a_retry_topic_is_created_with_one_queue_if_there_is_no_room(
+    tmp_path, monkeypatch, limit, queues
+) -> None:
     wide = Request(
         RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body={"groupName": GROUPS[0], "retryQueueNums": 500}
     )
-    monkeypatch.setattr("broker.access.topic_sizes.RAFT_GROUP_QUEUES", 100)
+    monkeypatch.setattr("broker.access.topic_sizes.RAFT_GROUP_QUEUES", limit)
     async with with_tenant(tmp_path, 1) as rig:
         await rig.ok("root", wide)
         await rig.ok("tenant", heartbeat("c", {GROUPS[0]: []}))
         await rig.settle()
-        assert rig.broker().state.topics.get(f"%RETRY%{GROUPS[0]}").write_queue_nums == 1
+        assert rig.broker().state.topics.get(f"%RETRY%{GROUPS[0]}").write_queue_nums == queues
 
 
 @needs_extension
