@@ -71,6 +71,10 @@ class Jobs:
     def attach(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
 
+    def room(self, user: str) -> int:
+        """Return how many more small jobs a user may start."""
+        return self._shares.room(user, self._limit // 2)
+
     def start(
         self,
         job: Callable[[], Awaitable[None]],
@@ -88,7 +92,7 @@ class Jobs:
         """
         if self._nursery is None or self.running >= self._limit:
             return False
-        if user and not self._shares.room(user, self._limit // 2):
+        if user and not self.room(user):
             return False
         weight = 1 + nbytes // JOB_BYTES
         time_slice = self._slices.setdefault(user, _TimeSlice(self._loop.monotonic))

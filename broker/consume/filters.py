@@ -150,7 +150,7 @@ class PropertyScan:
             start = position - base
             end = start + size
             properties = properties_start(data, start)
-            self.terms += self._filter.size * (1 + (end - properties) // _TERM_BYTES)
+            self.terms += terms_of(self._filter, end - properties)
             if self._filter.matches(data, properties, end):
                 self.is_stopped = self._own is not None and not self._own.matches(data, properties, end)
                 if self.is_stopped or (self.found and self.nbytes + size > self._bytes_max):
@@ -164,6 +164,11 @@ class PropertyScan:
             if self._is_full:
                 break
         return True
+
+
+def terms_of(wanted: Filter, properties_bytes: int) -> int:
+    """Return the work of applying a filter to one message, in the unit of `TERMS_SCANNED_MAX`."""
+    return wanted.size * (1 + properties_bytes // _TERM_BYTES)
 
 
 def units_scanned(wanted: Filter) -> int:

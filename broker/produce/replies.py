@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from attrs import Factory, define, frozen
 
-from broker.jobs import Jobs
+from broker.jobs import JOB_BYTES, Jobs
 from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
 from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
 from broker.produce.properties import requester_of, split_requester, user_suffix
@@ -47,6 +47,8 @@ This is shorter than the time that a follower waits for the leader's response to
 """
 PUSHES_MAX: Final = 1_024
 """Maximum number of replies that are being pushed to requesters at the same time."""
+REPLIER_BYTES: Final = 8 * 1024 * 1024
+"""While this much of one user's replies is on its way to another, further ones are rejected."""
 KEPT_MAX: Final = 10_000
 KEPT_BYTES_MAX: Final = 16 * 1024 * 1024
 KEPT_S_MAX: Final = 60.0
@@ -350,23 +352,39 @@ class ReplyService:
         self._completer = sends.completer
         self._policy_of = sends.policy_of
         self.relay = relay
+        self._pair_jobs, self._pair_bytes = Shares(), Shares()
+        """The replies in progress, by the users of their requester and their replier."""
         self._rng = state.env.rng("broker.replies")
 
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
         """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
-        user = self.relay.user_charged(caller, request.properties)
+        user, replier = self.relay.user_charged(caller, request.properties), user_of(caller.principal)
+        pair, weight = f"{user} {replier}", 1 + push.nbytes // JOB_BYTES
+
+        def count(sign: int) -> None:
+            self._pair_jobs.add(pair, sign * weight)
+            self._pair_bytes.add(pair, sign * push.nbytes)
 
         async def job() -> None:
-            stored = trio.Event()
-            queue_id, queue_offset, position = self._store(caller, request, stored)
-            push_error = await self._push(request, push, user)
-            await stored.wait()
+            try:
+                stored = trio.Event()
+                queue_id, queue_offset, position = self._store(caller, request, stored)
+                push_error = await self._push(request, push, user)
+                await stored.wait()
+            finally:
+                count(-1)
             done(ReplyResult(queue_id, queue_offset, position, push_error))
 
-        failure = self._validate(request)
-        if failure is not None:
+        # Any replier can address any requester, so it may take only half of that user's room.
+        has_room = replier == user or (
+            self._pair_jobs.by_user.get(pair, 0) < self.relay.jobs.room(user)
+            and self._pair_bytes.by_user.get(pair, 0) < REPLIER_BYTES
+        )
+        if (failure := self._validate(request)) is not None:
             done(failure)
-        elif not self.relay.jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=user):
+        elif has_room and self.relay.jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=user):
+            count(1)
+        else:
             done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many replies wait for their clients"))
 
     def _validate(self, request: SendRequest) -> Failure | None:

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from broker.consume.filters import TERMS_SCANNED_MAX, terms_of
 from broker.consume.subscriptions import AnyFilter, as_filters, is_tag_type
 from broker.context import BrokerContext
 from broker.pop.ack import Receipt
@@ -89,13 +90,16 @@ class PopProcessor:
             is_shared = self._state.holds.may_be_work_queue(pop.topic)
             others = AnyFilter(self._state.tables.task_readers.filter_of(pop.group, pop.topic))
             retries = (batch for batch in result.batches if pop.is_ordered or batch.key.topic != pop.topic)
+            terms = 0
             for key, messages, _times in retries:
                 is_blocked = False
                 for offset, record in [(offset, decode_record(data)) for offset, data in messages.items()]:
                     properties = record.properties, 0, len(record.properties)
                     if is_blocked or not tags.matches(*properties):
                         del messages[offset]
-                        if is_blocked or (is_shared and others.matches(*properties)):
+                        is_unexamined = terms >= TERMS_SCANNED_MAX  # a later pop examines it
+                        terms += terms_of(others, len(record.properties)) if others.sql92 else 0
+                        if is_blocked or (is_shared and (is_unexamined or others.matches(*properties))):
                             is_blocked = pop.is_ordered  # no later message may overtake it
                             continue  # it returns after its invisible time, for the member that wants it
                         self._dead_letters.move(conn, Receipt(key, offset, pop.is_ordered), ignore_result)

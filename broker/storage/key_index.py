@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import closing, suppress
 from errno import EIO
 from heapq import merge
-from itertools import groupby
+from itertools import compress, groupby
 from typing import Any, Final
 
 import trio
@@ -128,15 +128,17 @@ class Rows:
         """
         first = bisect_left(self.seconds, begin_s)
         column = self.hashes[first : min(bisect_left(self.positions, before), bisect_right(self.seconds, end_s))]
-        packed = column.tobytes()
-        rows = merge(*(rows_of(packed, hash_) for hash_ in _candidates(hashes, column)), reverse=True)
+        rows = _rows_with(hashes, column)
         # A message can have thousands of keys with one hash, and each result costs its caller a read.
         return (position for position, _same in groupby(self.positions[first + row] for row in rows))
 
 
-def _candidates(hashes: Set[int], column: array[int]) -> Set[int]:
-    """Return those of `hashes` that are worth a search of their own in `column`. All that occur in it are included."""
-    return hashes if len(hashes) <= FEW_HASHES else {hash_ for hash_ in column if hash_ in hashes}
+def _rows_with(hashes: Set[int], column: array[int]) -> Iterator[int]:
+    """Yield each index of `column` that has one of `hashes`, highest first. A few are faster to search one by one."""
+    if len(hashes) > FEW_HASHES:
+        return compress(reversed(range(len(column))), map(hashes.__contains__, reversed(column)))
+    packed = column.tobytes()
+    return iter(merge(*(rows_of(packed, hash_) for hash_ in hashes), reverse=True))
 
 
 def encode_segment(rows: Rows) -> bytes:
@@ -170,8 +172,7 @@ def _read_rows(file: File, segment: KeySegment, hashes: Set[int] | None) -> Rows
     count, rows = segment.count, Rows()
     if hashes is not None and segment.hashes_crc is not None:
         packed = _read_exactly(file, 4 * count, _HEADER.size)
-        matches = (next(rows_of(packed, hash_), None) for hash_ in _candidates(hashes, array("I", packed)))
-        if crc32(packed) == segment.hashes_crc and all(row is None for row in matches):
+        if crc32(packed) == segment.hashes_crc and next(_rows_with(hashes, array("I", packed)), None) is None:
             return rows
     data = _read_exactly(file, _HEADER.size + 16 * count, 0)
     columns = memoryview(data)[_HEADER.size :]

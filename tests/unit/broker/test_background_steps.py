@@ -18,6 +18,7 @@ from broker.produce.reappend import STEP_PROPERTIES, properties_in
 from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import STEP_BYTES
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
+from broker.storage.key_index import Rows
 from broker.timers import service as timers
 from broker.transactions.resolve import Decision
 from quorate.remoting.codes import RequestCode as Code
@@ -262,3 +263,26 @@ async def test_large_commits_that_wait_for_the_log_leave_room_for_a_small_one(tm
 
 def test_the_keys_of_copied_messages_count_towards_a_step() -> None:
     assert properties_in(b"KEYS\x01" + b"k " * 16_000 + b"\x02") > STEP_PROPERTIES // 8
+
+
+async def test_a_pop_examines_few_of_its_retries_for_other_members(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.remoting.pop.TERMS_SCANNED_MAX", 1)
+    jobs, own = create_topic("jobs"), pop("jobs", queueId=-1, maxMsgNums=8, expType="SQL92", exp="z IS NULL")
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", jobs._replace(ext=jobs.ext | {"attributes": "+work.queue=true"}))
+        await rig.ask("root", own)
+        await rig.ok("root", send("jobs", body=encode_batch_item(0, b"x", b"") * 8, m="true", e=0))
+        await rig.ok("root", own._replace(ext=own.ext | {"invisibleTime": 1_000}))
+        await wait_until(lambda: rig.broker().state.queues.max_offset(pop_retry_topic(G, "jobs", RETRY_V2), 0) == 8)
+        with patch.object(AnyFilter, "matches", autospec=True, side_effect=AnyFilter.matches) as matches:
+            assert not (await rig.ask("root", pop("jobs", queueId=-1, maxMsgNums=8, exp="none"))).body
+        assert sum(bool(call.args[0].sql92) for call in matches.call_args_list) == 1
+        assert rig.broker().state.tables.pop.in_flight == 8
+
+
+def test_a_key_is_found_in_many_topics_with_one_pass_over_the_index() -> None:
+    rows = Rows()
+    for column in rows.hashes, rows.positions, rows.seconds:
+        column.extend(range(100))
+    with patch("broker.storage.key_index.rows_of", None):
+        assert list(rows.find_any(set(range(0, 200, 10)), 85, 15, 100)) == list(range(80, 10, -10))

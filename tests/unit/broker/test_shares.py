@@ -795,3 +795,17 @@ async def test_messages_with_many_properties_are_copied_in_short_steps(tmp_path:
                 ask(end_transaction(each) if is_half else pop(invisibleTime=5_000))
         await wait_until(lambda: sum(counts) == LIMIT, limit=10)
         assert max(counts) <= 7
+
+
+@pytest.mark.parametrize(("count", "nbytes", "admitted"), [(64, 1, 16), (8, 1_000, 2)])
+async def test_one_replier_leaves_a_requester_room_for_others(tmp_path, monkeypatch, count, nbytes, admitted) -> None:
+    monkeypatch.setattr("broker.produce.replies.PUSHES_MAX", 64)
+    monkeypatch.setattr("broker.produce.replies.REPLIER_BYTES", 2_000 if nbytes > 1 else 1_000_000)
+    async with secured(tmp_path) as rig:
+        slow, jobs = await rig.cluster.env.net.dial(*rig.broker().config.listen), rig.broker().replies.relay.jobs
+        await slow.send_parts([encode_command(await rig.signed("consumer", heartbeat("slow", {}, "P")))])
+        await slow.receive_some()
+        responses = [rig.in_background("producer", reply("slow")._replace(body=bytes(nbytes))) for _ in range(count)]
+        await wait_until(lambda: sum(map(bool, responses)) == count - admitted)
+        rig.in_background("root", reply("slow"))
+        await wait_until(lambda: jobs.running == admitted + 1, limit=1)
