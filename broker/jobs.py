@@ -84,18 +84,20 @@ class Jobs:
         nbytes: int = 0,
         *,
         user: str,
+        worker: str | None = None,
     ) -> bool:
         """Start `job` in the background. Return False if too many jobs are running or the node is not running.
 
         If the job raises an unexpected exception, `on_error` is called with a failure. The exception is logged together
         with `peer` (the client's address) and `code` (the request code). Jobs with a `user` share half the limit.
+        The job runs in the time slice of `worker`, if that is another user.
         """
         if self._nursery is None or self.running >= self._limit:
             return False
         if user and not self.room(user):
             return False
         weight = 1 + nbytes // JOB_BYTES
-        time_slice = self._slices.setdefault(user, _TimeSlice(self._loop.monotonic))
+        time_slice = self._slices.setdefault(user if worker is None else worker, _TimeSlice(self._loop.monotonic))
         self._nursery.start_soon(self._run, lambda: time_slice.run(job()), on_error, peer, code, weight, user)
         self._shares.add(user, weight if user else 0)
         self.running += weight

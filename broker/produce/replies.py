@@ -359,7 +359,7 @@ class ReplyService:
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
         """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
         user, replier = self.relay.user_charged(caller, request.properties), user_of(caller.principal)
-        pair, weight = f"{user} {replier}", 1 + push.nbytes // JOB_BYTES
+        jobs, pair, weight = self.relay.jobs, f"{user} {replier}", 1 + push.nbytes // JOB_BYTES
 
         def count(sign: int) -> None:
             self._pair_jobs.add(pair, sign * weight)
@@ -377,12 +377,12 @@ class ReplyService:
 
         # Any replier can address any requester, so it may take only half of that user's room.
         has_room = replier == user or (
-            self._pair_jobs.by_user.get(pair, 0) < self.relay.jobs.room(user)
+            self._pair_jobs.by_user.get(pair, 0) < jobs.room(user)
             and self._pair_bytes.by_user.get(pair, 0) < REPLIER_BYTES
         )
         if (failure := self._validate(request)) is not None:
             done(failure)
-        elif has_room and self.relay.jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=user):
+        elif has_room and jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=user, worker=replier):
             count(1)
         else:
             done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many replies wait for their clients"))

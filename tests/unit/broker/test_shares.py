@@ -809,3 +809,4 @@ async def test_one_replier_leaves_a_requester_room_for_others(tmp_path, monkeypa
         await wait_until(lambda: sum(map(bool, responses)) == count - admitted)
         rig.in_background("root", reply("slow"))
         await wait_until(lambda: jobs.running == admitted + 1, limit=1)
+        assert set(jobs._slices) == {"producer", "root"}
