@@ -158,7 +158,7 @@ class BrokerContext:
         state, loop, settings, access = self.state, self.loop, self.settings, self.access
         self.offset_history = OffsetHistory(self.env.clock.monotonic)
         self.expired = ExpiredMessages(state)
-        self.state.tables.cleanup.for_each = self.loop.steps.for_each
+        self.state.tables.cleanup.for_each = self.loop.steps.clean_up
         self.long_poll = LongPollTable(self.loop.steps)
         self.pop_waits = PopWaits(state, loop)
         self.rates = ConsumeRates(state, loop)

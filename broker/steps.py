@@ -135,6 +135,13 @@ class Stepper:
         for name, own in by_user.items():
             self.later(name, own, call)
 
+    def clean_up[T](self, items: Sequence[T], call: Callable[[T], None]) -> None:
+        """Like `for_each`, for a step that is long already: several calls are all left to later steps."""
+        if len(items) > 1:
+            self.later("", list(items), call)
+        else:
+            self.for_each(items, call)
+
     def later[T](self, user: str, items: list[T], call: Callable[[T], None]) -> None:
         """Call a function with each item, in the user's next steps."""
 

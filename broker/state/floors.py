@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from broker.state.table import LazyRows, Operation
+from quorate.runtime.collector import uncollected
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -21,7 +22,8 @@ def floor_operation(
     topic: str, floors: Mapping[int, int], *, is_purge: bool, pins: Sequence[list[Any]] = ()
 ) -> tuple[Any, ...]:
     """Return the log operation that raises a topic's floors, which are given by queue id."""
-    operation = "topic_floor", topic, list(map(list, floors.items())), is_purge
+    with uncollected():
+        operation = "topic_floor", topic, list(map(list, floors.items())), is_purge
     return (*operation, pins) if pins else operation  # members of earlier releases accept no pins
 
 

@@ -30,8 +30,9 @@ def _bitmap_of(queue_ids: Collection[int]) -> int:
     """Unlike a sum of shifted bits, this takes linear time."""
     valid = list(filter(_IDS.__contains__, queue_ids))
     digits = bytearray(b"0") * (max(valid, default=0) - BROADCASTS + 1)
+    last, one = BROADCASTS - 1, ord("1")
     for queue_id in valid:
-        digits[BROADCASTS - 1 - queue_id] = ord("1")
+        digits[last - queue_id] = one
     return int(digits, 2)
 
 
