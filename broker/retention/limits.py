@@ -593,15 +593,18 @@ class TopicRetention:
         """Return the number of each queue's visible messages below its floor."""
         queues, counts = self._state.queues, {}
         for queue, offset in floors.items():
-            counts[queue] = max(0, offset - queues.min_offset(queue.topic, queue.queue_id))
+            is_settled = queue.settled_to >= queues.trimmed_to  # this saves a lookup in each of very many queues
+            low = queue.min_offset if is_settled else queues.min_offset(queue.topic, queue.queue_id)
+            counts[queue] = offset - low if offset > low else 0
             if queue.topic in queues.pins:
                 counts[queue] += sum(each < offset for each in queues.pinned(queue.topic, queue.queue_id))
         return counts
 
     def _purging(self, topic: str, floors: Floors, counts: Floors | None = None) -> list[Operation]:
         counts = self._counts_below(floors) if counts is None else counts
-        stay = self._hider.ends(topic)  # a floor behind an uncommitted deletion would apply to the topic's successor
-        rows = {queue.queue_id: to for queue, to in floors.items() if queue in stay and counts[queue]}
+        # A floor behind an uncommitted deletion would apply to the topic's successor.
+        stay = self._state.queues.pending.get(topic.encode(), {}).get
+        rows = {queue.queue_id: to for queue, to in floors.items() if stay(queue.queue_id) is queue and counts[queue]}
         return [floor_operation(topic, rows, is_purge=True)] if rows else []
 
     def _log_purge(self, topic: str, floors: Floors, ops: list[Operation], done: Callback[int]) -> None:

@@ -55,9 +55,8 @@ class TopicFloors:
         for listener in self.on_rising:
             listener(topic, [row[0] for row in rows], is_purge)
         for table in (self._queues.floors, self._purged) if is_purge else (self._queues.floors,):
-            floors = table[topic] = table.get(topic, {}).copy()  # a snapshot may share the old ones
-            for queue_id, offset in rows:
-                floors[queue_id] = max(offset, floors.get(queue_id, 0))
+            old = table.get(topic, {})  # a snapshot may share it
+            table[topic] = old | {at: offset for at, offset in rows if offset >= old.get(at, 0)}
         self._queues.floors_changed([topic])
 
     def _raised(self, *_arguments: Any) -> None:
@@ -100,7 +99,7 @@ class Pins:
 
     def _replace(self, _term: int, topic: str, rows: list[list[int]], _is_purge: bool, pins: Any = ()) -> None:
         old, floor = self._queues.pins.get(topic, {}), self._queues.floor
-        floors = {row[0]: row[1] for row in rows}
+        floors = {row[0]: row[1] for row in rows} if old else {}
         kept = [pin for pin in self._rows(old) if pin[1] >= floors.get(pin[0], 0)]
         # A purge may have come between the leader's choice and this entry.
         kept += [pin for pin in pins if pin[1] >= floor(topic, pin[0]) or pin[1] in old.get(pin[0], ())]
