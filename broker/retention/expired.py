@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -112,6 +112,8 @@ class ExpiredMessages:
         """By topic, queue id and group, the offset up to which a group has been counted since that scan."""
         self._joined: dict[str, dict[str, dict[int, int]]] = {}
         """By topic and group, the minimum offsets at which the group has subscribed since that scan."""
+        self._unread_at_loss: set[str] = set()
+        """The held topics that had no group when a trim last deleted needed messages."""
         self._lows_at: tuple[int, ...] = ()
         self._lows: dict[str, dict[int, int]] = {}
         """By topic, those offsets in the state `_lows_at`. One entry may add thousands of subscribers."""
@@ -165,6 +167,9 @@ class ExpiredMessages:
         if not self._is_scan_due or not self._is_in_log_order:
             return
         is_new = not state.offsets.is_subscribed(group, topic)
+        if topic in self._unread_at_loss:  # once a group has subscribed, nothing shows these losses
+            self._unread_at_loss.remove(topic)
+            self._count_now(topic, [NO_GROUP])
         if is_new and group not in (owner_of(topic), self._keeper_of(topic)) and (lows := self._unscanned(topic)):
             self._joined.setdefault(topic, {})[group] = lows  # it has not needed the messages before these
         self._count_up_to([(queue_id, state.queues.min_offset(topic, queue_id))], group, topic)
@@ -248,6 +253,7 @@ class ExpiredMessages:
     def _needed_deleted(self, delayed: Iterator[int | None], unreadable: dict[tuple[str, int], int]) -> None:
         if self._is_in_log_order or self._state.raft.has_trimmed_alone:
             self._unreadable_delayed = unreadable | self._unreadable_delayed
+            self._unread_at_loss = set(filterfalse(self._state.offsets.readers_of, self._state.holds.topics))
             for topic in filter(self._state.tables.task_readers.is_filtered, self._state.holds.topics):
                 self._count_now(topic, self._groups_of(topic))  # before the audit passes the deleted tasks
             for _ in self._count_in_flight():
