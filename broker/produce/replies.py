@@ -47,8 +47,10 @@ This is shorter than the time that a follower waits for the leader's response to
 """
 PUSHES_MAX: Final = 1_024
 """Maximum number of replies that are being pushed to requesters at the same time."""
-REPLIER_BYTES: Final = 8 * 1024 * 1024
-"""While this much of one user's replies is on its way to another, further ones are rejected."""
+REPLIER_JOBS: Final = 8
+"""One user may push this many replies to another even if that one's share is used up."""
+REPLIER_BYTES: Final = 24 * 1024 * 1024
+"""While this much of one user's replies is on its way to a client of another, further ones are rejected."""
 KEPT_MAX: Final = 10_000
 KEPT_BYTES_MAX: Final = 16 * 1024 * 1024
 KEPT_S_MAX: Final = 60.0
@@ -352,18 +354,21 @@ class ReplyService:
         self._completer = sends.completer
         self._policy_of = sends.policy_of
         self.relay = relay
-        self._pair_jobs, self._pair_bytes = Shares(), Shares()
-        """The replies in progress, by the users of their requester and their replier."""
+        self._pair_jobs, self._path_bytes = Shares(), Shares()
+        """The replies in progress of each replier's user: by requester's user, and by requester's client id."""
         self._rng = state.env.rng("broker.replies")
 
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
         """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
         user, replier = self.relay.user_charged(caller, request.properties), user_of(caller.principal)
-        jobs, pair, weight = self.relay.jobs, f"{user} {replier}", 1 + push.nbytes // JOB_BYTES
+        client_id, _suffix = split_requester(
+            (find_property(request.properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
+        )
+        jobs, pair, path = self.relay.jobs, f"{user} {replier}", f"{replier} {client_id}"
 
         def count(sign: int) -> None:
-            self._pair_jobs.add(pair, sign * weight)
-            self._pair_bytes.add(pair, sign * push.nbytes)
+            self._pair_jobs.add(pair, sign * (1 + push.nbytes // JOB_BYTES))
+            self._path_bytes.add(path, sign * push.nbytes)
 
         async def job() -> None:
             try:
@@ -375,14 +380,13 @@ class ReplyService:
                 count(-1)
             done(ReplyResult(queue_id, queue_offset, position, push_error))
 
-        # Any replier can address any requester, so it may take only half of that user's room.
-        has_room = replier == user or (
-            self._pair_jobs.by_user.get(pair, 0) < jobs.room(user)
-            and self._pair_bytes.by_user.get(pair, 0) < REPLIER_BYTES
-        )
+        # Any replier can address any requester, and so use up its share and fill its connection.
+        is_guaranteed = not jobs.room(user) and self._pair_jobs.by_user.get(pair, 0) < REPLIER_JOBS
+        charged = "" if replier != user and is_guaranteed else user
+        has_room = replier == user or self._path_bytes.by_user.get(path, 0) < REPLIER_BYTES
         if (failure := self._validate(request)) is not None:
             done(failure)
-        elif has_room and jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=user, worker=replier):
+        elif has_room and jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=charged, worker=replier):
             count(1)
         else:
             done(Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many replies wait for their clients"))

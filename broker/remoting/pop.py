@@ -39,6 +39,9 @@ reports no result once its clock is past the invisible time, of at most five min
 """
 _ACCEPTED: Final = (ErrorCode.TOO_MANY_POLLS, ErrorCode.OVERLOADED, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.INTERNAL)
 
+_TERMS_EXAMINED_MAX: Final = 8 * TERMS_SCANNED_MAX
+"""Bounds the work of finding out whether other members want a pop's retries. Any further ones count as wanted."""
+
 
 class PopProcessor:
     def __init__(self, broker: BrokerContext) -> None:
@@ -97,8 +100,8 @@ class PopProcessor:
                     properties = record.properties, 0, len(record.properties)
                     if is_blocked or not tags.matches(*properties):
                         del messages[offset]
-                        is_unexamined = terms >= TERMS_SCANNED_MAX  # a later pop examines it
-                        terms += terms_of(others, len(record.properties)) if others.sql92 else 0
+                        is_unexamined = terms >= _TERMS_EXAMINED_MAX
+                        terms += terms_of(others, len(record.properties)) if others.sql92 and not is_blocked else 0
                         if is_blocked or (is_shared and (is_unexamined or others.matches(*properties))):
                             is_blocked = pop.is_ordered  # no later message may overtake it
                             continue  # it returns after its invisible time, for the member that wants it

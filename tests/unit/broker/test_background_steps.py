@@ -266,7 +266,7 @@ def test_the_keys_of_copied_messages_count_towards_a_step() -> None:
 
 
 async def test_a_pop_examines_few_of_its_retries_for_other_members(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("broker.remoting.pop.TERMS_SCANNED_MAX", 1)
+    monkeypatch.setattr("broker.remoting.pop._TERMS_EXAMINED_MAX", 1)
     jobs, own = create_topic("jobs"), pop("jobs", queueId=-1, maxMsgNums=8, expType="SQL92", exp="z IS NULL")
     async with secured(tmp_path) as rig:
         await rig.ok("root", jobs._replace(ext=jobs.ext | {"attributes": "+work.queue=true"}))

@@ -797,7 +797,7 @@ async def test_messages_with_many_properties_are_copied_in_short_steps(tmp_path:
         assert max(counts) <= 7
 
 
-@pytest.mark.parametrize(("count", "nbytes", "admitted"), [(64, 1, 16), (8, 1_000, 2)])
+@pytest.mark.parametrize(("count", "nbytes", "admitted"), [(64, 1, 32), (8, 1_000, 2)])
 async def test_one_replier_leaves_a_requester_room_for_others(tmp_path, monkeypatch, count, nbytes, admitted) -> None:
     monkeypatch.setattr("broker.produce.replies.PUSHES_MAX", 64)
     monkeypatch.setattr("broker.produce.replies.REPLIER_BYTES", 2_000 if nbytes > 1 else 1_000_000)
