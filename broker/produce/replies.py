@@ -183,9 +183,8 @@ class ReplyRelay:
         self._work = trio.Event()
         loop.peer_messages.subscribe(self.receive, PUSH_REPLY, PUSH_OUTCOME)
 
-    def user_charged(self, replier: Caller, properties: bytes) -> str:
+    def user_charged(self, replier: Caller, client_id: str) -> str:
         """Return whose share a reply takes: its requester's if that is known, as one replier serves many."""
-        client_id = (find_property(properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
         if (requester := self.requesters.find(client_id)) is not None:
             return user_of(requester.principal)
         return self._remote_users.get(client_id) or user_of(replier.principal)
@@ -360,11 +359,9 @@ class ReplyService:
 
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
         """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
-        user, replier = self.relay.user_charged(caller, request.properties), user_of(caller.principal)
-        client_id, _suffix = split_requester(
-            (find_property(request.properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
-        )
-        jobs, pair, path = self.relay.jobs, f"{user} {replier}", f"{replier} {client_id}"
+        reply_to = (find_property(request.properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
+        user, replier = self.relay.user_charged(caller, reply_to), user_of(caller.principal)
+        jobs, pair, path = self.relay.jobs, f"{user} {replier}", f"{replier} {split_requester(reply_to)[0]}"
 
         def count(sign: int) -> None:
             self._pair_jobs.add(pair, sign * (1 + push.nbytes // JOB_BYTES))
