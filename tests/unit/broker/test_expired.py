@@ -214,16 +214,16 @@ async def test_a_floor_counts_losses_only_in_the_queues_that_it_purges(tmp_path,
         assert node.broker.expired.counts.get("T", {}).get("g", 0) == counted
 
 
-@pytest.mark.parametrize("pause_s", [0, 2])
-async def test_tasks_that_are_lost_just_before_the_first_subscription_are_counted(tmp_path, pause_s):
+@pytest.mark.parametrize("awaits_floor", [False, True])
+async def test_tasks_that_are_lost_just_before_the_first_subscription_are_counted(tmp_path, awaits_floor):
     async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
         node = cluster.nodes["n0"]
         await declare(mq, 100, WORK)
         await just_after_a_scan(node)
         await delete_all(node)
-        await trio.sleep(pause_s)
+        await wait_until(lambda: not awaits_floor or node.state.queues.floor("jobs", 0))
         await mq.admin.create_group("g", topics=["jobs"])
-        await trio.sleep(3 * SCAN_INTERVAL_S)
+        await wait_until(lambda: not node.broker.expired._is_scan_due, limit=3 * SCAN_INTERVAL_S)
         assert node.broker.expired.counts == {"jobs": {"": 100}}
 
 
@@ -236,5 +236,6 @@ async def test_finished_messages_do_not_count_as_lost_when_their_group_is_replac
         await delete_all(node)
         await log(node, "group_del", "g", True)
         await mq.admin.create_group("h", topics=["jobs"])
-        await trio.sleep(3 * SCAN_INTERVAL_S)
+        await wait_until(lambda: not node.broker.expired._is_scan_due, limit=3 * SCAN_INTERVAL_S)
+        assert node.state.queues.min_offset("jobs", 0) == 100
         assert not node.broker.expired.counts
