@@ -86,6 +86,8 @@ FILTER_CHARS: Final = 65_536
 """A subscription's filter expression, with all its tags."""
 SQL92_CHARS: Final = 8_192
 """An SQL92 expression that compiles."""
+SQL92_SEARCHES: Final = 64
+"""The CONTAINS terms of an SQL92 expression, if access control is on."""
 GROUP_FILTER_CHARS: Final = 262_144
 """All filter expressions of one client in one consumer group."""
 GROUP_TAGS: Final = 16_384

@@ -19,6 +19,8 @@ TERMS_SCANNED_MAX: Final = 16_000
 """Limits a scan to about 3 ms: the number of messages times the number of terms in the filter expression."""
 _TERM_BYTES: Final = 512
 """A term counts once more for each this many bytes of a message's properties, which it may have to search."""
+_SEARCHED_BYTES: Final = 16
+"""The same for a CONTAINS term, in the worst case."""
 _GAP_MAX: Final = 16_384
 """Messages that are at most this many bytes apart in the log are fetched with one read.
 
@@ -168,7 +170,7 @@ class PropertyScan:
 
 def terms_of(wanted: Filter, properties_bytes: int) -> int:
     """Return the work of applying a filter to one message, in the unit of `TERMS_SCANNED_MAX`."""
-    return wanted.size * (1 + properties_bytes // _TERM_BYTES)
+    return wanted.size * (1 + properties_bytes // _TERM_BYTES) + wanted.searches * (properties_bytes // _SEARCHED_BYTES)
 
 
 def units_scanned(wanted: Filter) -> int:

@@ -34,6 +34,7 @@ from quorate._limits import (
     QUEUE_LOCKS,
     REQUEST_LOCKS,
     SQL92_CHARS,
+    SQL92_SEARCHES,
 )
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -237,6 +238,10 @@ class GroupService:
         """Add the groups that the caller may not join to `rejected`. Yield where a pause is due."""
         for group, _settings, subscriptions in consumers if self._access.is_on else ():
             named = [each.topic for each in subscriptions or ()]
+            filters = (each.expression for each in subscriptions or () if each.expression_type == SQL92)
+            if (failure := next(filter(None, map(_too_many_searches, filters)), None)) is not None:
+                rejected[group] = failure
+                continue
             if subscriptions is None:  # the former ones apply, and their topics may have been created since
                 named = list(self.subscribers.unsubscribed(group, client_id))
             for topics, pause in in_parts(named, weight=weight_of):
@@ -343,9 +348,10 @@ class GroupService:
         if failure is not None:
             return failure
         try:
-            return filter_of(expression)
+            compiled = filter_of(expression)
         except InvalidExpression as error:
             return Failure(ErrorCode.INVALID_FILTER, str(error))
+        return (_too_many_searches(expression) if self._access.is_on else None) or compiled
 
     # -------------------------------------------------------------------------------------------------- queue locks
 
@@ -451,6 +457,17 @@ def _compile_filters(consumers: Sequence[ConsumerInfo]) -> Steps[None]:
         yield from pause
         with suppress(InvalidExpression):
             filter_of(expression)
+
+
+def _too_many_searches(expression: str) -> Failure | None:
+    """A filter's evaluation of one message cannot be interrupted, and each search may take a third of a millisecond."""
+    with suppress(InvalidExpression):
+        if (count := filter_of(expression).searches) > SQL92_SEARCHES:
+            remark = (
+                f"The filter has {count} CONTAINS terms, over the limit of {SQL92_SEARCHES} (SQL92_SEARCHES): use IN."
+            )
+            return Failure(ErrorCode.INVALID_FILTER, remark)
+    return None
 
 
 def _groups_rejected(rejected: dict[str, Failure]) -> Failure:

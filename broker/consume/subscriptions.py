@@ -132,6 +132,7 @@ class AnyFilter(Filter):
         self._tags = [_tags_of(text) for kind, text in filters if kind == TAG]
         self.sql92 = [filter_of(text) for kind, text in filters if kind != TAG]
         self.size = 1 + sum(each.size for each in self.sql92)
+        self.searches = sum(each.searches for each in self.sql92)
 
     def evaluate(self, data: bytes, start: int, end: int) -> bool:
         tag = find_property(data, b"TAGS\x01", start, end) if self._tags else None

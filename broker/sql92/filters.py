@@ -25,7 +25,7 @@ A filter that uses more parses all of the message's properties into a dict.
 class Filter:
     """A compiled SQL92 filter. `size` is the number of nodes in its syntax tree, a measure of its cost per message."""
 
-    __slots__ = ("_evaluate", "_names", "_searched", "ignored_from", "size")
+    __slots__ = ("_evaluate", "_names", "_searched", "ignored_from", "searches", "size")
 
     def __init__(self, expression: str) -> None:
         """Compile `expression`. Raises InvalidExpression."""
@@ -33,6 +33,8 @@ class Filter:
         condition = parser.parse()
         self._evaluate = condition.evaluate
         self.size = condition.size
+        self.searches = parser.searches
+        """The number of CONTAINS terms, each of which may examine a whole property slowly."""
         self._names = [name.encode() for name in parser.names]
         self._searched = [name + b"\x01" for name in self._names]
         self.ignored_from = parser.ignored_from

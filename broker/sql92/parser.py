@@ -26,6 +26,8 @@ class Parser:
         self._depth = 0
         self.names: dict[str, int] = {}
         """Maps each property name in the expression to its index in the list of values that evaluation receives."""
+        self.searches = 0
+        """The number of CONTAINS terms."""
         self.ignored_from: int | None = None
         """The 1-based position of any extra text after the complete expression, or None. RocketMQ ignores such text."""
 
@@ -91,6 +93,7 @@ class Parser:
                 continue
             is_not = self._accept("NOT")
             if token := self._accept(*terms.SEARCHES):
+                self.searches += token.kind == "CONTAINS"
                 left = terms.has_text(left, token.kind, self._text(), wanted=not is_not)
             elif self._accept("BETWEEN"):
                 low = self._unary()

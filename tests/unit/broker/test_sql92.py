@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
+from broker.consume.filters import terms_of
 from broker.sql92 import filters
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import CACHED_LENGTH_MAX, LENGTH_MAX, Filter, FilterCache
@@ -238,3 +239,4 @@ def test_nested_ranges_cost_no_more_than_their_length(operator: str) -> None:
 
 def test_a_long_search_text_counts_towards_the_cost_of_a_filter() -> None:
     assert Filter(f"a CONTAINS '{'0' * 1_600}'").size > 100
+    assert terms_of(Filter("a CONTAINS 'b'"), 30_000) > 10 * terms_of(Filter("a STARTSWITH 'b'"), 30_000)
