@@ -5,17 +5,20 @@ The floors of a filtered work queue wait until its skipped tasks have been count
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import repeat
+from itertools import compress, repeat
 from operator import gt
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from broker.consume.filters import terms_of
 from broker.consume.subscriptions import AnyFilter
 from broker.peer_versions import TASK_READERS_SINCE
+from broker.state.holds import QUEUES_PER_STEP
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import has_hold, retry_topic
@@ -45,10 +48,15 @@ async def _compile(filters: Filters, pacer: Pacer) -> AnyFilter:
 
 async def _any_matches(filters: list[AnyFilter], properties: tuple[bytes, int, int], pacer: Pacer) -> bool:
     for each in filters:
-        await pacer.add(each.size)
+        await pacer.add(terms_of(each, properties[2] - properties[1]))
         if each.matches(*properties):
             return True
     return False
+
+
+def _beyond(offsets: Mapping[int, int], ends: Mapping[int, int]) -> Iterator[int]:
+    """Yield the ids of the queues whose offset is beyond the end, which is 0 by default."""
+    return compress(offsets, map(gt, offsets.values(), map(ends.get, offsets, repeat(0)), strict=True))
 
 
 class _Reader:
@@ -81,6 +89,7 @@ class TaskAudit:
         self._examining = trio.Lock()
         self._pacer = Pacer(COMPARISONS_AT_ONCE)
         self._is_whole = True
+        self._corrections = 0
         self._moved: dict[str, set[int]] = {}
         """By retry topic whose offsets were all corrected lately, the queues whose offsets have changed since."""
         self._prepared: set[str] = set()
@@ -121,20 +130,28 @@ class TaskAudit:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
         for topic in filter(self._state.holds.uncorrected.__contains__, names if self._state.is_ready_leader else ()):
             self._state.holds.uncorrected.remove(topic)
-            self._correct_topic(topic, self._moved_groups if topic in self._prepared else None)
+            self._correct_topic(topic)
             self._prepared.discard(topic)
 
-    def prepare_hold(self, config: TopicConfig) -> None:
-        """Log the corrections ahead of a configuration that adds a hold, so that every later leader has them."""
-        if has_hold(config.attributes) and config.topic_name not in self._state.holds:
-            self._correct_topic(config.topic_name)
-            self._prepared.add(config.topic_name)
-            self._state.proposer.log_offsets()
+    def prepare_hold(self, config: TopicConfig, limit: float = math.inf) -> bool:
+        """Log the corrections ahead of a configuration that adds a hold, so that every later leader has them.
 
-    def _correct_topic(self, topic: str, among: set[str] | None = None) -> None:
-        list(self._correct_offsets(topic, among, is_at_once=True))
+        Returns False if it has stopped after about `limit` corrections. Repeat the call once those are committed.
+        """
+        if has_hold(config.attributes) and (topic := config.topic_name) not in self._state.holds:
+            if not self._correct_topic(topic, limit):
+                return False
+            self._prepared.add(topic)
+            self._state.proposer.log_offsets()
+        return True
+
+    def _correct_topic(self, topic: str, limit: float = math.inf) -> bool:
+        among, end = self._moved_groups if topic in self._prepared else None, self._corrections + limit
+        if any(self._corrections >= end for _ in self._correct_offsets(topic, among, is_at_once=True)):
+            return False
         for key in self._state.offsets.uncommitted_in(topic):
             self._correct(*key, self._state.offsets.uncommitted(*key) or 0)
+        return True
 
     async def run(self) -> None:
         """Examine the held topics periodically, until cancelled."""
@@ -199,27 +216,31 @@ class TaskAudit:
         """
         state, row_of, ends = self._state, self._state.offsets.row_of, defaultdict[str, dict[int, int]](dict)
         for group in state.offsets.groups_of(topic, among):
+            if topic not in ends:
+                queues = state.queues.pending.get(topic.encode(), {})
+                ends[topic] = {at: queue.next_offset for at, queue in queues.items()}
             for name in (topic, pulled := retry_topic(group), *retry_topics_of(state.tables, group, topic)):
                 row = row_of(group, name)
                 if row and is_at_once and name == pulled:  # one step may add a hold to many topics of this group
                     self._correct_moved_retries(group)
-                elif row and any(map(gt, row.values(), map(ends[name].get, row, repeat(0)), strict=True)):
+                elif row and next(_beyond(row, ends[name]), None) is not None:
                     yield from self._rewind(group, name, ends[name])  # most rows need no visit
             yield
 
     def _rewind(self, group: str, topic: str, ends: dict[int, int]) -> Steps[None]:
         """`ends` has earlier ends of the topic's queues, so that each is looked up once for all groups."""
         state = self._state
-        rows = list(state.offsets.row_of(group, topic).items()) if state.is_ready_leader else []
-        for part, pause in in_parts(rows, PART_CALLS):
-            yield from pause
-            for queue_id in [at for at, offset in part if offset > ends.get(at, 0)] if state.is_ready_leader else ():
+        beyond = _beyond(state.offsets.row_of(group, topic), ends) if state.is_ready_leader else ()
+        for part, pause in in_parts(list(beyond), PART_CALLS):
+            yield from pause * (PART_CALLS // QUEUES_PER_STEP)
+            for queue_id in part if state.is_ready_leader else ():
                 ends[queue_id] = state.holds.pending_end(topic, queue_id)
                 self._correct(group, topic, queue_id, state.offsets.query(group, topic, queue_id) or 0)
 
     def _correct(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         state = self._state
         if offset > state.holds.pending_end(topic, queue_id):
+            self._corrections += 1
             state.offsets.update(group, topic, queue_id, state.holds.reserve_start(group, topic, queue_id))
 
     async def _count_skipped(self, topic: str, queue_id: int, offsets: range) -> tuple[int, int]:

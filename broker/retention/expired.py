@@ -155,9 +155,9 @@ class ExpiredMessages:
         queues, scanned, floors = self._state.queues, self._scanned.get(topic, {}), self._state.tables.floors
         # Most queues have nothing to count, whatever the group. That includes those that were only purged.
         lows = (
-            (at, queues.min_offset(topic, at)) for at in (queues.queues_of(topic) if queue_ids is None else queue_ids)
+            queues.min_offsets(topic) if queue_ids is None else {at: queues.min_offset(topic, at) for at in queue_ids}
         )
-        due = [(at, low) for at, low in lows if low > max(scanned.get(at, 0), floors.purged_to(topic, at))]
+        due = [(at, low) for at, low in lows.items() if low > scanned.get(at, 0) and low > floors.purged_to(topic, at)]
         is_filtered = bool(due) and self._state.holds.is_filtered(topic)
         for group in groups if due else ():
             self._count_up_to(due, group, topic, is_filtered)
@@ -180,8 +180,7 @@ class ExpiredMessages:
         if self._lows_at != (now := (self._state.committed_position, queues.trimmed_to, queues.floor_changes)):
             self._lows_at, self._lows = now, {}
         if topic not in self._lows:
-            lows = ((at, queues.min_offset(topic, at)) for at in queues.queues_of(topic))
-            self._lows[topic] = {at: low for at, low in lows if low > scanned.get(at, 0)}
+            self._lows[topic] = {at: low for at, low in queues.min_offsets(topic).items() if low > scanned.get(at, 0)}
         return self._lows[topic]
 
     def _count_up_to(

@@ -132,7 +132,7 @@ class Hider:
             copies = map(state.transactions.copy_of, state.transactions.open_before(floors[0]))
             found[0].update(copy for copy in copies if copy < floors[0])
         letter = self._first_letter(topic, {})
-        for queue in (each for each in self.ends(topic) if letter is not None and each.queue_id in floors):
+        for queue in () if letter is None else (each for each in self.ends(topic) if each.queue_id in floors):
             pins = state.queues.pinned(topic, at := queue.queue_id).items()
             found[at].update(offset for offset, unit in pins if UNIT_RANGE.unpack(unit)[0] > (letter or 0))
             found[at].update(each for each in self.letters.copies.get(queue, (0, []))[1] if each < floors[at])
@@ -150,11 +150,11 @@ class Hider:
         It also ends the pins that are no longer in flight. Without `is_finished`, unread messages count as expired.
         """
         state, queues = self._state, self._state.queues
-        known = self.ends(topic)
         rows = {queue.queue_id: to for queue, to in floors.items() if to > queue.min_offset and not queue.gone}
         rows = {queue_id: queues.floor(topic, queue_id) for queue_id in queues.pins.get(topic, ())} | rows
         if not rows or not state.tables.pins.is_enabled:
             return [floor_operation(topic, rows, is_purge=is_finished)] if rows else []
+        known = list(queues.pending.get(topic.encode(), {}).values())
         in_flight = await state.holds.run_steps(self._in_flight(topic, rows))
         if in_flight is None or any(queue.gone for queue in known) or state.topics.is_being_deleted(topic):
             return []

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import compress, filterfalse
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -22,6 +23,7 @@ from broker.retention.hiding import SYSTEM_TOPICS, Hider, Operation
 from broker.retention.visible import Floors
 from broker.service import (
     LOG_UNAVAILABLE,
+    NOT_LEADER,
     TOPIC_DELETED,
     Callback,
     Caller,
@@ -31,11 +33,11 @@ from broker.service import (
     ignore_result,
 )
 from broker.shares import user_of
-from broker.state.deletions import pop_retry_topics_of, purge_in_parts
-from broker.state.floors import floor_operation
+from broker.state.deletions import pop_retry_topics_of, purge_in_parts, unpurged
+from broker.state.floors import FLOORS_PER_ENTRY, floor_operation
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.topics import owner_of
-from broker.steps import Pacer
+from broker.steps import Pacer, in_parts
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT
 from broker.storage.store_times import search_with_pins
@@ -46,6 +48,7 @@ from quorate.remoting.names import validate_topic
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
+    from broker import steps
     from broker.jobs import Jobs
     from broker.state.holds import Steps
     from broker.state.machine import BrokerState
@@ -62,6 +65,11 @@ TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
 OUTDATED_MAX: Final = 15
 """If other deletions outdate this many measurements in a row, the last one stands for the unneeded messages."""
+PURGE_PASSES_MAX: Final = 4
+_PURGE_OUTRUN: Final = Failure(
+    ErrorCode.OVERLOADED,
+    "the topic keeps getting messages in too many queues: stop its producers, and repeat the purge",
+)
 _PAUSE_MAX_S: Final = 2 * SCAN_INTERVAL_S
 """One user can make a scan long, and all topics wait for the next."""
 _SEARCHED_AT_ONCE: Final = 16
@@ -111,6 +119,8 @@ class TopicRetention:
         self.sizes: dict[str, int] | None = None
         """The estimated bytes of each topic's visible messages, if it has any. None until the first measurement."""
         self._purges = self._outdated = 0
+        self._purging_to: dict[QueueState, int] = {}
+        """The floors of the uncommitted purges, which have counted the messages below them."""
         state.topics.on_deleted.append(self._topics_deleted)
         state.on_leading.insert(0, self._began_leading)  # after any other entry, the Raft group would look old
 
@@ -184,8 +194,7 @@ class TopicRetention:
         """Raise floors over what the group trimmed before it was needed. `needs_trimmed` then finds only lone trims."""
         state, queues, ops = self._state, self._state.queues, []
         for topic in sorted(state.holds.trimmed)[:TOPICS_PER_ENTRY]:
-            lows = {each: queues.min_offset(topic, each) for each in queues.queues_of(topic)}
-            rows = {each: low for each, low in lows.items() if low > queues.floor(topic, each)}
+            rows = {each: low for each, low in queues.min_offsets(topic).items() if low > queues.floor(topic, each)}
             if rows and state.is_ready_leader and not state.topics.is_pending(topic):
                 ops.append(floor_operation(topic, rows, is_purge=False))
         await self._hider.log(ops)
@@ -241,15 +250,17 @@ class TopicRetention:
         for topic in topics:
             await pacer.add()
             floors = await hider.unneeded(topic, await wanted(topic) or {})
-            found += await hider.operations(topic, floors, is_finished=is_finished)
-            # Applying a floor may count each group's expired messages in each queue.
-            offsets += len(floors) * len(self._state.offsets.readers_of(topic))
-            pins = sum(len(op[4]) for op in found if op[4:])
-            if len(found) >= TOPICS_PER_ENTRY or pins >= PINS_PER_ENTRY or offsets >= OFFSETS_PER_ENTRY:
-                is_whole &= await hider.hide(found, is_finished=is_finished)
-                found, offsets = [], 0
-                if not self._state.is_ready_leader:
-                    return False
+            for part, pause in in_parts(list(floors), FLOORS_PER_ENTRY):
+                found += await hider.operations(topic, {each: floors[each] for each in part}, is_finished=is_finished)
+                # Applying a floor may count each group's expired messages in each queue.
+                offsets += len(part) * len(self._state.offsets.readers_of(topic))
+                pins = sum(len(op[4]) for op in found if op[4:])
+                if pause or len(found) >= TOPICS_PER_ENTRY or pins >= PINS_PER_ENTRY or offsets >= OFFSETS_PER_ENTRY:
+                    is_whole &= await hider.hide(found, is_finished=is_finished)
+                    found, offsets = [], 0
+                    if not self._state.is_ready_leader:
+                        return False
+                await pacer.add(STEPS_AT_ONCE * len(pause))
         return await hider.hide(found, is_finished=is_finished) and is_whole
 
     # ------------------------------------------------------------------------------------------------ finished messages
@@ -326,8 +337,8 @@ class TopicRetention:
                 self._checked_at[topic], floors = state.env.clock.monotonic(), old
         ends = {queue: queue.max_offset for queue in self._hider.ends(topic)} if limit else {}
 
-        def starts() -> list[int]:
-            return [state.queues.trimmed_to, *(state.queues.floor(topic, queue.queue_id) for queue in ends)]
+        def starts() -> object:
+            return state.queues.trimmed_to, state.queues.floors.get(topic, {})  # a change replaces that row
 
         before = starts()
         if (excess := await visible.bytes_within(state.queues, {}, ends) - limit) > 0:
@@ -546,76 +557,119 @@ class TopicRetention:
 
     # --------------------------------------------------------------------------------------------------------- purging
 
-    def purge(self, caller: Caller, topic: str, before_ms: int | None, done: Callback[int]) -> None:
+    def purge(self, caller: Caller, topic: str, before_ms: int | None, done: Callback[int], passes: int = 0) -> None:
         """Hide a topic's messages, or only those stored before `before_ms`. `done` gets their number.
 
         A whole purge also drops the topic's POP retries, and its delayed messages and retries that are not due yet.
         A missing topic can be purged while a group claims it, because its retries may be here.
         """
-        state, claims = self._state, self._state.tables.claims
+        state, claims, user = self._state, self._state.tables.claims, user_of(caller.principal)
         is_claimed = validate_topic(topic) is None and any(claims.covers(group, topic) for group in claims.committed)
         if (problem := upgrade_problem(state.raft, FLOORS_SINCE, "purge topics")) is not None:
             done(Failure(ErrorCode.UNAVAILABLE, problem))
         elif state.topics.get_pending(topic) is None and not is_claimed:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
-            self._purge_all(user_of(caller.principal), topic, done, partial(self.purge, caller, topic, None, done))
+            self._purge_all(caller, topic, done, passes)
         elif not self._jobs.start(
-            partial(self._purge_before, topic, before_ms, done), done, caller.peer_text, user=user_of(caller.principal)
+            partial(self._purge_before, user, topic, before_ms, done), done, caller.peer_text, user=user
         ):
             done(TOO_MANY_READS)
 
-    async def _purge_before(self, topic: str, before_ms: int, done: Callback[int]) -> None:
+    async def _purge_before(self, user: str, topic: str, before_ms: int, done: Callback[int]) -> None:
         floors = await self._older_than(topic, before_ms) if before_ms > 0 else {}  # reads could meet damage
-        moves = self._state.tables.moves
+        state, before_ms = self._state, min(before_ms, self._state.staging.last_store_ms + 1)
         if floors is None:
-            done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
-        else:
-            floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}
-            # A repeated send must know whether a task or a transaction was purged, which the floors do not show.
-            state, before_ms = self._state, min(before_ms, self._state.staging.last_store_ms + 1)
-            is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
-            is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
-            self._log_purge(topic, floors, [("topic_purge_before", topic, before_ms)] if is_logged else [], done)
+            done(LOG_UNAVAILABLE if state.topics.get_pending(topic) is not None else TOPIC_DELETED)
+            return
 
-    def _purge_all(self, user: str, topic: str, done: Callback[int], again: Callable[[], None]) -> None:
+        def floor_of(queue: QueueState) -> int:
+            return state.tables.moves.translate(topic, queue.queue_id, floors[queue])
+
+        # A repeated send must know whether a task or a transaction was purged, which the floors do not show.
+        is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
+        is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
+        ops: list[Operation] = [("topic_purge_before", topic, before_ms)] if is_logged else []
+        state.steps.start_for(user, self._purge_queues(topic, list(floors), floor_of, ops), done)
+
+    def _purge_all(self, caller: Caller, topic: str, done: Callback[int], passes: int) -> None:
+        """Log one entry that purges everything. If too many queues have messages for that, first purge those."""
+        state, user, end_of = self._state, user_of(caller.principal), attrgetter("next_offset")
+
+        def passed(count: int | Failure) -> None:
+            if isinstance(count, Failure):
+                done(count)
+            else:
+                self.purge(
+                    caller,
+                    topic,
+                    None,
+                    lambda rest: done(rest if isinstance(rest, Failure) else count + rest),
+                    passes + 1,
+                )
+
+        if len(queues := list(unpurged(state, topic))) > FLOORS_PER_ENTRY:
+            if passes < PURGE_PASSES_MAX:
+                state.steps.start_for(user, self._purge_queues(topic, queues, end_of, []), passed)
+            else:
+                done(_PURGE_OUTRUN)
+            return
         try:
-            ops: list[Operation] = [("topic_purge", topic, self._state.raft.position_for(0))]
+            ops: list[Operation] = [("topic_purge", topic, state.raft.position_for(0))]
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
             return
-        retries, ends = pop_retry_topics_of(self._state, topic), self._hider.ends
-        purges = purge_in_parts(self._state, user, retries, done, again, lambda name: self._purging(name, ends(name)))
-        if purges is not None:
-            self._log_purge(topic, ends(topic), ops + purges, done)
+        again = partial(self.purge, caller, topic, None, done, passes)
+        if (purges := purge_in_parts(state, user, pop_retry_topics_of(state, topic), done, again)) is not None:
+            self._log_purge(topic, {queue: queue.next_offset for queue in queues}, ops + purges, done)
+
+    def _purge_queues(
+        self, topic: str, queues: list[QueueState], floor_of: Callable[[QueueState], int], ops: list[Operation]
+    ) -> steps.Steps[int | Failure]:
+        """Raise floors in entries that each wait for the previous one. The first also has `ops`."""
+        hidden, term = 0, self._state.term
+        for part, pause in in_parts(queues, FLOORS_PER_ENTRY):
+            if self._state.term != term:
+                return NOT_LEADER
+            count: int | Failure = yield partial(self._log_purge, topic, {each: floor_of(each) for each in part}, ops)
+            if isinstance(count, Failure):
+                return count
+            hidden, ops = hidden + count, []
+            yield from pause
+        return hidden
 
     def _counts_below(self, floors: Floors) -> Floors:
-        """Return the number of each queue's visible messages below its floor."""
+        """Return the number of each queue's visible messages below its floor that no other purge has counted.
+
+        It omits the queues of a topic that is being deleted, because their floors would apply to its successor.
+        """
         queues, counts = self._state.queues, {}
         for queue, offset in floors.items():
-            is_settled = queue.settled_to >= queues.trimmed_to  # this saves a lookup in each of very many queues
-            low = queue.min_offset if is_settled else queues.min_offset(queue.topic, queue.queue_id)
-            counts[queue] = offset - low if offset > low else 0
+            if queues.pending.get(queue.topic.encode(), {}).get(queue.queue_id) is not queue:
+                continue
+            counted = self._purging_to.get(queue, 0)
+            counts[queue] = max(0, offset - max(counted, queues.min_offset(queue.topic, queue.queue_id)))
             if queue.topic in queues.pins:
-                counts[queue] += sum(each < offset for each in queues.pinned(queue.topic, queue.queue_id))
+                counts[queue] += sum(counted <= each < offset for each in queues.pinned(queue.topic, queue.queue_id))
         return counts
 
-    def _purging(self, topic: str, floors: Floors, counts: Floors | None = None) -> list[Operation]:
-        counts = self._counts_below(floors) if counts is None else counts
-        # A floor behind an uncommitted deletion would apply to the topic's successor.
-        stay = self._state.queues.pending.get(topic.encode(), {}).get
-        rows = {queue.queue_id: to for queue, to in floors.items() if stay(queue.queue_id) is queue and counts[queue]}
+    def _purging(self, topic: str, floors: Floors) -> list[Operation]:
+        rows = {queue.queue_id: floors[queue] for queue, count in self._counts_below(floors).items() if count}
         return [floor_operation(topic, rows, is_purge=True)] if rows else []
 
     def _log_purge(self, topic: str, floors: Floors, ops: list[Operation], done: Callback[int]) -> None:
-        state = self._state
-        counts = self._counts_below(floors)
-        hidden, ops = sum(counts.values()), [*ops, *self._purging(topic, floors, counts)]
+        state, counts = self._state, self._counts_below(floors)
+        floors = {queue: floors[queue] for queue, count in counts.items() if count}
 
         def logged(failure: Failure | None) -> None:
             self._purges += failure is None
-            done(failure or hidden)
+            for queue in (each for each, to in floors.items() if self._purging_to.get(each) == to):
+                del self._purging_to[queue]
+            done(failure or sum(counts.values()))
 
+        self._purging_to |= floors
+        if floors:
+            ops = [*ops, floor_operation(topic, {queue.queue_id: to for queue, to in floors.items()}, is_purge=True)]
         if ops:
             state.proposer.propose_ops(ops, logged)
         else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
@@ -16,7 +16,7 @@ from broker.peer_versions import (
     UNSEEN_RESETS_SINCE,
 )
 from broker.service import Done, Failure, failure_of, ignore_result
-from broker.state.floors import floor_operation
+from broker.state.floors import FLOORS_PER_ENTRY, floor_operation
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
 from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import holds_pull_retries, is_shared, pop_readers_of
@@ -29,6 +29,7 @@ from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 if TYPE_CHECKING:
     from broker.state.holds import PendingNeeds
     from broker.state.machine import BrokerState
+    from broker.storage.queue_state import QueueState
     from quorate.remoting.bodies import TopicConfig
 
 TOPICS_PER_ENTRY: Final = 64
@@ -102,12 +103,19 @@ def _may_have_retries(state: BrokerState, group: str, topic: str) -> bool:
     return topic == retry_topic(group) or (topic in state.holds and any(state.offsets.groups_of(topic)))
 
 
+def unpurged(state: BrokerState, topic: str) -> Iterator[QueueState]:
+    """Yield the queues that may have visible or uncommitted messages. This reads no file, and so may miss a trim."""
+    floor, pins = state.queues.floors.get(topic, {}).get, state.queues.pins.get(topic, {})
+    for at, queue in state.queues.pending.get(topic.encode(), {}).items():
+        if queue.min_offset < queue.next_offset > floor(at, 0) or at in pins:
+            yield queue
+
+
 def _has_messages(state: BrokerState, topic: str) -> bool:
     """Return whether a topic has visible messages, or uncommitted ones."""
-    queues = state.queues.pending.get(topic.encode(), {})
     return any(
-        queue.next_offset > state.queues.min_offset(topic, queue_id) or state.queues.pinned(topic, queue_id)
-        for queue_id, queue in queues.items()
+        queue.next_offset > state.queues.min_offset(topic, queue.queue_id) or state.queues.pinned(topic, queue.queue_id)
+        for queue in unpurged(state, topic)
     )
 
 
@@ -193,27 +201,34 @@ def _last_floors(
     The floor stops at a task in flight, so groups that were deleted earlier also skip ahead, in case they return.
     Each part is valid only in the step in which it is yielded.
     """
-    holds, offsets = state.holds, state.offsets
     for topic in work_queues:
-        if not (finished := _finished_by_last(state, group, topic)):
-            yield []
-            continue
-        first: dict[int, int] = {}
-        for each in (group, *(departed := holds.departed(topic))):
-            lower_to_first(first, state.tables.pop.of_topic(each, topic))
-        floors = {at: min(first.get(at, to), to, state.queues.max_offset(topic, at)) for at, to in finished.items()}
-        needs = pending_needs()
-        yield [] if topic in needs.topics or topic in needs.offsets else [floor_operation(topic, floors, is_purge=True)]
-        for part, _pause in in_parts(departed, max(1, ROWS_PER_ENTRY // len(finished))):
-            finished = _finished_by_last(state, group, topic)
-            skipped = [
-                [each, topic, queue_id, offset]
-                for each in part
-                if holds.has_left(each, topic)
-                for queue_id, offset in finished.items()
-                if (offsets.query(each, topic, queue_id) or 0) < offset
-            ]
-            yield [("offsets", skipped)] if skipped else []
+        for queue_ids, _pause in in_parts(list(state.offsets.row_of(group, topic)), FLOORS_PER_ENTRY):
+            yield from _last_floors_in(state, group, topic, queue_ids, pending_needs)
+
+
+def _last_floors_in(
+    state: BrokerState, group: str, topic: str, queue_ids: Sequence[int], pending_needs: Callable[[], PendingNeeds]
+) -> Iterator[list[tuple[Any, ...]]]:
+    holds, offsets = state.holds, state.offsets
+    if not (finished := _finished_by_last(state, group, topic, queue_ids)):
+        yield []
+        return
+    first: dict[int, int] = {}
+    for each in (group, *(departed := holds.departed(topic))):
+        lower_to_first(first, state.tables.pop.of_topic(each, topic))
+    floors = {at: min(first.get(at, to), to, state.queues.max_offset(topic, at)) for at, to in finished.items()}
+    needs = pending_needs()
+    yield [] if topic in needs.topics or topic in needs.offsets else [floor_operation(topic, floors, is_purge=True)]
+    for part, _pause in in_parts(departed, max(1, ROWS_PER_ENTRY // len(finished))) if departed else ():
+        finished = _finished_by_last(state, group, topic, queue_ids)
+        skipped = [
+            [each, topic, queue_id, offset]
+            for each in part
+            if holds.has_left(each, topic)
+            for queue_id, offset in finished.items()
+            if (offsets.query(each, topic, queue_id) or 0) < offset
+        ]
+        yield [("offsets", skipped)] if skipped else []
 
 
 def _floor_rows(state: BrokerState, group: str, topic: str) -> int:
@@ -222,7 +237,7 @@ def _floor_rows(state: BrokerState, group: str, topic: str) -> int:
     return groups * max(_ROWS_PER_TOPIC, len(state.offsets.row_of(group, topic)))
 
 
-def _finished_by_last(state: BrokerState, group: str, topic: str) -> dict[int, int]:
+def _finished_by_last(state: BrokerState, group: str, topic: str, queue_ids: Iterable[int]) -> dict[int, int]:
     """Return a group's offsets in a work queue if it is the last subscriber, and they show what is finished.
 
     Where filters may have skipped tasks, they do not. Only committed offsets and deletions count, because only their
@@ -237,7 +252,8 @@ def _finished_by_last(state: BrokerState, group: str, topic: str) -> dict[int, i
         or any(each != group for each in holds.subscribers(topic))
     ):
         return {}
-    return {at: min(to, holds.polled_to(topic, at)) for at, to in state.offsets.of_topic(group, topic).items() if to}
+    row = state.offsets.row_of(group, topic)
+    return {at: min(to, holds.polled_to(topic, at)) for at in queue_ids if (to := row.get(at, 0)) > 0}
 
 
 def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:
@@ -277,37 +293,29 @@ def _delete(
     count = len(topics) if state.raft.older_members(FLOORS_SINCE) else TOPICS_PER_ENTRY
     later = [topic for topic in topics[count:] if not state.topics.is_being_deleted(topic)]
 
-    def purging(topic: str) -> list[tuple[Any, ...]]:
-        queues = state.queues.pending.get(topic.encode(), {})
-        return [floor_operation(topic, {at: queue.next_offset for at, queue in queues.items()}, is_purge=True)]
-
     def logged(failure: Failure | None) -> None:
         if later and failure is None:
             state.steps.start_for(user, _delete_if_empty(state, later), ignore_result)
         done(failure)
 
-    if (purges := purge_in_parts(state, user, later, done, again, purging)) is not None:
+    if (purges := purge_in_parts(state, user, later, done, again)) is not None:
         _propose(state, ops() + purges, topics[:count], logged)
 
 
 def purge_in_parts(
-    state: BrokerState,
-    user: str,
-    topics: list[str],
-    failed: Callable[[Failure], None],
-    again: Callable[[], None],
-    purging: Callable[[str], list[tuple[Any, ...]]],
+    state: BrokerState, user: str, topics: list[str], failed: Callable[[Failure], None], again: Callable[[], None]
 ) -> list[tuple[Any, ...]] | None:
     """Return the purges of `topics` if they fit into one entry. Otherwise log some, and call `again` afterwards."""
     purges: list[tuple[Any, ...]] = []
     rows = 0
     for topic in filter(partial(_has_messages, state), topics):
-        if rows >= PURGED_ROWS_PER_ENTRY:
+        queues, room = unpurged(state, topic), max(0, PURGED_ROWS_PER_ENTRY - rows)
+        if ends := {queue.queue_id: queue.next_offset for queue in islice(queues, room)}:
+            purges.append(floor_operation(topic, ends, is_purge=True))
+            rows += _ROWS_PER_TOPIC + len(ends)
+        if next(queues, None) is not None:
             _log_in_parts(state, user, [purges], failed, again)
             return None
-        for operation in purging(topic):
-            purges.append(operation)
-            rows += _ROWS_PER_TOPIC + len(operation[2])
     return purges
 
 

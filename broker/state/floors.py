@@ -9,13 +9,16 @@ A *pinned* message stays visible below the floor. Its pin holds its ConsumeQueue
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.state.table import LazyRows, Operation
 from quorate.runtime.collector import uncollected
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
+
+FLOORS_PER_ENTRY: Final = 2_048
+"""More floors are logged in several entries, because each member applies an entry in one step."""
 
 
 def floor_operation(
@@ -52,12 +55,13 @@ class TopicFloors:
         }
 
     def _raise(self, _term: int, topic: str, rows: list[list[int]], is_purge: bool, *_pins: Any) -> None:
+        queue_ids = [row[0] for row in rows]
         for listener in self.on_rising:
-            listener(topic, [row[0] for row in rows], is_purge)
+            listener(topic, queue_ids, is_purge)
         for table in (self._queues.floors, self._purged) if is_purge else (self._queues.floors,):
             old = table.get(topic, {})  # a snapshot may share it
             table[topic] = old | {at: offset for at, offset in rows if offset >= old.get(at, 0)}
-        self._queues.floors_changed([topic])
+        self._queues.floors_raised(topic, queue_ids)
 
     def _raised(self, *_arguments: Any) -> None:
         for listener in self.on_raised:

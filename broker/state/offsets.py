@@ -395,12 +395,12 @@ class OffsetTable:
         """Remove the offsets of deleted topics, including buffered updates."""
         left: dict[str, dict[str, dict[int, int]]] = {}
         for topic in names:
-            passed: dict[str, set[int]] = {}
+            passed: dict[str, list[int]] = {}
             for group in self._readers.pop(topic, ()):
                 if group not in left:
                     left[group] = self._committed[group] = self._committed[group].copy()  # a snapshot may share it
                     self._writable.pop(group, None)
-                passed[group] = {queue_id for queue_id, offset in left[group].pop(topic).items() if offset > 0}
+                passed[group] = [queue_id for queue_id, offset in left[group].pop(topic).items() if offset > 0]
             self.former.add(topic, passed)
         self.update_capacity(names)
         for group in (emptied := [group for group, topics in left.items() if not topics]):

@@ -182,8 +182,8 @@ class TaskReaders:
         lowest, no_offsets = ({} if was_filtered else _slowest(subscribed)).get, list[int]()
         with uncollected():
             for group, row in sorted(rows.items()):
-                ahead = ((at, low, end, no_offsets) for at, end in sorted(row.items()) if end > (low := lowest(at, 0)))
-                self._credit_ranges(group, topic, None, ahead)
+                ahead = [(at, low, end, no_offsets) for at, end in row.items() if end > (low := lowest(at, 0))]
+                self._credit_ranges(group, topic, None, sorted(ahead))
                 self._credit_windows(group, topic, None)
 
     def _end(self, _term: int, topic: str) -> None:
@@ -325,5 +325,7 @@ class TaskReaders:
 
 def _slowest(rows: list[Mapping[int, int]]) -> dict[int, int]:
     """Return the lowest offset of each queue in which every group has one."""
-    lows = ((at, min([row.get(at, BEGUN) for row in rows])) for at in min(rows, key=len, default={}))
-    return {at: low for at, low in lows if low >= 0}  # a marker is no offset
+    lows, *others = sorted(rows, key=len) or [{}]
+    for row in others:
+        lows = {at: offset if (offset := row.get(at, BEGUN)) < low else low for at, low in lows.items()}
+    return {at: low for at, low in lows.items() if low >= 0}  # a marker is no offset

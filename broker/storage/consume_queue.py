@@ -188,10 +188,10 @@ class QueueTable:
         self.deletions += 1
         for queue in removed.values():
             queue.gone = True
-            self._shrunk.pop(queue, None)
-            self.ahead.pop(queue, None)
-            self._dirty.pop(queue, None)
-            self._long.pop(queue, None)
+        tables: list[dict[QueueState, Any]] = [self._shrunk, self.ahead, self._dirty, self._long]
+        for table in filter(None, tables):
+            for queue in removed.values():
+                table.pop(queue, None)
         self._topics.pop(topic, None)
         self._names.discard(topic)
         self.files.drop_folder(folder_name(topic))
@@ -214,6 +214,13 @@ class QueueTable:
     def min_offset(self, topic: str, queue_id: int) -> int:
         queue = self.get(topic, queue_id)
         return queue.min_offset if queue is not None else 0
+
+    def min_offsets(self, topic: str) -> dict[int, int]:
+        """Return the minimum offsets of all of a topic's queues, faster than by a lookup of each."""
+        queues = self._topics.get(topic, {})
+        for queue in [each for each in queues.values() if each.settled_to < self.trimmed_to]:
+            self._settle(queue)
+        return {queue_id: queue.min_offset for queue_id, queue in queues.items()}
 
     def max_offset(self, topic: str, queue_id: int) -> int:
         """Return the offset after the newest committed message, or 0 for an unknown queue."""
@@ -582,6 +589,18 @@ class QueueTable:
             self.floor_changes += 1
             for queue in self._topics.get(topic, {}).values():
                 queue.settled_to = -1
+
+    def floors_raised(self, topic: str, queue_ids: Iterable[int]) -> None:
+        """Like `floors_changed`, for some queues. Those that need no search are updated at once."""
+        self.floor_changes += 1
+        floors = self.floors[topic]
+        for queue in filter(None, map(self._topics.get(topic, {}).get, queue_ids)):
+            if (floor := floors.get(queue.queue_id, 0)) > queue.max_offset:
+                queue.settled_to = -1
+            elif floor > queue.min_offset:
+                if self._snapshot is not None:
+                    self._snapshot.keep(queue)
+                self._raise_minimum(queue, 0, floor)
 
     def floor(self, topic: str, queue_id: int) -> int:
         return self.floors[topic].get(queue_id, 0) if topic in self.floors else 0

@@ -1,0 +1,136 @@
+"""The floors and offsets of a topic with very many queues change in several log entries."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from broker.retention import limits
+from broker.service import ErrorCode
+from broker.state import deletions
+from broker.state.deletions import delete_group, delete_topic
+from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.broker.trims import log
+from tests.support.client.jobs import WORK, declare
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+PART, QUEUES = 4, 10
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    for module in (limits, deletions):
+        monkeypatch.setattr(module, "FLOORS_PER_ENTRY", PART)
+
+
+def floors_per_operation(state):
+    sizes = []
+    state.tables.floors.on_rising.append(lambda _topic, queue_ids, _is_purge: sizes.append(len(queue_ids)))
+    return sizes
+
+
+def fill(rig, topic="T"):
+    for queue_id in range(QUEUES):
+        rig.send(topic, b"m", queue=queue_id)
+
+
+def visible(state, topic="T"):
+    return sum(high - low for low, high in (state.queues.offsets_of(topic, at) for at in range(QUEUES)))
+
+
+@pytest.fixture
+def rig(tmp_path):
+    rig = ProcessorRig(tmp_path)
+    rig.create_topic("T", QUEUES)
+    fill(rig)
+    return rig
+
+
+def purge(rig):
+    rig.broker.topic_retention.purge(Mock(), "T", None, (results := []).append)
+    return results
+
+
+def commit_all(rig):
+    for _ in range(QUEUES):
+        rig.group.commit()
+
+
+async def test_a_purge_is_marked_as_complete_only_with_its_last_part(rig):
+    sizes, results = floors_per_operation(rig.state), purge(rig)
+    rig.group.commit()
+    assert (sizes, rig.state.tables.purges.get_pending("T")) == ([PART], None)
+    rig.send("T", b"late", queue=0)
+    commit_all(rig)
+    assert (results, visible(rig.state), max(sizes)) == ([QUEUES + 1], 0, PART)
+    assert rig.state.tables.purges.get("T")
+
+
+@pytest.mark.parametrize("part", [PART, QUEUES])
+async def test_concurrent_purges_count_each_message_once(rig, monkeypatch, part):
+    monkeypatch.setattr(limits, "FLOORS_PER_ENTRY", part)
+    first, second = purge(rig), purge(rig)
+    commit_all(rig)
+    assert (first[0] + second[0], visible(rig.state)) == (QUEUES, 0)
+    assert not rig.broker.topic_retention._purging_to
+
+
+async def test_a_purge_ends_although_sends_keep_filling_the_queues(rig, monkeypatch):
+    every_queue = list(deletions.unpurged(rig.state, "T"))
+    monkeypatch.setattr(limits, "unpurged", lambda *_arguments: every_queue)
+    results = purge(rig)
+    commit_all(rig)
+    assert [each.code for each in results] == [ErrorCode.OVERLOADED]
+
+
+async def test_the_later_parts_of_a_purge_set_no_floors_for_a_deleted_topic(rig):
+    results = purge(rig)
+    delete_topic(rig.state, "T", Mock())
+    commit_all(rig)
+    assert [each.code for each in results] == [ErrorCode.TOPIC_NOT_FOUND]
+    rig.create_topic("T", QUEUES)
+    fill(rig)
+    assert visible(rig.state) == QUEUES
+
+
+async def test_a_wide_retry_topic_is_purged_in_parts(rig, monkeypatch):
+    rig.create_topic("R", QUEUES)
+    fill(rig, "R")
+    monkeypatch.setattr(limits, "pop_retry_topics_of", lambda *_arguments: ["R"])
+    monkeypatch.setattr(deletions, "PURGED_ROWS_PER_ENTRY", PART)
+    sizes, results = floors_per_operation(rig.state), purge(rig)
+    commit_all(rig)
+    assert (results, visible(rig.state, "R"), max(sizes)) == ([QUEUES], 0, PART)
+
+
+@pytest.mark.parametrize("cause", ["purge before", "finished", "last group"])
+async def test_other_floors_rise_in_parts_too(tmp_path, monkeypatch, cause):
+    monkeypatch.setattr(deletions, "ROWS_PER_ENTRY", PART)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, QUEUES, WORK, "g", queues=QUEUES)
+        node, results = cluster.nodes["n0"], []
+        sizes = floors_per_operation(state := node.state)
+        if cause == "purge before":
+            node.broker.topic_retention.purge(Mock(principal=None), "jobs", 1 << 62, results.append)
+        else:
+            await log(node, "offsets", [["g", "jobs", at, 1] for at in range(QUEUES)])
+        if cause == "last group":
+            delete_group(state, "g", results.append, clean=True)
+        await wait_until(lambda: not visible(state, "jobs") and (results or cause == "finished"), limit=30)
+        assert max(sizes) == PART
+        assert results == {"purge before": [QUEUES], "finished": [], "last group": [None]}[cause]
+
+
+async def test_a_conversion_corrects_offsets_in_parts(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.remoting.admin.PART_ROWS", PART)
+    monkeypatch.setattr("broker.consume.task_audit.PART_CALLS", 2)
+    monkeypatch.setattr("broker.consume.task_audit.QUEUES_PER_STEP", 1)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, QUEUES, {}, "g", queues=QUEUES)
+        node = cluster.nodes["n0"]
+        await log(node, "offsets", [["g", "jobs", at, 7] for at in range(QUEUES)])
+        monkeypatch.setattr(node.state.proposer, "propose_ops", propose := Mock(wraps=node.state.proposer.propose_ops))
+        await mq.admin.create_topic("jobs", queues=QUEUES, attributes=WORK)
+        assert max(node.state.offsets.row_of("g", "jobs").values()) <= 1
+        logged = [len(op[1]) for call in propose.call_args_list for op in call.args[0] if op[0] == "offsets"]
+        assert logged == [PART, PART, QUEUES - 2 * PART]
