@@ -488,14 +488,17 @@ class RaftGroup:
 
     # Messaging and administration.
 
-    def send_app(self, peer_id: str, payload: bytes) -> bool:
+    def send_app(self, peer_id: str, payload: bytes, account: str = "") -> bool:
         """Send an application message to a peer, without a delivery guarantee. Returns False if the peer is not
-        connected or the send queue is full."""
-        return self._driver is not None and self._driver.peers.send_app(peer_id, payload)
+        connected or the send queue is full. While the message is queued, it counts for `account`."""
+        return self._driver is not None and self._driver.peers.send_app(peer_id, payload, account)
 
-    def unsent_app_bytes(self, heard_since: float) -> int:
-        """Return the size of the queued application messages for the peers that were heard since a monotonic time."""
-        return self._driver.peers.unsent_app_bytes(heard_since) if self._driver is not None else 0
+    def unsent_app_bytes(self, heard_since: float, account: str | None = None) -> int:
+        """Return the size of the queued application messages for the peers that were heard since a monotonic time.
+
+        Only those of `account` count, if it is given.
+        """
+        return self._driver.peers.unsent_app_bytes(heard_since, account) if self._driver is not None else 0
 
     def connections_to(self, peer_id: str) -> object | None:
         """Return a value that stands for the current connections to a peer, or None if the peer is not connected.

@@ -94,7 +94,7 @@ class ForwardedConnection:
 
     def write(self, data: Buffer) -> None:
         """Send one whole response to the follower."""
-        self._server.send_response(self._peer_id, self._id, data)
+        self._server.send_response(self._peer_id, self._id, data, user_of(self.principal))
 
     def bounce(self) -> None:
         """Tell the forwarding follower that the request was not executed, so it may try another leader."""
@@ -286,9 +286,9 @@ class ForwardServer:
         raft = self._raft
         raft.send_app(peer_id, head(BOUNCED, request_id) + NOT_LEADING * (raft.leader_id != raft.node_id))
 
-    def send_response(self, peer_id: str, request_id: int, data: Buffer) -> None:
+    def send_response(self, peer_id: str, request_id: int, data: Buffer, user: str) -> None:
         """Send a response to the forwarding node, or drop it if that node is unreachable."""
-        self._raft.send_app(peer_id, head(RESPONSE, request_id) + data)
+        self._raft.send_app(peer_id, head(RESPONSE, request_id) + data, user)
 
     def release_held(self, now: float) -> None:
         """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""

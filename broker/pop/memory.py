@@ -83,6 +83,8 @@ class ResponseMemory:
         since = self._state.env.clock.monotonic() - STALLED_S
         own, total = building.by_user.get(user, 0), building.total
         forwarded = 0 if kind is _Kind.SMALL else self._state.raft.unsent_app_bytes(since)
+        if forwarded:  # the queues to the followers have room for the responses of two busy users
+            forwarded = max(self._state.raft.unsent_app_bytes(since, user), forwarded - USER_POP_BYTES)
         if kind is not _Kind.LARGE:
             return own + forwarded < 2 * USER_POP_BYTES and forwarded < USER_POP_BYTES and total < UNSENT_BYTES
         own += forwarded

@@ -48,9 +48,11 @@ This is shorter than the time that a follower waits for the leader's response to
 PUSHES_MAX: Final = 1_024
 """Maximum number of replies that are being pushed to requesters at the same time."""
 REPLIER_JOBS: Final = 8
-"""One user may push this many replies to another even if that one's share is used up."""
+"""A user may push this many replies to another, or to itself, even if the requester's share is used up."""
+GUARANTEED_MAX: Final = 64
+"""Bounds those replies of one user to all requesters together."""
 REPLIER_BYTES: Final = 24 * 1024 * 1024
-"""While this much of one user's replies is on its way to a client of another, further ones are rejected."""
+"""While this much of one user's replies is on its way to another user, further ones are rejected."""
 KEPT_MAX: Final = 10_000
 KEPT_BYTES_MAX: Final = 16 * 1024 * 1024
 KEPT_S_MAX: Final = 60.0
@@ -189,8 +191,8 @@ class ReplyRelay:
             return user_of(requester.principal)
         return self._remote_users.get(client_id) or user_of(replier.principal)
 
-    async def push(self, client_id: str, push: ReplyPush, user: str = "") -> bytes:
-        """Deliver the reply to the client through this node or a peer, within the window of `user`. Cancel-safe.
+    async def push(self, client_id: str, push: ReplyPush, window: str = "") -> bytes:
+        """Deliver the reply to the client through this node or a peer, within the window of that name. Cancel-safe.
 
         Returns TAKEN if the client accepted the reply, ABSENT if the client was not found, and FAILED otherwise.
         """
@@ -201,14 +203,14 @@ class ReplyRelay:
         query = self._queries[request_id] = _PeerQuery(client_id)
         try:
             with self._clock.move_on_after(PUSH_S):
-                if not self._windows.enter(user, admitted := trio.Event(), push.nbytes):
+                if not self._windows.enter(window, admitted := trio.Event(), push.nbytes):
                     await admitted.wait()
                 query.waiting = self._ask_peers(request_id, client_id, push)
                 if query.waiting:
                     await query.done.wait()
         finally:
             del self._queries[request_id]
-            for following in self._windows.leave(user, admitted):
+            for following in self._windows.leave(window, admitted):
                 following.set()
         return query.outcome
 
@@ -353,25 +355,27 @@ class ReplyService:
         self._completer = sends.completer
         self._policy_of = sends.policy_of
         self.relay = relay
-        self._pair_jobs, self._path_bytes = Shares(), Shares()
-        """The replies in progress of each replier's user: by requester's user, and by requester's client id."""
+        self._pair_jobs, self._pair_bytes = Shares(), Shares()
+        """The replies in progress for each pair of a requester's user and a replier's user."""
+        self._guaranteed = Shares()
         self._rng = state.env.rng("broker.replies")
 
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
         """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
         reply_to = (find_property(request.properties, b"REPLY_TO_CLIENT\x01") or b"").decode()
         user, replier = self.relay.user_charged(caller, reply_to), user_of(caller.principal)
-        jobs, pair, path = self.relay.jobs, f"{user} {replier}", f"{replier} {split_requester(reply_to)[0]}"
+        jobs, pair = self.relay.jobs, f"{user} {replier}".strip()
 
         def count(sign: int) -> None:
-            self._pair_jobs.add(pair, sign * (1 + push.nbytes // JOB_BYTES))
-            self._path_bytes.add(path, sign * push.nbytes)
+            self._pair_jobs.add(pair, weight := sign * (1 + push.nbytes // JOB_BYTES))
+            self._guaranteed.add(replier, weight * is_guaranteed)
+            self._pair_bytes.add(pair, sign * push.nbytes)
 
         async def job() -> None:
             try:
                 stored = trio.Event()
                 queue_id, queue_offset, position = self._store(caller, request, stored)
-                push_error = await self._push(request, push, user)
+                push_error = await self._push(request, push, user, pair)
                 await stored.wait()
             finally:
                 count(-1)
@@ -379,8 +383,9 @@ class ReplyService:
 
         # Any replier can address any requester, and so use up its share and fill its connection.
         is_guaranteed = not jobs.room(user) and self._pair_jobs.by_user.get(pair, 0) < REPLIER_JOBS
-        charged = "" if replier != user and is_guaranteed else user
-        has_room = replier == user or self._path_bytes.by_user.get(path, 0) < REPLIER_BYTES
+        is_guaranteed &= self._guaranteed.by_user.get(replier, 0) < GUARANTEED_MAX
+        charged = "" if is_guaranteed else user
+        has_room = replier == user or self._pair_bytes.by_user.get(pair, 0) < REPLIER_BYTES
         if (failure := self._validate(request)) is not None:
             done(failure)
         elif has_room and jobs.start(job, done, caller.peer_text, nbytes=push.nbytes, user=charged, worker=replier):
@@ -406,14 +411,14 @@ class ReplyService:
             )
         return policy.validate_size(request.body, request.properties)
 
-    async def _push(self, request: SendRequest, push: ReplyPush, user: str) -> str | None:
+    async def _push(self, request: SendRequest, push: ReplyPush, user: str, pair: str) -> str | None:
         """Deliver the reply to its requester. Return an error message if that fails, else None."""
         pairs = properties_dict(request.properties)
         client_id = pairs.get(b"REPLY_TO_CLIENT", b"").decode()
         if not client_id:
             await trio.lowlevel.checkpoint()
             return "reply message properties[REPLY_TO_CLIENT] is null"
-        outcome = await self.relay.push(client_id, push, user)
+        outcome = await self.relay.push(client_id, push, pair)
         if outcome is TAKEN:
             return None
         if outcome is not ABSENT:

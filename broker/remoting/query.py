@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -53,6 +54,9 @@ QUERY_BODY_BYTES_MAX: Final = 12 * 1024 * 1024
 If more messages match, the oldest are omitted.
 """
 UNITS_PER_QUERY_MAX: Final = 1_024
+FORWARDED_VIEW_BYTES: Final = 4 * 1024 * 1024
+"""A view is cheap, so one user's responses could otherwise fill the connection to a follower, which all users share."""
+TOO_MANY_RESPONSES: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many responses wait for a follower: try again")
 
 
 def _as_many_as_fit(newest_first: Iterable[bytes | memoryview | None]) -> list[bytes]:
@@ -96,7 +100,9 @@ class QueryProcessor:
 
     def view_message(self, request: Command, conn: Client) -> bytes | None:
         """Handle VIEW_MESSAGE_BY_ID: return the message at a physical offset."""
-        offset = require(request.ext, "offset", int)
+        offset, user = require(request.ext, "offset", int), user_of(conn.principal)
+        if user and conn.is_forwarded and self._state.raft.unsent_app_bytes(-math.inf, user) >= FORWARDED_VIEW_BYTES:
+            return failure_response(request, TOO_MANY_RESPONSES, {})
         if self._state.reader.is_cold(offset):
             return self._in_job(self._view_cold, request, conn, (conn.principal, offset))
         record = self._state.reader.read_message(offset, is_named=True)

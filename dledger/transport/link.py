@@ -7,7 +7,7 @@ of at most 256 KiB. On a link that replication fills, application messages still
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -98,10 +98,12 @@ class Link:
         self._urgent: deque[list[Buffer]] = deque()
         self._queue: deque[tuple[list[Buffer], int]] = deque()
         self._queued_bytes = 0
-        self._app: deque[list[Buffer]] = deque()
+        self._app: deque[tuple[list[Buffer], str]] = deque()
         self._app_credit = 0
         """How many bytes of application messages may go ahead of Appends, because as many have gone ahead of them."""
         self.app_bytes = 0
+        self.account_bytes: Counter[str] = Counter()
+        """The part of `app_bytes` that each account has queued."""
         self._bulk: deque[tuple[list[Buffer], int]] = deque()
         self._bulk_bytes = 0
         self._bulk_capacity = trio.Event()
@@ -187,7 +189,7 @@ class Link:
             self._writer.notify()
         return not self.is_closed
 
-    def send_app(self, payload: bytes) -> bool:
+    def send_app(self, payload: bytes, account: str = "") -> bool:
         """Send an application message. Returns False if the queue is full or the connection is closed."""
         parts = encode(KIND_APP, (), payload)
         if not self._has_backlog:
@@ -195,7 +197,8 @@ class Link:
             return not self.is_closed
         if self.app_bytes + len(payload) > APP_QUEUE_BYTES_MAX or self.is_closed:
             return False
-        self._app.append(parts)
+        self._app.append((parts, account))
+        self.account_bytes[account] += len(payload)
         self.app_bytes += len(payload)
         self._writer.notify()
         return True
@@ -236,13 +239,15 @@ class Link:
             return parts
         if self._urgent:
             return self._urgent.popleft()
-        if self._queue and not (self._app and len(self._app[0][-1]) < self._app_credit):
+        if self._queue and not (self._app and len(self._app[0][0][-1]) < self._app_credit):
             parts, nbytes = self._queue.popleft()
             self._app_credit = self._app_credit + nbytes if self._app else 0
             self._queued_bytes -= nbytes
             return parts
         if self._app:
-            parts = self._app.popleft()
+            parts, account = self._app.popleft()
+            if left := self.account_bytes.pop(account, 0) - len(parts[-1]):
+                self.account_bytes[account] = left
             self.app_bytes -= len(parts[-1])
             self._app_credit = min(max(0, self._app_credit - len(parts[-1])), BULK_PIECE_BYTES_MAX)
             return parts

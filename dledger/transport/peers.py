@@ -245,18 +245,18 @@ class Peers:
         link = self._accepted.get(peer)
         return -math.inf if link is None else link.last_received
 
-    def unsent_app_bytes(self, heard_since: float) -> int:
-        links = self._dialled.items()
-        return sum([link.app_bytes for peer, link in links if link.app_bytes and self.heard_at(peer) >= heard_since])
+    def unsent_app_bytes(self, heard_since: float, account: str | None = None) -> int:
+        links = [link for peer, link in self._dialled.items() if link.app_bytes and self.heard_at(peer) >= heard_since]
+        return sum([link.app_bytes if account is None else link.account_bytes[account] for link in links])
 
-    def send_app(self, peer: str, payload: bytes) -> bool:
+    def send_app(self, peer: str, payload: bytes, account: str = "") -> bool:
         """Send an application message. Returns False if the peer is not connected, the payload is too large, or the
         queue is full."""
         link = self._dialled.get(peer)
         if link is None:
             return False
         limit = APP_BYTES_MAX - (OLDER_BYTES_LESS if link.version < LARGE_ENTRIES_VERSION else 0)
-        return len(payload) <= limit and link.send_app(payload)
+        return len(payload) <= limit and link.send_app(payload, account)
 
     def disconnect(self, peer: str, reason: str) -> None:
         """Close all connections to a peer that violated the protocol. It may connect again."""

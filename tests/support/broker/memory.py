@@ -339,10 +339,10 @@ class MemoryGroup:
         self.peers[name] = peer
         self.members = Members((self.node_id, *self.peers))
 
-    def unsent_app_bytes(self, _heard_since: float) -> int:
+    def unsent_app_bytes(self, _heard_since: float, _account: str | None = None) -> int:
         return 0
 
-    def send_app(self, peer_id: str, payload: bytes) -> bool:
+    def send_app(self, peer_id: str, payload: bytes, _account: str = "") -> bool:
         peer = self.peers.get(peer_id)
         if peer is not None:
             peer.machine.app_message(self.node_id, payload)

@@ -137,7 +137,7 @@ class RigGroup(MemoryGroup):
     def connections_to(self, _peer_id: str) -> None:
         """Report no connection, so that a health check waits for no peer."""
 
-    def send_app(self, peer_id: str, payload: bytes) -> bool:
+    def send_app(self, peer_id: str, payload: bytes, _account: str = "") -> bool:
         if not self.connected:
             return False
         self.sent.append((peer_id, bytes(payload)))

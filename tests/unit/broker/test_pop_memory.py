@@ -66,7 +66,7 @@ async def test_a_large_message_reaches_every_waiting_grpc_group(tmp_path: Path, 
 async def test_a_message_without_memory_for_decompression_loses_no_attempt(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path) as rig:
         await rig.receive(wait_s=0)
-        rig.broker().raft.unsent_app_bytes = lambda _since: USER_POP_BYTES
+        rig.broker().raft.unsent_app_bytes = lambda *_: USER_POP_BYTES
         for body, expected in ((b"small", 1), (BODY, 0)):
             await rig.admin(RequestCode.SEND_MESSAGE_V2, send(f=SYSFLAG_COMPRESSED).ext, zlib.compress(body))
             assert len(await rig.receive()) == expected
@@ -118,10 +118,20 @@ async def test_a_full_connection_to_a_follower_delays_only_its_own_small_pops(tm
     async with secured(tmp_path, group=LOG) as rig:
         for _ in range(2):
             await rig.ok("producer", send())
-        rig.broker().raft.unsent_app_bytes = lambda _since: USER_POP_BYTES
+        rig.broker().raft.unsent_app_bytes = lambda *_: USER_POP_BYTES
         request = pop(maxMsgNums=1, initMode=0)
         assert (await rig.ask("consumer", request, rig.follower)).code != ResponseCode.SUCCESS
         assert (await rig.ask("consumer", request)).code == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize(("busy_users", "is_admitted"), [(1, True), (2, False)])
+async def test_one_users_responses_for_a_follower_delay_no_pop_of_another(tmp_path, busy_users, is_admitted) -> None:
+    async with secured(tmp_path, group=LOG) as rig:
+        queued = {None: busy_users * USER_POP_BYTES, "consumer": USER_POP_BYTES, "other": 0}
+        rig.broker().raft.unsent_app_bytes = lambda _since, user=None: queued[user]
+        admits = rig.broker().pops.memory.admits
+        assert admits("other", (H, U, -1), 2 * LARGE_POP_BYTES, through_follower=True) == is_admitted
+        assert not admits("consumer", (G, T, -1), 2 * LARGE_POP_BYTES, through_follower=True)
 
 
 async def test_an_ordered_pop_after_a_reset_waits_for_memory_and_then_starts_over(tmp_path: Path) -> None:
@@ -130,7 +140,7 @@ async def test_an_ordered_pop_after_a_reset_waits_for_memory_and_then_starts_ove
         await rig.ok("root", send("large", body=BODY, e=0))
         await rig.ok("root", request)
         broker.offsets.resets.put(G, "large", 0, 0)
-        broker.raft.unsent_app_bytes = lambda _since: USER_POP_BYTES
+        broker.raft.unsent_app_bytes = lambda *_: USER_POP_BYTES
         responses = rig.in_background("root", Request(request.code, {**request.ext, "pollTime": 5_000}))
         await rig.cluster.env.clock.sleep(1)
         assert not responses

@@ -14,6 +14,7 @@ import trio
 from broker.access.catalog import OFFSET_BYTES
 from broker.consume.sessions import Report
 from broker.pop.revive import PopReviver
+from broker.remoting.query import FORWARDED_VIEW_BYTES
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
@@ -23,6 +24,7 @@ from broker.transactions.checkback import CheckBackScheduler
 from dledger.driver.applier import Applier
 from dledger.driver.leader import Leadership
 from dledger.errors import Overloaded
+from quorate._limits import SQL92_SEARCHES
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
@@ -810,3 +812,58 @@ async def test_one_replier_leaves_a_requester_room_for_others(tmp_path, monkeypa
         rig.in_background("root", reply("slow"))
         await wait_until(lambda: jobs.running == admitted + 1, limit=1)
         assert set(jobs._slices) == {"producer", "root"}
+
+
+async def connect_slow_requesters(rig, *client_ids: str) -> None:
+    for client_id in client_ids:
+        slow = await rig.cluster.env.net.dial(*rig.broker().config.listen)
+        await slow.send_parts([encode_command(await rig.signed("root", heartbeat(client_id, {}, "P")))])
+        await slow.receive_some()
+
+
+@pytest.mark.parametrize(("guaranteed", "admitted"), [(64, 8), (3, 3)])
+async def test_a_user_can_answer_its_own_requests_while_another_uses_up_its_share(
+    tmp_path, monkeypatch, guaranteed, admitted
+) -> None:
+    monkeypatch.setattr("broker.produce.replies.PUSHES_MAX", 64)
+    monkeypatch.setattr("broker.produce.replies.GUARANTEED_MAX", guaranteed)
+    async with secured(tmp_path) as rig:
+        await connect_slow_requesters(rig, "slow")
+        for replier, count, rejected in ("producer", 40, 8), ("root", 10, 10 - admitted):
+            responses = [rig.in_background(replier, reply("slow")) for _ in range(count)]
+            await wait_until(lambda: sum(map(bool, responses)) == rejected, limit=1)  # noqa: B023
+        assert rig.broker().replies.relay.jobs.running == 32 + admitted
+
+
+async def test_one_repliers_bytes_are_limited_for_all_clients_of_a_user_together(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.produce.replies.REPLIER_BYTES", 2_000)
+    async with secured(tmp_path) as rig:
+        await connect_slow_requesters(rig, *(names := ["a", "b", "c", "d"]))
+        responses = [rig.in_background("producer", reply(name)._replace(body=bytes(1_000))) for name in names]
+        await wait_until(lambda: sum(map(bool, responses)) == 2, limit=1)
+        assert rig.broker().replies.relay.jobs.running == 2
+
+
+async def test_a_filter_with_too_many_searches_is_rejected(tmp_path) -> None:
+    async with secured(tmp_path) as rig:
+        for count in (SQL92_SEARCHES, SQL92_SEARCHES + 1):
+            text, joining = " OR ".join(["a NOT CONTAINS 'b'"] * count), heartbeat("c", {G: [T]})
+            joining.body["consumerDataSet"][0]["subscriptionDataSet"][0] |= {
+                "expressionType": "SQL92",
+                "subString": text,
+            }
+            for request in joining, pop(expType="SQL92", exp=text), pull(expressionType="SQL92", subscription=text):
+                remark = (await rig.ask("consumer", request)).remark or ""
+                assert ("SQL92_SEARCHES" in remark) == (count > SQL92_SEARCHES), request.code
+
+
+async def test_forwarded_views_are_rejected_only_for_the_user_whose_responses_wait(tmp_path) -> None:
+    async with secured(tmp_path) as rig:
+        view = Request(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": 1 << 40})
+        rig.broker().raft.unsent_app_bytes = lambda _since, user=None: FORWARDED_VIEW_BYTES * (user != "root")
+        for who, at, is_rejected in (
+            ("consumer", rig.follower, True),
+            ("root", rig.follower, False),
+            ("consumer", "", False),
+        ):
+            assert ("[OVERLOAD]" in (await rig.ask(who, view, at)).remark) == is_rejected

@@ -223,12 +223,14 @@ async def test_a_backlog_is_written_in_one_pass_once_the_socket_has_room(nursery
     stream, written = Narrow(), []
     link = Link("n1", stream, MessageReader(MESSAGE_BYTES_MAX), 0.0)  # type: ignore[arg-type]
     for number in range(100):
-        link.send_app(bytes([number]))
+        link.send_app(bytes([number]), "ab"[number % 2])
+    assert link.account_bytes == {"a": 49, "b": 50}
     stream.send_nowait = lambda parts: written.append(parts[-1][-1]) or sum(map(len, parts))
     stream.room.release()
     nursery.start_soon(link.write_queued)
     await wait_until(lambda: stream.sent)
     assert written == list(range(1, 100))
+    assert not link.account_bytes
 
 
 def test_a_backlog_of_raft_messages_does_not_starve_a_large_response(monkeypatch: pytest.MonkeyPatch) -> None:

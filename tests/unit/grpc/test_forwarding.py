@@ -147,7 +147,7 @@ async def test_a_response_that_a_broken_peer_connection_loses_is_delivered_again
         await rig.ok("SendMessage", fifo(b"once"))
         client, group = await rig.client(rig.follower), rig.broker().raft
         real_send, dropped = group.send_app, []
-        group.send_app = lambda _peer, payload: dropped.append(payload) or True  # type: ignore[method-assign,assignment,func-returns-value]
+        group.send_app = lambda _peer, payload, *_: dropped.append(payload) or True  # type: ignore[method-assign,assignment,func-returns-value]
         poll = client.start("ReceiveMessage", receive_request(auto_renew=True), timeout=23)
         await wait_until(lambda: any(b"once" in payload for payload in dropped))
         group.send_app = real_send  # type: ignore[method-assign]
