@@ -427,6 +427,20 @@ def strain(broker: Broker, rows: Mapping[str, int]) -> Iterator[str]:
     yield "locking all queues for an owner"
     broker.ask([frame(Code.DELETE_TOPIC_IN_BROKER, {"topic": "wide"})])
     yield "deleting the topic of all locks and windows"
+    yield from convert_and_leave(broker, used)
+
+
+def convert_and_leave(broker: Broker, used: range) -> Iterator[str]:
+    """Change a topic whose only group has finished a message in each of these queues, and yield each step's name."""
+    finished = {"consumerGroup": "late", "topic": "last", "commitOffset": 1}
+    broker.ask([create("last", len(used))])
+    broker.ask(send("last", queue) for queue in used)
+    broker.ask(frame(Code.UPDATE_CONSUMER_OFFSET, {**finished, "queueId": queue}) for queue in used)
+    yield "filling the widest topic again"
+    broker.ask([create("last", len(used), attributes="+work.queue=true")])
+    yield "making a work queue of the widest topic"
+    broker.ask([frame(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": "late", "cleanOffset": "true"})])
+    yield "deleting its last group"
 
 
 def main() -> None:

@@ -92,8 +92,8 @@ class TaskAudit:
         self._corrections = 0
         self._moved: dict[str, set[int]] = {}
         """By retry topic whose offsets were all corrected lately, the queues whose offsets have changed since."""
-        self._prepared: set[str] = set()
-        """The topics whose offsets were corrected ahead of a hold that has yet to be applied."""
+        self._prepared: dict[str, dict[tuple[str, int], None]] = {}
+        """By topic that was corrected ahead of a hold, the (group, queue id) of the offsets that have changed since."""
         self._moved_groups: set[str] = set()
         """The groups whose offsets have changed since then."""
         self._wake_up = WakeUp()
@@ -104,12 +104,14 @@ class TaskAudit:
         state.offsets.on_moving.append(self._offset_moving)
 
     def _forget_corrections(self) -> None:
-        self._moved, self._prepared, self._moved_groups = {}, set(), set()
+        self._moved, self._prepared, self._moved_groups = {}, {}, set()
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
         state = self._state
         if self._prepared:
             self._moved_groups.add(group)
+            if topic in self._prepared:
+                self._prepared[topic][group, queue_id] = None
         if not distance and topic in state.holds and state.is_ready_leader:  # its first offset may subscribe the group
             self._correct_moved_retries(group)
         if topic in self._moved and topic == retry_topic(group):
@@ -131,23 +133,30 @@ class TaskAudit:
         for topic in filter(self._state.holds.uncorrected.__contains__, names if self._state.is_ready_leader else ()):
             self._state.holds.uncorrected.remove(topic)
             self._correct_topic(topic)
-            self._prepared.discard(topic)
+            self._prepared.pop(topic, None)
 
     def prepare_hold(self, config: TopicConfig, limit: float = math.inf) -> bool:
         """Log the corrections ahead of a configuration that adds a hold, so that every later leader has them.
 
-        Returns False if it has stopped after about `limit` corrections. Repeat the call once those are committed.
+        Returns False if that has taken a whole step, as `limit` corrections do. Repeat the call after their commit.
         """
-        if has_hold(config.attributes) and (topic := config.topic_name) not in self._state.holds:
-            if not self._correct_topic(topic, limit):
-                return False
-            self._prepared.add(topic)
-            self._state.proposer.log_offsets()
-        return True
+        state, topic = self._state, config.topic_name
+        if not has_hold(config.attributes) or topic in state.holds:
+            return True
+        examined = 0 if topic in self._prepared else len(state.offsets.readers_of(topic)) * state.topics.width_of(topic)
+        if not self._correct_topic(topic, limit):
+            return False
+        self._prepared.setdefault(topic, {})
+        state.proposer.log_offsets()
+        return examined < limit * QUEUES_PER_STEP
 
     def _correct_topic(self, topic: str, limit: float = math.inf) -> bool:
-        among, end = self._moved_groups if topic in self._prepared else None, self._corrections + limit
-        if any(self._corrections >= end for _ in self._correct_offsets(topic, among, is_at_once=True)):
+        moved, end = self._prepared.get(topic), self._corrections + limit
+        while moved and self._corrections < end:
+            (group, queue_id), _none = moved.popitem()
+            self._correct(group, topic, queue_id, self._state.offsets.query(group, topic, queue_id) or 0)
+        steps = self._correct_offsets(topic, None if moved is None else self._moved_groups, is_at_once=True)
+        if moved or any(self._corrections >= end for _ in steps):
             return False
         for key in self._state.offsets.uncommitted_in(topic):
             self._correct(*key, self._state.offsets.uncommitted(*key) or 0)
@@ -213,13 +222,15 @@ class TaskAudit:
         """Rewind each offset beyond its queue's end, in a held topic and in its groups' retry topics.
 
         Such an offset was stored by an earlier release, or before the topic was held. It would skip later messages.
+        With `among`, only the retry topics of those groups are examined.
         """
         state, row_of, ends = self._state, self._state.offsets.row_of, defaultdict[str, dict[int, int]](dict)
+        own = [topic] if among is None else []
         for group in state.offsets.groups_of(topic, among):
-            if topic not in ends:
+            if own and topic not in ends:
                 queues = state.queues.pending.get(topic.encode(), {})
                 ends[topic] = {at: queue.next_offset for at, queue in queues.items()}
-            for name in (topic, pulled := retry_topic(group), *retry_topics_of(state.tables, group, topic)):
+            for name in (*own, pulled := retry_topic(group), *retry_topics_of(state.tables, group, topic)):
                 row = row_of(group, name)
                 if row and is_at_once and name == pulled:  # one step may add a hold to many topics of this group
                     self._correct_moved_retries(group)

@@ -23,6 +23,7 @@ from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters
 from quorate.remoting.attributes import WORK_QUEUE
 from quorate.remoting.bodies import TopicConfig
+from quorate.runtime.collector import uncollected
 
 QUEUES_MAX: Final = 50_000
 READERS_MAX: Final = 4
@@ -132,7 +133,8 @@ class TaskReads:
             self._reads.pop(key)  # no pull was recorded since it was a work queue
         # Anyone may have read the backlog, with any filter and on any node. So commits within it need evidence.
         queues = state.queues.pending.get(topic.encode(), {}).items()
-        ends = sorted([at, each.next_offset] for at, each in queues if each.min_offset < each.next_offset)
+        with uncollected():
+            ends = [(at, each.next_offset) for at, each in queues if each.min_offset < each.next_offset]
         ops: list[tuple[Any, ...]] = [("tasks_begin", topic, ends)]
         for key in state.offsets.uncommitted_in(topic):
             if offset := state.offsets.unlogged(*key):  # it was held back or rejected, and follows the conversion

@@ -28,12 +28,11 @@ _NO_TOPICS: Final[Mapping[str, int]] = {}
 
 def _bitmap_of(queue_ids: Collection[int]) -> int:
     """Unlike a sum of shifted bits, this takes linear time."""
-    valid = list(filter(_IDS.__contains__, queue_ids))
-    digits = bytearray(b"0") * (max(valid, default=0) - BROADCASTS + 1)
-    last, one = BROADCASTS - 1, ord("1")
-    for queue_id in valid:
-        digits[last - queue_id] = one
-    return int(digits, 2)
+    digits, one = bytearray(b"0") * (min(max(0, max(queue_ids, default=0)), TOPIC_QUEUES) - BROADCASTS + 1), ord("1")
+    for queue_id in queue_ids:
+        if BROADCASTS <= queue_id < TOPIC_QUEUES:
+            digits[queue_id - BROADCASTS] = one
+    return int(digits[::-1], 2)
 
 
 def _bit_of(queue_id: int) -> int:

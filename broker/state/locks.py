@@ -15,9 +15,10 @@ A lock whose owner was logged as gone gets none. A renewal would be logged too, 
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import chain, count, islice, takewhile
+from itertools import chain, compress, count, islice, takewhile
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
@@ -376,12 +377,13 @@ class QueueLocks:
                 self._live.pop(group, None)
                 _delete(self._keys, group, topic)
         holders, owned = list(map(self._holders.committed.pop, keys)), self.owned
-        for key, holder in zip(keys, holders, strict=True):
-            if owner := holder.owner:
-                self._gone_at.pop(key, None)
-                del owned[owner][key]
-                if not owned[owner]:
-                    del owned[owner]
+        owners = list(map(attrgetter("owner"), holders))
+        whole = [owner for owner, locks in Counter(owners).items() if locks == len(owned.get(owner, ()))]
+        self._cleanup.free(list(map(owned.pop, whole)), 1)
+        for key, owner in compress(zip(keys, owners, strict=True), map(owned.__contains__, owners)):
+            del owned[owner][key]
+        for key in keys if self._gone_at else ():
+            self._gone_at.pop(key, None)
 
         def free(_number: int) -> None:
             for key in keys[-PART_ROWS:]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import batched, islice
 from typing import Any, Final, Protocol
@@ -73,6 +73,16 @@ class LogReader(Log, Protocol):
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None: ...
 
     def is_unreadable(self, position: int) -> bool: ...
+
+
+def _drop_deleted(table: dict[QueueState, Any], deleted: Collection[QueueState]) -> None:
+    if len(table) < 1.5 * len(deleted):  # a scan costs less than as many lookups
+        kept = {queue: value for queue, value in table.items() if not queue.gone}
+        table.clear()
+        table.update(kept)
+    else:
+        for queue in deleted:
+            table.pop(queue, None)
 
 
 class QueueTable:
@@ -188,10 +198,8 @@ class QueueTable:
         self.deletions += 1
         for queue in removed.values():
             queue.gone = True
-        tables: list[dict[QueueState, Any]] = [self._shrunk, self.ahead, self._dirty, self._long]
-        for table in filter(None, tables):
-            for queue in removed.values():
-                table.pop(queue, None)
+        for table in (self._shrunk, self.ahead, self._dirty, self._long):
+            _drop_deleted(table, removed.values())
         self._topics.pop(topic, None)
         self._names.discard(topic)
         self.files.drop_folder(folder_name(topic))
