@@ -144,11 +144,11 @@ class TaskAudit:
         if not has_hold(config.attributes) or topic in state.holds:
             return True
         examined = 0 if topic in self._prepared else len(state.offsets.readers_of(topic)) * state.topics.width_of(topic)
-        if not self._correct_topic(topic, limit):
-            return False
-        self._prepared.setdefault(topic, {})
-        state.proposer.log_offsets()
-        return examined < limit * QUEUES_PER_STEP
+        if is_whole := self._correct_topic(topic, limit):
+            self._prepared.setdefault(topic, {})
+        # A client's next commit may replace a correction that the log has rejected, without moving the offset.
+        state.proposer.log_offsets(lambda failure: None if failure is None else self._forget_corrections())
+        return is_whole and examined < limit * QUEUES_PER_STEP
 
     def _correct_topic(self, topic: str, limit: float = math.inf) -> bool:
         moved, end = self._prepared.get(topic), self._corrections + limit

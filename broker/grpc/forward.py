@@ -19,7 +19,9 @@ from broker.grpc.methods import Method
 from broker.grpc.rpc import Dispatcher, Rpc
 from broker.peer_messages import GRPC_CALLS, GRPC_RESULTS, first_request_id
 from broker.peer_versions import FORWARDED_GRPC_SINCE
+from broker.shares import user_of
 from dledger.core.types import BODY_BYTES_MAX
+from quorate._limits import LARGE_POP_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import RelayedCall
 from quorate.grpc.status import status_response
@@ -70,27 +72,30 @@ class _Follower:
         self.calls: dict[int, PeerRpc] = {}
         self._results: list[_Result] = []
         self._nbytes = 0
+        self._user = ""
+        """The user for whom the results count while they wait for the connection."""
 
-    def respond(self, number: int, messages: Sequence[bytes]) -> None:
+    def respond(self, number: int, messages: Sequence[bytes], user: str) -> None:
         self.calls.pop(number, None)
         nbytes = sum(map(len, messages))
         if nbytes <= BUNDLE_BYTES:
-            self._add((number, len(messages), messages), nbytes)
+            self._add((number, len(messages), messages), nbytes, user)
         elif max(map(len, messages)) <= MESSAGE_BYTES_MAX:
             for message in messages:
-                self._add((number, len(messages), [message]), len(message))
+                self._add((number, len(messages), [message]), len(message), user)
         else:
             text = f"a message of the response has more than {MESSAGE_BYTES_MAX} bytes, which only the leader can send"
-            self.respond(number, [status_response(pb.Code.PAYLOAD_TOO_LARGE, text)])
+            self.respond(number, [status_response(pb.Code.PAYLOAD_TOO_LARGE, text)], user)
 
     def give_back(self, rpc: PeerRpc, outcome: int) -> None:
         """End a call on this node without a response, and let the follower decide whether to retry it."""
         rpc.cancel()
-        self._add((rpc.number, outcome, ()), 0)
+        self._add((rpc.number, outcome, ()), 0, self._user)
 
-    def _add(self, result: _Result, nbytes: int) -> None:
-        if self._nbytes + nbytes > BUNDLE_BYTES:
+    def _add(self, result: _Result, nbytes: int, user: str) -> None:
+        if self._nbytes + nbytes > BUNDLE_BYTES or (user != self._user and self._nbytes > LARGE_POP_BYTES):
             self.flush()
+        self._user = user
         self._results.append(result)
         self._nbytes += nbytes + 16
         self._loop.flush_later(self)
@@ -98,7 +103,7 @@ class _Follower:
     def flush(self) -> None:
         if self._results:
             results, self._results, self._nbytes = self._results, [], 0
-            self._state.raft.send_app(self.peer_id, _RESULTS + _encode(results))
+            self._state.raft.send_app(self.peer_id, _RESULTS + _encode(results), self._user)
 
     def check_connections(self) -> None:
         """End the follower's calls if a connection to it has broken, so that no long poll takes messages for nobody."""
@@ -129,7 +134,7 @@ class PeerRpc(Rpc):
         super().cancel()
 
     def _respond(self, messages: Sequence[bytes]) -> None:
-        self.follower.respond(self.number, messages)
+        self.follower.respond(self.number, messages, user_of(self.principal))
 
 
 class LeaderForwarder:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -13,6 +12,7 @@ from broker.access.service import READ
 from broker.jobs import TOO_MANY_READS
 from broker.monitoring.pending import PendingMessages
 from broker.monitoring.search import LOG_END, Query, Search
+from broker.pop.memory import STALLED_S
 from broker.produce.reappend import is_findable
 from broker.remoting.incremental import Builders
 from broker.remoting.responses import (
@@ -101,7 +101,8 @@ class QueryProcessor:
     def view_message(self, request: Command, conn: Client) -> bytes | None:
         """Handle VIEW_MESSAGE_BY_ID: return the message at a physical offset."""
         offset, user = require(request.ext, "offset", int), user_of(conn.principal)
-        if user and conn.is_forwarded and self._state.raft.unsent_app_bytes(-math.inf, user) >= FORWARDED_VIEW_BYTES:
+        since = self._state.env.clock.monotonic() - STALLED_S
+        if user and conn.is_forwarded and self._state.raft.unsent_app_bytes(since, user) >= FORWARDED_VIEW_BYTES:
             return failure_response(request, TOO_MANY_RESPONSES, {})
         if self._state.reader.is_cold(offset):
             return self._in_job(self._view_cold, request, conn, (conn.principal, offset))

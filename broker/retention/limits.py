@@ -7,9 +7,9 @@ message there. Each node compacts the rest on its own, for which this is the `dl
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import compress, filterfalse
+from itertools import batched, chain, compress, filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +24,7 @@ from broker.retention.visible import Floors
 from broker.service import (
     LOG_UNAVAILABLE,
     NOT_LEADER,
+    OUTCOME_UNKNOWN,
     TOPIC_DELETED,
     Callback,
     Caller,
@@ -65,11 +66,8 @@ TOPICS_PER_ENTRY: Final = 50
 PINS_PER_ENTRY: Final = 1_000
 OUTDATED_MAX: Final = 15
 """If other deletions outdate this many measurements in a row, the last one stands for the unneeded messages."""
-PURGE_PASSES_MAX: Final = 4
-_PURGE_OUTRUN: Final = Failure(
-    ErrorCode.OVERLOADED,
-    "the topic keeps getting messages in too many queues: stop its producers, and repeat the purge",
-)
+PURGE_PASSES_MAX: Final = 3
+"""How often a purge goes through a wide topic in parts, while sends fill its queues again."""
 _PAUSE_MAX_S: Final = 2 * SCAN_INTERVAL_S
 """One user can make a scan long, and all topics wait for the next."""
 _SEARCHED_AT_ONCE: Final = 16
@@ -557,7 +555,7 @@ class TopicRetention:
 
     # --------------------------------------------------------------------------------------------------------- purging
 
-    def purge(self, caller: Caller, topic: str, before_ms: int | None, done: Callback[int], passes: int = 0) -> None:
+    def purge(self, caller: Caller, topic: str, before_ms: int | None, done: Callback[int]) -> None:
         """Hide a topic's messages, or only those stored before `before_ms`. `done` gets their number.
 
         A whole purge also drops the topic's POP retries, and its delayed messages and retries that are not due yet.
@@ -570,7 +568,8 @@ class TopicRetention:
         elif state.topics.get_pending(topic) is None and not is_claimed:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
-            self._purge_all(caller, topic, done, passes)
+            rest = partial(self._purge_rest, user, topic, partial(self.purge, caller, topic, None))
+            self._start_purge(user, topic, self._passes(topic), attrgetter("next_offset"), rest, done)
         elif not self._jobs.start(
             partial(self._purge_before, user, topic, before_ms, done), done, caller.peer_text, user=user
         ):
@@ -586,66 +585,78 @@ class TopicRetention:
         def floor_of(queue: QueueState) -> int:
             return state.tables.moves.translate(topic, queue.queue_id, floors[queue])
 
-        # A repeated send must know whether a task or a transaction was purged, which the floors do not show.
+        def rest(logged: Callback[int]) -> None:
+            self._log_purge(topic, {queue: floor_of(queue) for queue in last}, self._marking(topic, before_ms), logged)
+
+        *parts, last = list(batched(floors, FLOORS_PER_ENTRY, strict=False)) or [()]
+        self._start_purge(user, topic, parts, floor_of, rest, done, before_ms)
+
+    def _marking(self, topic: str, before_ms: int | None) -> list[Operation]:
+        """A repeated send must know whether a task or a transaction was purged, which the floors do not show."""
+        state, before_ms = self._state, self._state.staging.last_store_ms + 1 if before_ms is None else before_ms
         is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
         is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
-        ops: list[Operation] = [("topic_purge_before", topic, before_ms)] if is_logged else []
-        state.steps.start_for(user, self._purge_queues(topic, list(floors), floor_of, ops), done)
+        return [("topic_purge_before", topic, before_ms)] if is_logged else []
 
-    def _purge_all(self, caller: Caller, topic: str, done: Callback[int], passes: int) -> None:
-        """Log one entry that purges everything. If too many queues have messages for that, first purge those."""
-        state, user, end_of = self._state, user_of(caller.principal), attrgetter("next_offset")
+    def _passes(self, topic: str) -> Iterator[Sequence[QueueState]]:
+        """Yield the queues to purge ahead of the entry that purges everything, if they are too many for that."""
+        for _ in range(PURGE_PASSES_MAX):
+            if len(queues := list(unpurged(self._state, topic))) <= FLOORS_PER_ENTRY:
+                return
+            yield from batched(queues, FLOORS_PER_ENTRY, strict=False)
 
-        def passed(count: int | Failure) -> None:
-            if isinstance(count, Failure):
-                done(count)
-            else:
-                self.purge(
-                    caller,
-                    topic,
-                    None,
-                    lambda rest: done(rest if isinstance(rest, Failure) else count + rest),
-                    passes + 1,
-                )
+    def _start_purge(
+        self,
+        user: str,
+        topic: str,
+        parts: Iterable[Sequence[QueueState]],
+        floor_of: Callable[[QueueState], int],
+        rest: Callable[[Callback[int]], None],
+        done: Callback[int],
+        before_ms: int | None = None,
+    ) -> None:
+        """Purge the `parts` in entries that each wait for the previous one, and then call `rest`."""
+        state, term = self._state, self._state.term
 
-        if len(queues := list(unpurged(state, topic))) > FLOORS_PER_ENTRY:
-            if passes < PURGE_PASSES_MAX:
-                state.steps.start_for(user, self._purge_queues(topic, queues, end_of, []), passed)
-            else:
-                done(_PURGE_OUTRUN)
-            return
+        def purge_part(queues: Sequence[QueueState], logged: Callback[int]) -> None:
+            self._log_purge(topic, {each: floor_of(each) for each in queues}, self._marking(topic, before_ms), logged)
+
+        def purging() -> steps.Steps[int | Failure]:
+            hidden, first = 0, None
+            for queues in chain(parts, [()]):
+                if first := first or next(iter(queues), None):
+                    yield None
+                    if state.term == term and not self._exists(first):
+                        return TOPIC_DELETED
+                log = partial(purge_part, queues) if queues else rest
+                count: int | Failure = (yield log) if state.term == term else NOT_LEADER
+                if isinstance(count, Failure):
+                    return OUTCOME_UNKNOWN if hidden else count
+                hidden += count
+            return hidden
+
+        state.steps.start_for(user, purging(), state.raft.before_transfer(done))
+
+    def _purge_rest(self, user: str, topic: str, again: Callable[[Callback[int]], None], done: Callback[int]) -> None:
+        state = self._state
         try:
             ops: list[Operation] = [("topic_purge", topic, state.raft.position_for(0))]
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
             return
-        again = partial(self.purge, caller, topic, None, done, passes)
-        if (purges := purge_in_parts(state, user, pop_retry_topics_of(state, topic), done, again)) is not None:
-            self._log_purge(topic, {queue: queue.next_offset for queue in queues}, ops + purges, done)
+        purges = purge_in_parts(state, user, pop_retry_topics_of(state, topic), done, partial(again, done))
+        if purges is not None:
+            self._log_purge(topic, {queue: queue.next_offset for queue in unpurged(state, topic)}, ops + purges, done)
 
-    def _purge_queues(
-        self, topic: str, queues: list[QueueState], floor_of: Callable[[QueueState], int], ops: list[Operation]
-    ) -> steps.Steps[int | Failure]:
-        """Raise floors in entries that each wait for the previous one. The first also has `ops`."""
-        hidden, term = 0, self._state.term
-        for part, pause in in_parts(queues, FLOORS_PER_ENTRY):
-            if self._state.term != term:
-                return NOT_LEADER
-            count: int | Failure = yield partial(self._log_purge, topic, {each: floor_of(each) for each in part}, ops)
-            if isinstance(count, Failure):
-                return count
-            hidden, ops = hidden + count, []
-            yield from pause
-        return hidden
+    def _exists(self, queue: QueueState) -> bool:
+        """Return False if a queue's topic is being deleted. Its floors would then apply to the successor."""
+        return self._state.queues.pending.get(queue.topic.encode(), {}).get(queue.queue_id) is queue
 
     def _counts_below(self, floors: Floors) -> Floors:
-        """Return the number of each queue's visible messages below its floor that no other purge has counted.
-
-        It omits the queues of a topic that is being deleted, because their floors would apply to its successor.
-        """
+        """Return the number of each queue's visible messages below its floor that no other purge has counted."""
         queues, counts = self._state.queues, {}
         for queue, offset in floors.items():
-            if queues.pending.get(queue.topic.encode(), {}).get(queue.queue_id) is not queue:
+            if not self._exists(queue):
                 continue
             counted = self._purging_to.get(queue, 0)
             counts[queue] = max(0, offset - max(counted, queues.min_offset(queue.topic, queue.queue_id)))

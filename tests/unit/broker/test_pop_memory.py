@@ -13,6 +13,7 @@ import trio
 
 from broker.pop.memory import STALLED_S
 from quorate._limits import LARGE_POP_BYTES, UNSENT_BYTES, USER_POP_BYTES
+from quorate.access.config import AccessMode
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import encode_command
 from quorate.remoting.message import SYSFLAG_COMPRESSED
@@ -132,6 +133,15 @@ async def test_one_users_responses_for_a_follower_delay_no_pop_of_another(tmp_pa
         admits = rig.broker().pops.memory.admits
         assert admits("other", (H, U, -1), 2 * LARGE_POP_BYTES, through_follower=True) == is_admitted
         assert not admits("consumer", (G, T, -1), 2 * LARGE_POP_BYTES, through_follower=True)
+
+
+async def test_a_forwarded_grpc_response_counts_for_its_user(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, nodes=3, mode=AccessMode.ENFORCE) as rig:
+        await rig.receive(rig.follower, "root", wait_s=0)
+        await rig.ok("SendMessage", send_request(body=b"marked"), who="root")
+        send_app = rig.broker().raft.send_app = Mock(wraps=rig.broker().raft.send_app)
+        await rig.receive(rig.follower, "root")
+        assert [call.args[2] for call in send_app.call_args_list if b"marked" in call.args[1]] == ["root"]
 
 
 async def test_an_ordered_pop_after_a_reset_waits_for_memory_and_then_starts_over(tmp_path: Path) -> None:

@@ -1,13 +1,18 @@
 """The floors and offsets of a topic with very many queues change in several log entries."""
 
-from unittest.mock import Mock
+from functools import cache
+from unittest.mock import Mock, patch
 
 import pytest
+from msgspec.structs import replace
 
 from broker.retention import limits
-from broker.service import ErrorCode
+from broker.service import OUTCOME_UNKNOWN, TOPIC_DELETED
 from broker.state import deletions
 from broker.state.deletions import delete_group, delete_topic
+from dledger.errors import Overloaded
+from quorate.remoting.codes import RequestCode
+from quorate.remoting.message import PROPERTY_CHOSEN_ID
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.trims import log
 from tests.support.client.jobs import WORK, declare
@@ -75,22 +80,59 @@ async def test_concurrent_purges_count_each_message_once(rig, monkeypatch, part)
     assert not rig.broker.topic_retention._purging_to
 
 
-async def test_a_purge_ends_although_sends_keep_filling_the_queues(rig, monkeypatch):
-    every_queue = list(deletions.unpurged(rig.state, "T"))
-    monkeypatch.setattr(limits, "unpurged", lambda *_arguments: every_queue)
+async def test_a_purge_succeeds_although_sends_keep_filling_the_queues(rig):
     results = purge(rig)
-    commit_all(rig)
-    assert [each.code for each in results] == [ErrorCode.OVERLOADED]
+    for _ in range(4 * limits.PURGE_PASSES_MAX):
+        if not results:
+            fill(rig)
+    assert results[0] + visible(rig.state) == sum(rig.state.queues.max_offset("T", at) for at in range(QUEUES))
+    assert rig.state.tables.purges.get("T")
 
 
-async def test_the_later_parts_of_a_purge_set_no_floors_for_a_deleted_topic(rig):
-    results = purge(rig)
+async def test_a_purge_does_not_reach_the_successor_of_its_topic(rig):
+    results, config = purge(rig), rig.state.topics.get("T")
     delete_topic(rig.state, "T", Mock())
-    commit_all(rig)
-    assert [each.code for each in results] == [ErrorCode.TOPIC_NOT_FOUND]
-    rig.create_topic("T", QUEUES)
+    rig.state.proposer.propose_op(("topic_put", config), Mock())
     fill(rig)
-    assert visible(rig.state) == QUEUES
+    assert (results, visible(rig.state)) == ([TOPIC_DELETED], QUEUES)
+
+
+async def test_an_interrupted_purge_says_so_and_a_purged_task_can_be_sent_again(tmp_path):
+    rig = ProcessorRig(tmp_path)
+    rig.create_topic("T", QUEUES, attributes="+work.queue=true")
+    task = rig.send_ext("T") | {"i": f"UNIQ_KEY\x01job-1\x02{PROPERTY_CHOSEN_ID}\x01true\x02"}
+    rig.ask(RequestCode.SEND_MESSAGE_V2, task, b"job")
+    fill(rig)
+    results = purge(rig)
+    rig.group.commit(1)
+    rig.group.follow()
+    rig.group.cut()
+    rig.group.lead()
+    rig.group.commit()
+    rig.ask(RequestCode.SEND_MESSAGE_V2, task, b"job")
+    assert (results, rig.state.queues.offsets_of("T", 0)) == ([OUTCOME_UNKNOWN], (2, 3))
+
+
+async def test_a_transfer_waits_for_a_purge(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await declare(mq, QUEUES, {}, queues=QUEUES)
+        node = cluster.nodes[await cluster.leader()]
+        transfer = cache(node.group.transfer_leadership)
+        node.state.tables.floors.on_raised.append(transfer)
+        assert await mq.admin.purge_topic("jobs") == QUEUES
+        await wait_until(lambda: not node.state.is_ready_leader, limit=5)
+
+
+async def test_a_repeated_conversion_repeats_a_correction_that_the_log_rejected(rig):
+    state, held = rig.state, replace(rig.state.topics.get("T"), attributes={"hold.unread": "true"})
+    state.proposer.propose_op(("offsets", [["g", "T", 0, 7]]), Mock())
+    rig.group.commit()
+    with patch.object(rig.group, "_check", side_effect=Overloaded("busy")):
+        rig.broker.task_audit.prepare_hold(held)
+    state.offsets.update("g", "T", 0, 7)
+    rig.broker.task_audit.prepare_hold(held)
+    rig.group.commit()
+    assert state.offsets.query("g", "T", 0) <= 1
 
 
 async def test_a_wide_retry_topic_is_purged_in_parts(rig, monkeypatch):
