@@ -18,6 +18,7 @@ import trio
 from broker.peer_versions import POPS_SINCE, upgrade_problem
 from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure, ignore_result
 from broker.state.pop_batches import NO_OFFSET, Batch, BatchKey, QueueKey
+from broker.steps import PART_ROWS
 from dledger.wake_up import WakeUp
 
 if TYPE_CHECKING:
@@ -164,10 +165,10 @@ class PopBatcher:
         table = self._table
         table.shares.claim(group, user)  # a new leader does not know yet whose group it is
         opening = table.opening + sum(self._opening.values())
-        return min(
-            table.shares.room(user, config.max_popped) - opening,
-            config.max_popped_per_group - table.shares.by_key.get(group, 0) - opening,
-        )
+        of_group, own = config.max_popped_per_group - table.shares.by_key.get(group, 0), opening
+        if of_group - opening < PART_ROWS:  # only then could it matter to a pop which groups are opening these
+            own = table.opening_of(group) + sum([count for key, count in self._opening.items() if key.group == group])
+        return min(table.shares.room(user, config.max_popped) - opening, of_group - own)
 
     def ordered_capacity(self, queue: QueueKey, user: str) -> int:
         """Return how many messages a user's ordered pop may take. It may always repeat the queue's previous one."""

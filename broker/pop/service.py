@@ -270,6 +270,9 @@ class PopService:
             return
         if not request.topic.startswith(RETRY_TOPIC_PREFIX):
             self._popped_at[request.group] = self._clock.monotonic(), pop.user
+        elif (denied := self._withdrawn(pop)) is not None:  # another group may have created it while the pop waited
+            done(denied)
+            return
         if request.messages_max <= 0:
             done(Popped(self._clock.wall_ms(), self._remaining(request)))
         elif not self._state.offsets.has_offsets(request.group, request.topic):

@@ -13,7 +13,7 @@ from broker.service import OUTCOME_UNKNOWN, ErrorCode, Failure
 from quorate._native import hot
 from quorate.access.authentication import authenticate, identify
 from quorate.access.nodes import node_principal
-from quorate.remoting.codes import FLAG_ONEWAY, RequestCode, ResponseCode
+from quorate.remoting.codes import FLAG_ONEWAY, RETRY_TOPIC_PREFIX, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, HeaderError, RemoteProtocolError
@@ -119,10 +119,12 @@ class Gate:
         if principal is None or not self._access.is_enforcing:
             return None
         attempt, version = Attempt(self._broker, principal, request, frame), control.version
+        # The rights on a retry topic also depend on which group has created it.
+        is_settled = not request.ext.get("topic", "").startswith(RETRY_TOPIC_PREFIX)
 
         def withdrawn() -> Failure | None:
             nonlocal version
-            if version == control.version:
+            if version == control.version and is_settled:
                 return None
             try:
                 failure = self._check(self._permissions[request.code], attempt)

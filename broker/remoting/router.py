@@ -432,6 +432,8 @@ class Router:
             with self._broker.failures.connection(conn.peer_text), _RequestBoundary(self, request.code, frame, conn):
                 if failure is None and not self._raft.is_ready_leader:
                     self._forwarder.submit(operation)
+                elif failure is None and (denied := operation.withdrawn()) is not None:  # it has waited for its turn
+                    operation.fail(denied)
                 elif failure is None:
                     conn.principal = operation.principal  # another user's request may have arrived meanwhile
                     self._serve(route, request, frame, conn)

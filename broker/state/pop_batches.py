@@ -203,6 +203,9 @@ class PopTable:
         """The number of messages whose pop is in the log but not committed yet."""
         return sum(self._opening.values())
 
+    def opening_of(self, group: str) -> int:
+        return sum([count for key, count in self._opening.items() if key.group == group])
+
     @property
     def opening_keys(self) -> Collection[BatchKey]:
         return self._opening.keys()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import zlib
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from broker.produce.retries import MESSAGE_GONE
 from broker.service import LOG_UNAVAILABLE
 from broker.storage.key_index import index_key
 from broker.storage.records import MAGIC_V1
+from broker.turns import Turns
 from dledger.group import RaftGroup
 from dledger.store.verify import CHUNK_BYTES
 from dledger.transport.wire import MESSAGE_BYTES_MAX
@@ -49,6 +51,7 @@ from tests.support.broker.secured import (
     user,
 )
 from tests.support.env import wait_until
+from tests.support.grpc.rig import grpc_rig, receive_request
 
 Code = RequestCode
 
@@ -441,6 +444,33 @@ async def test_the_retry_topic_of_a_missing_group_is_no_pop_retry_topic_of_anoth
             await rig.rejected("consumer", request)
         popped = await rig.ok("consumer", pop(maxMsgNums=32))
         assert [message.body for message in decode_stored_many(popped.body)] == [b"payload"]
+
+
+async def test_a_request_that_waits_for_its_turn_gains_no_retry_topic_of_a_new_group(tmp_path: Path) -> None:
+    name, waiting = f"%RETRY%{G}_{T}", []
+    window = {"consumerGroup": G, "topic": name, "queueId": 0, "writer": "w", "clientID": "c", "startOffset": 0}
+    async with secured(tmp_path) as rig:
+        with patch.object(Turns, "take", lambda _turns, _principal, serve, _nbytes=0: waiting.append(serve)):
+            responses = rig.in_background("consumer", Request(Code.OPEN_WINDOW, window))
+            await wait_until(lambda: waiting)
+        await rig.ok("root", heartbeat("twin", {f"{G}_{T}": [U]}))
+        await wait_until(lambda: rig.broker().state.topics.get(name))
+        waiting[0](None)
+        await rig.settle()
+        await wait_until(lambda: responses)
+        assert responses[0].code == ResponseCode.NO_PERMISSION
+
+
+async def test_a_receive_that_waits_for_a_retry_topic_takes_it_from_no_new_group(tmp_path: Path) -> None:
+    name = f"%RETRY%{G}_{T}"
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(rig.call, "ReceiveMessage", receive_request(topic=name), "", "consumer")
+            await wait_until(lambda: len(rig.broker().pop_waits))
+            await rig.admin(Code.HEART_BEAT, {}, json.dumps(heartbeat("twin", {f"{G}_{T}": [U]}).body).encode())
+            await rig.admin(Code.SEND_MESSAGE_V2, send(name).ext, b"retry")
+        assert rig.broker().state.topics.get(name)
+        assert not rig.broker().state.offsets.row_of(G, name)
 
 
 async def test_a_retry_topic_stays_private_while_its_deletion_is_uncommitted(tmp_path: Path) -> None:

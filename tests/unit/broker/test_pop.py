@@ -15,6 +15,7 @@ from attrs import evolve
 from broker.consume.filters import UNITS_SCANNED_MAX
 from broker.service import ignore_result
 from broker.state.holds import NOTHING_NEEDED
+from broker.state.pop_batches import BatchKey
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads
@@ -441,6 +442,14 @@ async def test_a_group_that_acknowledges_nothing_gets_no_more_at_its_limit(tmp_p
     assert answer.code == ResponseCode.POLLING_FULL and "not acknowledged" in (answer.remark or "")
     client.ack(taken[0][1])
     assert client.bodies() == ["3"]
+
+
+@pytest.mark.parametrize("is_proposed", [False, True])
+async def test_uncommitted_pops_count_only_towards_their_own_groups_limit(tmp_path: Path, is_proposed: bool) -> None:
+    batcher = PopClient(tmp_path, max_popped_per_group=3).rig.broker.pop_batcher
+    opening = batcher._table._opening if is_proposed else batcher._opening
+    opening[BatchKey("busy", "T", 0, 0, 1)] = 2
+    assert [batcher.capacity(group, "") for group in ("busy", "other")] == [1, 3]
 
 
 @pytest.mark.parametrize(

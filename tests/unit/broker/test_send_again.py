@@ -220,7 +220,9 @@ class Follower:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._answers: list[bytes] = []
-        self._forwarder: Any = SimpleNamespace(send_response=lambda _peer, _id, data: self._answers.append(bytes(data)))
+        self._forwarder: Any = SimpleNamespace(
+            send_response=lambda _peer, _id, data, _user: self._answers.append(bytes(data))
+        )
 
     def send(self, born_ms: int, peer: tuple[str, int] = ("10.0.0.5", 50_001)) -> Command:
         """`born_ms`: by the client's clock, from the first send on."""
