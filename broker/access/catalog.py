@@ -28,6 +28,8 @@ _Addition = tuple[Hashable, int, Callable[[], object]]
 """A key, a size in bytes, and a test of whether it exists."""
 
 NAME_BYTES, QUEUE_BYTES, LOCK_BYTES, OFFSET_BYTES = 1_000, 2_000, 600, 100
+ROW_BYTES: Final = 4 * OFFSET_BYTES
+"""What a group's topic costs besides its offsets."""
 JSON_FACTOR: Final = 10
 """The memory for each byte by which a configuration's JSON exceeds the default, as with many short attributes."""
 MEASURE_S: Final = 2.0
@@ -101,6 +103,7 @@ class Catalog:
                 + QUEUE_BYTES * self._queues
                 + LOCK_BYTES * state.locks.count
                 + OFFSET_BYTES * max(offsets, state.offsets.count())  # closed queues keep their offsets
+                + ROW_BYTES * state.offsets.count_rows()
                 + state.offsets.former.nbytes
                 + state.tables.task_readers.filter_bytes
             )
@@ -121,7 +124,9 @@ class Catalog:
 
         `new` are the `new_subscriptions` of the rights.
         """
-        if self._admit({(group, topic.topic_name): open_queues(topic) for group, topic in new}):
+        if self._admit(
+            {(group, topic.topic_name): open_queues(topic) + ROW_BYTES // OFFSET_BYTES for group, topic in new}
+        ):
             return None
         return self._take(user, self._additions(rights))
 
@@ -177,7 +182,7 @@ class Catalog:
                 yield (kind, name), NAME_BYTES + QUEUE_BYTES * queues, partial(table.get, name)
         for group, topic in _subscriptions_in(state, rights):
             if not state.offsets.has_offsets(group, name := topic.topic_name):
-                nbytes = (LOCK_BYTES + OFFSET_BYTES) * open_queues(topic)
+                nbytes = ROW_BYTES + (LOCK_BYTES + OFFSET_BYTES) * open_queues(topic)
                 yield (group, name), nbytes, partial(self._may_have_offsets, group, name)
 
     def _may_have_offsets(self, group: str, topic: str) -> bool:

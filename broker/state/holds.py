@@ -667,8 +667,8 @@ class Holds:
         """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps."""
         offsets, pops = self._tables.offsets, self._tables.pop_order
         groups = filter(pops.shares.by_key.__contains__, offsets.readers_of(topic))  # each pop sets an offset
-        keys = ((group, topic, at) for group in groups for at in offsets.row_of(group, topic))
-        return list(filter(None, self._needed_by_ordered((key, each) for key in keys if (each := pops.get(key)))))
+        rows = (((group, topic, at), each) for group in groups for at, each in pops.of_reader(group, topic).items())
+        return list(filter(None, self._needed_by_ordered(rows)))
 
     def _needed_by_ordered(self, pops: Iterable[tuple[QueueKey, Window]]) -> Iterator[tuple[QueueKey, int] | None]:
         """Yield None for a pop that needs nothing: it is purged, or nobody has repeated it in the retention time."""

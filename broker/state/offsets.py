@@ -69,7 +69,7 @@ class OffsetTable:
         self._committed: dict[str, dict[str, dict[int, int]]] = {}
         """The offsets by group, topic and queue id. No dict in it is empty."""
         self._writable: dict[str, dict[str, dict[int, int]]] = {}
-        """The part of `_committed` that no snapshot shares. Any other group is copied before it is changed."""
+        """The part of `_committed` that no snapshot shares. Any other group or row is copied before a change."""
         self._readers: dict[str, dict[str, bool]] = {}
         """By topic, the groups that have a row for it, and whether that has an offset or only markers."""
         self.groups = SortedNames()
@@ -181,6 +181,10 @@ class OffsetTable:
     def topics_of(self, group: str) -> list[str]:
         """Return the topics in which a consumer group has offsets, sorted."""
         return sorted(topic for topic in self._committed.get(group, _NO_TOPICS) if self._readers[topic][group])
+
+    def count_rows(self) -> int:
+        """Return the number of (group, topic) pairs."""
+        return sum(map(len, self._committed.values()))
 
     def count_topics(self, group: str) -> int:
         return len(self._committed.get(group, _NO_TOPICS))
@@ -344,19 +348,23 @@ class OffsetTable:
 
     def _writable_row(self, group: str, topic: str) -> dict[int, int]:
         """Return a group's offsets in a topic for changing them. The row is created if it is missing."""
-        topics = self._writable.get(group)
-        if topics is None:
+        topics = self._writable_topics(group)
+        if topic not in (rows := self._writable[group]):
+            shared = topics.get(topic)
+            rows[topic] = topics[topic] = {} if shared is None else shared.copy()
+            if shared is None:
+                self._readers.setdefault(topic, {})[group] = False
+                self.update_capacity([topic])
+                for listener in self.on_new_row:
+                    listener((group, topic))
+        return rows[topic]
+
+    def _writable_topics(self, group: str) -> dict[str, dict[int, int]]:
+        if group not in self._writable:
             if group not in self._committed:
                 self.groups.add(group)
-            topics = {name: queues.copy() for name, queues in self._committed.get(group, _NO_TOPICS).items()}
-            self._committed[group] = self._writable[group] = topics
-        if topic not in topics:
-            topics[topic] = {}
-            self._readers.setdefault(topic, {})[group] = False
-            self.update_capacity([topic])
-            for listener in self.on_new_row:
-                listener((group, topic))
-        return topics[topic]
+            self._committed[group], self._writable[group] = self._committed.get(group, {}).copy(), {}
+        return self._committed[group]
 
     def update_capacity(self, topics: Iterable[str]) -> None:
         """Call this when the groups or the queues of these topics have changed."""
@@ -397,14 +405,13 @@ class OffsetTable:
         for topic in names:
             passed: dict[str, list[int]] = {}
             for group in self._readers.pop(topic, ()):
-                if group not in left:
-                    left[group] = self._committed[group] = self._committed[group].copy()  # a snapshot may share it
-                    self._writable.pop(group, None)
+                left[group] = self._writable_topics(group)
+                self._writable[group].pop(topic, None)
                 passed[group] = [queue_id for queue_id, offset in left[group].pop(topic).items() if offset > 0]
             self.former.add(topic, passed)
         self.update_capacity(names)
         for group in (emptied := [group for group, topics in left.items() if not topics]):
-            del self._committed[group]
+            del self._committed[group], self._writable[group]
         self.groups.discard_all(emptied)
         deleted = set(names)
         for unlogged in [key for key in self._delta if key[1] in deleted]:

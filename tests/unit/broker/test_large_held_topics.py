@@ -153,6 +153,29 @@ async def test_a_topics_needs_are_found_without_the_ordered_pops_of_other_topics
             assert await state.holds.run_steps(state.holds.first_needed("jobs")) == {3: (0, "g")}
 
 
+async def test_ordered_pops_are_found_without_a_lookup_for_each_offset(jobs):
+    async with jobs(HELD, "g") as (node, state):
+        await log(node, "pop_ordered", "g", "jobs", 3, 0, 1, "", [[0, 0, 9_000, False]])
+        with at_most(0, PopOrder, "get"):
+            assert state.holds.ordered_pops("jobs") == [(("g", "jobs", 3), 0)]
+
+
+def test_a_commit_copies_only_its_own_row_and_leaves_a_snapshot_unchanged():
+    def commit(*rows):
+        table.stage(rows)
+        table.apply(rows)
+
+    table = OffsetTable(["g"], lambda _topic: 1)
+    commit(*(["g", topic, 0, 1] for topic in "abc"))
+    snapshot, untouched = table.snapshot(), table.row_of("g", "c")
+    table.remove_topics(["a"])
+    commit(["g", "b", 0, 2], ["g", "a", 1, 3])
+    assert table.row_of("g", "c") is untouched
+    assert [table.row_of("g", topic) for topic in "abc"] == [{1: 3}, {0: 2}, {0: 1}]
+    assert list(snapshot) == [["g", topic, [(0, 1)]] for topic in "abc"]
+    assert table.count_rows() == 3
+
+
 async def test_the_filters_of_a_work_queue_are_examined_once_for_all_its_queues(jobs):
     async with jobs(WORK, "g") as (node, state):
         await log(node, "offsets", [["g", "jobs", at, 1] for at in range(MANY)])
