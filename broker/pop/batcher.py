@@ -174,7 +174,7 @@ class PopBatcher:
         """Return how many messages a user's ordered pop may take. It may always repeat the queue's previous one."""
         order = self._state.tables.pop_order
         order.shares.claim(queue[0], user)
-        former = 0 if (window := order.get(queue)) is None else len(window.messages)
+        former = int(queue in order.interrupted.rows) if (window := order.get(queue)) is None else len(window.messages)
         return former + order.shares.room(user, self._state.config.max_popped)
 
     def pop_ms(self, queues: Sequence[tuple[QueueKey, int]]) -> int:

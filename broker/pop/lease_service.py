@@ -35,7 +35,7 @@ from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of, offsets_of
 from broker.state.pop_leases import Lease, Receiver
-from broker.steps import PART_CALLS
+from broker.steps import PART_CALLS, PART_ROWS
 from quorate.grpc.arrivals import IN_TIME_S, PING_AFTER_S
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
@@ -102,14 +102,20 @@ class LeaseService:
             return
         done = partial(self._responded, request.deadline, done)
         lost: Lease | None = None
+        examined = 0
         for lease in self._leases.unconfirmed(request.receiver):
             if lease.is_confirming or lease.is_responding:
                 continue
-            may_be_incomplete = traits.keeps_cut_response or (_is_retry(request, lease) and not lease.is_read)
-            if self._has_arrived(request, lease, traits):
-                self._confirm(lease)
-            elif self._is_in_time(request, lease):
+            has_arrived = self._has_arrived(request, lease, traits)
+            if not has_arrived and self._is_in_time(request, lease):
                 lease.is_followed = True  # perhaps by another of the client's loops
+                continue
+            if examined >= PART_ROWS:  # the others are left to later receives
+                break
+            examined += 1 if has_arrived else lease.count
+            may_be_incomplete = traits.keeps_cut_response or (_is_retry(request, lease) and not lease.is_read)
+            if has_arrived:
+                self._confirm(lease)
             elif self._is_untouched(lease):
                 lease.is_undelivered |= traits.keeps_cut_response  # it may yet acknowledge the part that it has
                 lost = lost or lease

@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import count, islice
 from operator import attrgetter
 from typing import Final, Protocol
@@ -232,8 +233,7 @@ class OwnerService:
         self._acks = acks
         self._leases = state.tables.pop_leases
         self._locks = state.locks
-        self._interrupted: dict[str, dict[BatchKey, Owner]] = {}
-        """By owner, the ordered pops that a reset has discarded, as of the current scan."""
+        self._interrupted = state.tables.interrupted_pops
 
     def confirm(self, group: str, confirmation: Confirmation) -> Steps[Offsets | Failure]:
         """Release the owner's messages that it does not list, and return the listed ones that are no longer its own.
@@ -281,11 +281,23 @@ class OwnerService:
                 continue
             if released := [at for at in offsets if not is_listed[key.topic, key.queue_id, at]]:
                 self._acks.release(key, bits_of(key.start, released), ignore_result, is_ordered=is_ordered)
-        for key, owner in self._interrupted.get(confirmation.owner, {}).items():
+
+        def has_ended(key: BatchKey, owner: Owner) -> bool:
             has_arrived = owner.serial < confirmation.next_pop and owner.serial not in pending
-            if key.group == group and has_arrived and key[1:3] not in in_use:
-                self._acks.end_ordered(key, [key.start])
+            return key.group == group and has_arrived and key[1:3] not in in_use
+
+        yield from self._end_interrupted(confirmation.owner, has_ended)
         return lost
+
+    def _end_interrupted(self, token: str, has_ended: Callable[[BatchKey, Owner], bool]) -> Steps[None]:
+        """Free those queues that an owner has kept since a reset in which its call `has_ended`."""
+        term = self._state.term
+        for (key, owner), pause in by_weight(self._interrupted.of_owner(token), lambda _row: 1):
+            yield from pause
+            if not self._leads_in(term):
+                return
+            if has_ended(key, owner):
+                self._acks.end_ordered(key, [key.start])
 
     def _is_lost(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Return whether a leased message was purged, or its ordered queue has expired and is open to any pop."""
@@ -299,14 +311,11 @@ class OwnerService:
         state = self._state
         idle = IdleWait(state.changes, self._clock)
         while True:
-            if not self._leases.owners() and not self._locks.owned and not state.tables.interrupted_pops.rows:
+            if not self._leases.owners() and not self._locks.owned and not self._interrupted.rows:
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, SCAN_INTERVAL_S))
-            self._interrupted = {}
-            for queue, (pop_ms, owner) in state.tables.interrupted_pops.rows.present():
-                self._interrupted.setdefault(owner.token, {})[BatchKey(*queue, 0, pop_ms)] = owner
             now = self._clock.monotonic()
-            tokens = list(dict.fromkeys([*self._leases.owners(), *self._locks.owned, *self._interrupted]))
+            tokens = list(dict.fromkeys([*self._leases.owners(), *self._locks.owned, *self._interrupted.by_owner]))
             self._presence.report(tokens, now)
             missing, tokens = self._presence.missing_since, tokens if state.is_ready_leader else []
             self._presence.missing_since = {token: missing[token] for token in tokens if token in missing}
@@ -339,9 +348,6 @@ class OwnerService:
         """Release the messages and locks for which an owner's user no longer has the rights."""
         if not self._state.steps.once(("denied", token), self._release_denied_leases(token)):
             self._recheck_until = self._clock.monotonic() + RECHECK_S
-        for key, owner in self._interrupted.get(token, {}).items():
-            if self._is_denied(owner, key.group, key.topic):
-                self._acks.end_ordered(key, [key.start])
         uses = {(holder, *key[:2]): None for key, holder in self._locks.owned.get(token, {}).items()}
         if any(self._is_denied(*each) for each in uses):
             self._locks.release_expired(token)
@@ -357,6 +363,7 @@ class OwnerService:
             if lease.owner is not None and self._is_denied(lease.owner, *lease.receiver[:2]):
                 for key, bits in list(lease.batches.items()):
                     self._acks.release(key, bits, ignore_result, is_ordered=lease.is_ordered)
+        yield from self._end_interrupted(token, lambda key, owner: self._is_denied(owner, key.group, key.topic))
 
     def _leads_in(self, term: int) -> bool:
         return self._state.is_ready_leader and self._state.term == term
@@ -368,15 +375,17 @@ class OwnerService:
 
     def _check(self, token: str, missing_since: float, now: float) -> None:
         leases = self._leases.of_owner(token)
-        interrupted = self._interrupted.get(token, {})
-        others: Iterable[Owner | Holder] = interrupted.values() or self._locks.owned.get(token, {}).values()
+        interrupted = [owner for _key, owner in islice(self._interrupted.of_owner(token), 1)]
+        others: Iterable[Owner | Holder] = interrupted or self._locks.owned.get(token, {}).values()
         first = next(iter(leases)).owner if leases else next(iter(others), None)
         self._presence.missing_since[token] = missing_since
         if first is not None and now >= missing_since + max(REPORT_VALID_S, first.invisible_ms / 1000):
             if leases:
                 self._state.steps.once(("expired", token), self._expire_leases(token), first.user)
-            for key in interrupted:
-                self._acks.end_ordered(key, [key.start])
+            if interrupted:
+                is_present = partial(self._presence.is_present, token)
+                ending = self._end_interrupted(token, lambda *_: not is_present(self._clock.monotonic()))
+                self._state.steps.once(("interrupted", token), ending, first.user)
             self._locks.release_expired(token)
 
     def _expire_leases(self, token: str) -> Steps[None]:

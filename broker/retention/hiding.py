@@ -204,7 +204,7 @@ class Hider:
         batches = (each for group in state.offsets.groups_of(topic) for each in state.tables.pop.of_topic(group, topic))
         popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
         popped += [(pop.queue_id, pop.offset) for pop in chain(*state.holds.popping.values()) if pop.topic == topic]
-        popped += [(key[2], offset) for key, offset in state.holds.ordered_pops(topic)]
+        popped += [(key[2], offset) for key, offset in state.holds.ordered_pops(topic, floors.keys())]
         # Only the start of these pops is known, and that alone may be purged, or pinned for another group.
         pins_of, low_of = partial(state.queues.pinned, topic), partial(state.queues.min_offset, topic)
         yield from ((at, max(start, low_of(at))) for at, start in popped if start not in pins_of(at))

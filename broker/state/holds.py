@@ -10,7 +10,7 @@ messages while their transaction is open.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Set
 from functools import cache, partial
 from itertools import chain, filterfalse, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -23,7 +23,7 @@ from broker.state.pop_batches import QueueKey, lower_to_first
 from broker.state.pop_order import Window
 from broker.state.retry_topics import retry_topics_of, split_names
 from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, open_queues, owner_of, retry_topic
-from broker.steps import PART_ROWS
+from broker.steps import PART_ROWS, in_parts
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import RESERVE_TIME, WORK_QUEUE
@@ -659,15 +659,19 @@ class Holds:
             for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
             yield
-        for (group, _topic, queue_id), offset in self.ordered_pops(topic):
-            first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
+        groups = len(self._tables.offsets.readers_of(topic)) if self._tables.pop_order.shares.total else 0
+        for queue_ids, pause in in_parts(self._queues.queues_of(topic), 1 + 4 * PART_ROWS // groups) if groups else ():
+            for (group, _topic, queue_id), offset in self.ordered_pops(topic, set(queue_ids)):
+                first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
+            yield from pause * STEPS_AT_ONCE
         return first
 
-    def ordered_pops(self, topic: str) -> list[tuple[QueueKey, int]]:
-        """Return the first offset of each ordered pop in flight. It is popped again from its queue, so no pin helps."""
+    def ordered_pops(self, topic: str, queue_ids: Set[int]) -> list[tuple[QueueKey, int]]:
+        """Return the first offset of each ordered pop in these queues. It is popped again, so no pin helps."""
         offsets, pops = self._tables.offsets, self._tables.pop_order
         groups = filter(pops.shares.by_key.__contains__, offsets.readers_of(topic))  # each pop sets an offset
-        rows = (((group, topic, at), each) for group in groups for at, each in pops.of_reader(group, topic).items())
+        readers = ((group, pops.of_reader(group, topic)) for group in groups)
+        rows = (((group, topic, at), own[at]) for group, own in readers for at in own.keys() & queue_ids)
         return list(filter(None, self._needed_by_ordered(rows)))
 
     def _needed_by_ordered(self, pops: Iterable[tuple[QueueKey, Window]]) -> Iterator[tuple[QueueKey, int] | None]:

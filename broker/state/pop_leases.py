@@ -112,7 +112,7 @@ class PopLeases:
     """Holds the leases on in-flight messages, and tracks which of them their clients are known to have received."""
 
     def __init__(self, cleanup: Cleanup | None = None) -> None:
-        self._cleanup = cleanup or Cleanup()
+        self.cleanup = cleanup or Cleanup()
         self._by_batch: dict[BatchKey, Lease] = {}
         self._all: Partitions[int, Lease, _Version] = Partitions()
         self._newest = 0
@@ -166,7 +166,7 @@ class PopLeases:
     def finish_later(self, keys: Iterator[BatchKey], count: int) -> None:
         """Finish at most `count` batches of a deleted topic or group, in steps."""
         self._removed.append(keys)
-        self._cleanup.for_each(range(count // BATCHES_PER_PART + 1), self.finish_removed)
+        self.cleanup.for_each(range(count // BATCHES_PER_PART + 1), self.finish_removed)
 
     def finish_removed(self, _number: int = 0) -> bool:
         """Finish the next few batches of deleted topics and groups. Return whether any may be left."""

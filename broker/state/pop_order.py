@@ -83,12 +83,12 @@ class PopOrder:
 
     def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: PopLeases) -> None:
         self._leases = leases
-        self.interrupted = InterruptedPops()
+        self.interrupted = InterruptedPops(lambda: self.shares, leases.cleanup)
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: QueueRows[Window] = QueueRows()
         self.shares = ReaderShares()
-        """The number of messages in the windows, by consumer group."""
+        """The number of messages in the windows, and of `interrupted` pops, by consumer group."""
         self.opening: deque[tuple[str, int, int]] = deque()
         """The (topic, queue id, first offset) of each pop that is not committed yet, oldest first."""
 
@@ -214,7 +214,7 @@ class PopOrder:
                 lease = self._leases.of_batch(window.batch_key(key))
                 is_kept = any(each.invisible_ms > 0 and not each.is_acknowledged for each in window.messages)
                 if lease is not None and lease.owner is not None and is_kept:
-                    self.interrupted.rows[key] = window.pop_ms, lease.owner
+                    self.interrupted.add(key, window.pop_ms, lease.owner)
                 self._drop(key)
 
     def _remove(self, part: int, names: Collection[str]) -> None:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from itertools import chain, count
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain, count, islice
 from typing import Any, Final
 
+from broker.shares import ReaderShares
 from broker.state.former_offsets import FORMER_MAX
-from broker.state.pop_batches import QueueKey
+from broker.state.pop_batches import BatchKey, QueueKey
 from broker.state.pop_leases import Owner
-from broker.state.table import LazyRows, Operation, QueueRows, deletions
+from broker.state.table import Cleanup, LazyRows, Operation, QueueRows, deletions
+from broker.steps import PART_ROWS
 
 EPOCHS_MAX: Final = 1_000
 _MARKS: Final = 2**20
@@ -37,7 +40,10 @@ class _ByQueue:
     def _forget(self, _term: int, rows: Iterable[Sequence[Any]]) -> None:
         for group, topic, queue_id, *_rest in rows if self.rows else ():
             if (key := (group, topic, queue_id)) in self.rows:
-                del self.rows[key]
+                self._delete(key)
+
+    def _delete(self, key: QueueKey) -> None:
+        del self.rows[key]
 
     def _remove(self, part: int, names: Collection[str]) -> None:
         self.rows.remove(part, names)
@@ -153,17 +159,60 @@ class InterruptedPops(_ByQueue):
 
     rows: QueueRows[tuple[int, Owner]]
 
+    def __init__(self, shares: Callable[[], ReaderShares], cleanup: Cleanup) -> None:
+        """Each row counts as one message in the `shares` of the ordered pops, which must be restored first."""
+        super().__init__()
+        self._shares, self._cleanup = shares, cleanup
+        self.by_owner: dict[str, dict[QueueKey, None]] = {}
+        """The queues by token. Those of a deleted topic or group stay for a few steps."""
+
+    def of_owner(self, token: str) -> Iterator[tuple[BatchKey, Owner]]:
+        """Yield an owner's pops. The table may change meanwhile."""
+        for key in list(self.by_owner.get(token, ())):
+            if (row := self.rows.get(key)) is not None and row[1].token == token:
+                yield BatchKey(*key, 0, row[0]), row[1]
+
     def operations(self) -> dict[str, Operation]:
         """A row also ends when the invisible time of its pop is ended."""
         return super().operations() | {"pop_ordered_later": Operation(apply=self._end)}
 
+    def add(self, key: QueueKey, pop_ms: int, owner: Owner) -> None:
+        if key in self.rows:
+            self._delete(key)
+        self.rows[key] = pop_ms, owner
+        self.by_owner.setdefault(owner.token, {})[key] = None
+        self._shares().count_in(key[0], key[1], 1)
+
+    def _delete(self, key: QueueKey) -> None:
+        self._unindex(key, self.rows.pop(key)[1].token)
+        self._shares().count_in(key[0], key[1], -1)
+
+    def _unindex(self, key: QueueKey, token: str) -> None:
+        if (row := self.rows.get(key)) is None or row[1].token != token:
+            self.by_owner.get(token, {}).pop(key, None)
+            if not self.by_owner.get(token):
+                self.by_owner.pop(token, None)
+
     def _end(self, _term: int, group: str, topic: str, queue_id: int, pop_ms: int, *_change: int) -> None:
         if (key := (group, topic, queue_id)) in self.rows and self.rows[key][0] == pop_ms:
-            del self.rows[key]
+            self._delete(key)
+
+    def _remove(self, part: int, names: Collection[str]) -> None:
+        removed = self.rows.remove(part, names)
+        for reader in removed:
+            self._shares().remove(*reader)
+        left = (((*reader, at), row[1].token) for reader, rows in removed.items() for at, row in rows.items())
+
+        def unindex_some(_number: int) -> None:
+            for key, token in islice(left, PART_ROWS):
+                self._unindex(key, token)
+
+        self._cleanup.for_each(range(math.ceil(sum(map(len, removed.values())) / PART_ROWS)), unindex_some)
 
     def snapshot(self) -> LazyRows:
         return self.rows.lazy(lambda key, row: [*key, row[0], *row[1]])
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
-        self.rows = QueueRows()
-        self.rows.update(((row[0], row[1], row[2]), (row[3], Owner(*row[4:]))) for row in snapshot or ())
+        self.rows, self.by_owner = QueueRows(), {}
+        for row in snapshot or ():
+            self.add((row[0], row[1], row[2]), row[3], Owner(*row[4:]))

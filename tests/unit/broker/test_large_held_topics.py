@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager, contextmanager
 from copy import deepcopy
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -12,11 +13,15 @@ from broker.cluster.forward_server import ForwardServer
 from broker.consume import subscribers, subscriptions, task_audit, task_reads
 from broker.consume.leader_checks import Position
 from broker.consume.task_audit import TaskAudit
+from broker.pop import owners
+from broker.pop.ack import AckService
 from broker.state import holds, task_readers
 from broker.state.floors import floor_operation
 from broker.state.offsets import OffsetTable
+from broker.state.pop_leases import Owner
 from broker.state.pop_order import PopOrder
 from broker.state.topics import retry_topic
+from broker.steps import by_weight
 from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
@@ -157,7 +162,25 @@ async def test_ordered_pops_are_found_without_a_lookup_for_each_offset(jobs):
     async with jobs(HELD, "g") as (node, state):
         await log(node, "pop_ordered", "g", "jobs", 3, 0, 1, "", [[0, 0, 9_000, False]])
         with at_most(0, PopOrder, "get"):
-            assert state.holds.ordered_pops("jobs") == [(("g", "jobs", 3), 0)]
+            assert state.holds.ordered_pops("jobs", {3, 4}) == [(("g", "jobs", 3), 0)]
+            assert not state.holds.ordered_pops("jobs", {4})
+
+
+async def test_interrupted_pops_count_towards_the_limit_and_end_in_steps(jobs, monkeypatch):
+    async with jobs({}, "g") as (node, state):
+        table, order, owner = state.tables.interrupted_pops, state.tables.pop_order, Owner("token", 0, 60_000, "", "")
+        for group in ("g", "deleted"):
+            for at in range(MANY):
+                table.add((group, "jobs", at), 1, owner)
+        assert order.shares.total == 2 * MANY
+        table._remove(0, {"deleted"})
+        assert (order.shares.total, len(table.by_owner["token"])) == (MANY, MANY)
+        monkeypatch.setattr(owners, "by_weight", partial(by_weight, size=4))
+        set_step_clock(node.broker, slow_clock().monotonic)
+        with at_most_per_pass(8, AckService, "end_ordered"):
+            state.changes.announce()
+            await wait_until(lambda: not table.rows, limit=300)
+        assert (order.shares.total, table.by_owner) == (0, {})
 
 
 def test_a_commit_copies_only_its_own_row_and_leaves_a_snapshot_unchanged():

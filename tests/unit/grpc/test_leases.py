@@ -308,3 +308,19 @@ async def test_many_leases_are_examined_in_steps(tmp_path: Path, monkeypatch: py
             assert len(await push_receive(client)) == 1
         with at_most_per_pass(2, LeaseService, "_check"):
             await trio.sleep(2)
+
+
+async def test_a_receive_examines_only_some_of_many_unconfirmed_leases(tmp_path: Path, monkeypatch) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        client = await consumer(rig, "many")
+        assert await push_receive(client) == []
+        with patch.object(PopLeases, "unconfirmed", return_value=[]):
+            for _ in range(5):
+                await send_bodies(rig, b"m")
+                assert len(await push_receive(client)) == 1
+        for lease in leases_of(rig):
+            lease.is_undelivered = True
+        monkeypatch.setattr(lease_service, "PART_ROWS", 2)
+        with patch.object(LeaseService, "_is_untouched", return_value=False) as examined:
+            await push_receive(client)
+        assert examined.call_count == 2
