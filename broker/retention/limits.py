@@ -129,6 +129,7 @@ class TopicRetention:
     def _began_leading(self) -> None:
         """Record in a new Raft group's first entry that it has the current default of `delete_when_full`."""
         state = self._state
+        state.staging.purged_before_ms = max(state.tables.purged_before.committed.values(), default=0)
         if not state.applied_index and not state.raft.older_members(KEEP_NEEDED_SINCE):
             state.proposer.propose_until_accepted(("keep_needed",), ignore_result)
 
@@ -568,7 +569,7 @@ class TopicRetention:
         elif state.topics.get_pending(topic) is None and not is_claimed:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif before_ms is None:
-            rest = partial(self._purge_rest, user, topic, partial(self.purge, caller, topic, None))
+            rest = partial(self._purge_rest, user, topic)
             self._start_purge(user, topic, self._passes(topic), attrgetter("next_offset"), rest, done)
         elif not self._jobs.start(
             partial(self._purge_before, user, topic, before_ms, done), done, caller.peer_text, user=user
@@ -596,6 +597,7 @@ class TopicRetention:
         state, before_ms = self._state, self._state.staging.last_store_ms + 1 if before_ms is None else before_ms
         is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
         is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
+        state.staging.purged_before_ms = max(state.staging.purged_before_ms, before_ms)
         return [("topic_purge_before", topic, before_ms)] if is_logged else []
 
     def _passes(self, topic: str) -> Iterator[Sequence[QueueState]]:
@@ -616,35 +618,45 @@ class TopicRetention:
         before_ms: int | None = None,
     ) -> None:
         """Purge the `parts` in entries that each wait for the previous one, and then call `rest`."""
-        state, term = self._state, self._state.term
+        state, interruption = self._state, self._watch(topic)
 
         def purge_part(queues: Sequence[QueueState], logged: Callback[int]) -> None:
             self._log_purge(topic, {each: floor_of(each) for each in queues}, self._marking(topic, before_ms), logged)
 
         def purging() -> steps.Steps[int | Failure]:
-            hidden, first = 0, None
+            hidden, is_wide = 0, False
             for queues in chain(parts, [()]):
-                if first := first or next(iter(queues), None):
+                if is_wide := is_wide or bool(queues):
                     yield None
-                    if state.term == term and not self._exists(first):
-                        return TOPIC_DELETED
-                log = partial(purge_part, queues) if queues else rest
-                count: int | Failure = (yield log) if state.term == term else NOT_LEADER
+                count: int | Failure = interruption() or (yield partial(purge_part, queues) if queues else rest)
                 if isinstance(count, Failure):
-                    return OUTCOME_UNKNOWN if hidden else count
+                    return OUTCOME_UNKNOWN if hidden and count is not TOPIC_DELETED else count
                 hidden += count
             return hidden
 
         state.steps.start_for(user, purging(), state.raft.before_transfer(done))
 
-    def _purge_rest(self, user: str, topic: str, again: Callable[[Callback[int]], None], done: Callback[int]) -> None:
-        state = self._state
+    def _watch(self, topic: str) -> Callable[[], Failure | None]:
+        """Return a function that tells why a purge cannot continue. It must not reach a successor of its topic."""
+        state, fence_of = self._state, partial(self._state.tables.fences.get_pending, topic)
+        term, fence = state.term, fence_of()
+        return lambda: NOT_LEADER if state.term != term else TOPIC_DELETED if fence_of() != fence else None
+
+    def _purge_rest(self, user: str, topic: str, done: Callback[int]) -> None:
+        state, interruption = self._state, self._watch(topic)
+
+        def again() -> None:
+            if failure := interruption():
+                done(failure)
+            else:
+                self._purge_rest(user, topic, done)
+
         try:
             ops: list[Operation] = [("topic_purge", topic, state.raft.position_for(0))]
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
             return
-        purges = purge_in_parts(state, user, pop_retry_topics_of(state, topic), done, partial(again, done))
+        purges = purge_in_parts(state, user, pop_retry_topics_of(state, topic), done, again)
         if purges is not None:
             self._log_purge(topic, {queue: queue.next_offset for queue in unpurged(state, topic)}, ops + purges, done)
 

@@ -218,6 +218,8 @@ class Staging:
         self.store_host = store_host
         self._wall_ms = wall_ms
         self.last_store_ms = 0
+        self.purged_before_ms = 0
+        """No new record gets an earlier time, or it would count as purged."""
         """The store time of the newest record, committed or not."""
 
     def next_store_ms(self) -> int:
@@ -227,8 +229,7 @@ class Staging:
 
     def peek_store_ms(self) -> int:
         """Like `next_store_ms`, but keep `last_store_ms`, which retention reads as the newest record's time."""
-        now = self._wall_ms()
-        return now if now > self.last_store_ms else self.last_store_ms
+        return max(self._wall_ms(), self.last_store_ms, self.purged_before_ms)
 
     # ------------------------------------------------------------------------------------------ the leader's records
 

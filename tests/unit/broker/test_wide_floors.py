@@ -113,6 +113,29 @@ async def test_an_interrupted_purge_says_so_and_a_purged_task_can_be_sent_again(
     assert (results, rig.state.queues.offsets_of("T", 0)) == ([OUTCOME_UNKNOWN], (2, 3))
 
 
+@pytest.mark.parametrize("is_reelected", [False, True])
+async def test_a_message_after_a_purge_does_not_count_as_purged_if_the_clock_is_behind(rig, is_reelected):
+    rig.state.staging._wall_ms = lambda: 1
+    purge(rig)
+    commit_all(rig)
+    if is_reelected:
+        rig.group.follow()
+        rig.state.staging.purged_before_ms = 0
+        rig.group.lead()
+    rig.send("T", b"later")
+    assert rig.state.staging.last_store_ms == rig.state.tables.purged_before.get("T")
+
+
+async def test_a_purge_of_many_retries_does_not_reach_the_successor_of_its_topic(rig, monkeypatch):
+    monkeypatch.setattr(limits, "FLOORS_PER_ENTRY", QUEUES)
+    monkeypatch.setattr(limits, "purge_in_parts", in_parts := Mock(return_value=None))
+    results, config = purge(rig), rig.state.topics.get("T")
+    delete_topic(rig.state, "T", Mock())
+    rig.state.proposer.propose_op(("topic_put", config), Mock())
+    in_parts.call_args.args[-1]()
+    assert results == [TOPIC_DELETED]
+
+
 async def test_a_transfer_waits_for_a_purge(tmp_path):
     async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
         await declare(mq, QUEUES, {}, queues=QUEUES)
