@@ -550,11 +550,8 @@ class PopService:
 
     def _is_overtaken(self, request: PopRequest) -> bool:
         """Return whether a retry of this ordered pop has arrived first. Its receipts must not be replaced."""
-        owner = request.owner
-        return owner is not None and any(
-            lease.attempt_id == request.attempt_id and lease.owner is not None and lease.owner.serial > owner.serial
-            for lease in self._state.tables.pop_leases.of_owner(owner.token)
-        )
+        leases = self._state.tables.pop_leases
+        return request.owner is not None and leases.is_overtaken(request.owner, request.attempt_id)
 
     def _rules_of(self, request: PopRequest) -> tuple[TopicConfig | None, Filters]:
         """Return what decides which messages a pop may skip. If that changes, a search starts over."""

@@ -201,17 +201,19 @@ class Hider:
         """
         state, (_name, topic, rows, _is_finished, *pins) = self._state, operation
         floors, pinned = dict(rows), {(queue_id, offset) for queue_id, offset, _unit in chain(*pins)}
-        batches = (each for group in state.offsets.groups_of(topic) for each in state.tables.pop.of_topic(group, topic))
         popped = [(key.queue_id, key.start) for key in state.tables.pop.opening_keys if key.topic == topic]
         popped += [(pop.queue_id, pop.offset) for pop in chain(*state.holds.popping.values()) if pop.topic == topic]
         popped += [(key[2], offset) for key, offset in state.holds.ordered_pops(topic, floors.keys())]
         # Only the start of these pops is known, and that alone may be purged, or pinned for another group.
         pins_of, low_of = partial(state.queues.pinned, topic), partial(state.queues.min_offset, topic)
         yield from ((at, max(start, low_of(at))) for at, start in popped if start not in pins_of(at))
-        for key, batch in batches:
-            if key.start < floors.get(key.queue_id, 0):
-                taken = ((key.queue_id, offset) for offset in offsets_of(key.start, batch.bits))
-                yield from (each for each in taken if each not in pinned and each[1] >= low_of(each[0]))
+        merged: dict[tuple[int, int], int] = {}  # many groups may have the same messages in flight
+        for group in state.offsets.groups_of(topic):
+            for (_group, _topic, at, start, _pop_ms), batch in state.tables.pop.of_topic(group, topic):
+                if start < floors.get(at, 0):
+                    merged[at, start] = merged.get((at, start), 0) | batch.bits
+        taken = {(at, offset) for (at, start), bits in merged.items() for offset in offsets_of(start, bits)}
+        yield from (each for each in taken - pinned if each[1] >= low_of(each[0]))
 
     def _lowered(self, operation: Operation, limits: Iterable[tuple[int, int]]) -> Operation:
         """Return a floor operation that hides nothing from the (queue id, offset) pairs in `limits` on."""

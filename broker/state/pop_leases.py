@@ -119,6 +119,8 @@ class PopLeases:
         """The partition that takes new leases."""
         self._unowned: dict[Lease, None] = {}
         self._by_owner: dict[str, dict[Lease, None]] = {}
+        self._attempts: dict[tuple[str, str], tuple[int, int]] = {}
+        """By owner and attempt id, the number of ordered leases, and the highest serial that one of them has had."""
         self._unconfirmed: dict[Receiver, dict[Lease, None]] = {}
         self._removed: list[Iterator[BatchKey]] = []
         """The batches of deleted topics and groups that are yet to be finished."""
@@ -136,6 +138,16 @@ class PopLeases:
     def of_owner(self, token: str) -> Collection[Lease]:
         """Return an owner's leases, oldest first. Copy them before anything may be applied."""
         return self._by_owner.get(token, {}).keys()
+
+    def is_overtaken(self, owner: Owner, attempt_id: str) -> bool:
+        """Return whether a later ordered pop of this owner with the same attempt id has got a lease."""
+        return self._attempts.get((owner.token, attempt_id), (0, owner.serial))[1] > owner.serial
+
+    def _count_attempt(self, lease: Lease, sign: int) -> None:
+        if lease.owner is not None and lease.is_ordered:
+            count, serial = self._attempts.pop(key := (lease.owner.token, lease.attempt_id), (0, lease.owner.serial))
+            if count + sign:
+                self._attempts[key] = count + sign, max(serial, lease.owner.serial)
 
     def unconfirmed(self, receiver: Receiver) -> list[Lease]:
         """Return the leases whose messages may not have reached `receiver`, oldest first."""
@@ -162,6 +174,7 @@ class PopLeases:
                 _discard(self._unconfirmed, lease.receiver, lease)
             else:
                 _discard(self._by_owner, lease.owner.token, lease)
+                self._count_attempt(lease, -1)
 
     def finish_later(self, keys: Iterator[BatchKey], count: int) -> None:
         """Finish at most `count` batches of a deleted topic or group, in steps."""
@@ -187,6 +200,7 @@ class PopLeases:
         count = sum(map(len, self._all.values()))
         assert len(self._unconfirmed) <= count, "an unconfirmed lease is a lease"
         assert len(self._unowned) + len(self._by_owner) <= count, "every owner has a lease"
+        assert len(self._attempts) <= count, "every attempt has a lease"
         assert self._all or not self._by_batch, "a leased batch has a lease"
 
     def operations(self) -> dict[str, Operation]:
@@ -223,6 +237,7 @@ class PopLeases:
             self._unconfirmed.setdefault(lease.receiver, {})[lease] = None
         else:
             self._by_owner.setdefault(lease.owner.token, {})[lease] = None
+            self._count_attempt(lease, 1)
         self._changed(lease)
 
     def _confirm(self, _term: int, *key: Any) -> None:
@@ -238,7 +253,9 @@ class PopLeases:
         *key, path, attempt_id = fields
         lease = self._by_batch.get(BatchKey(*key))
         if lease is not None:
+            self._count_attempt(lease, -1)
             lease.term, lease.path, lease.attempt_id = term, path, attempt_id
+            self._count_attempt(lease, 1)
             self._changed(lease)
 
     def _withheld(self, _term: int, *fields: Any) -> None:
@@ -260,6 +277,7 @@ class PopLeases:
         self._all = Partitions()
         self._unowned.clear()
         self._by_owner.clear()
+        self._attempts.clear()
         self._unconfirmed.clear()
         for receiver, (is_ordered, auto_renew, count), rows, (term, path, attempt_id), is_confirmed, *owner in (
             snapshot or ()

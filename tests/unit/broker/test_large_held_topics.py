@@ -18,7 +18,7 @@ from broker.pop.ack import AckService
 from broker.state import holds, task_readers
 from broker.state.floors import floor_operation
 from broker.state.offsets import OffsetTable
-from broker.state.pop_leases import Owner
+from broker.state.pop_leases import Owner, PopLeases
 from broker.state.pop_order import PopOrder
 from broker.state.topics import retry_topic
 from broker.steps import by_weight
@@ -181,6 +181,24 @@ async def test_interrupted_pops_count_towards_the_limit_and_end_in_steps(jobs, m
             state.changes.announce()
             await wait_until(lambda: not table.rows, limit=300)
         assert (order.shares.total, table.by_owner) == (0, {})
+
+
+def test_an_overtaken_pop_is_found_without_a_scan_of_its_owners_leases():
+    leases = PopLeases()
+    for serial, attempt_id in enumerate("aba"):
+        rows = [["g", "jobs", serial, 0, 1, 1]]
+        leases._add(1, "g", "jobs", -1, "client", True, False, "", attempt_id, rows, "token", serial, 1_000)
+    leases.restore(list(leases.snapshot()))
+    leases._by_owner = None
+    asked = [(1, "a"), (2, "a"), (1, "b"), (0, "c")]
+    assert [leases.is_overtaken(Owner("token", serial, 0), each) for serial, each in asked] == [True] + [False] * 3
+
+
+async def test_a_floor_examines_a_message_once_for_all_groups_that_have_popped_it(jobs):
+    async with jobs({}, *GROUPS) as (node, _state):
+        await log(node, "pop", [[group, "jobs", 0, 1, 0, 1, 60_000, 1] for group in GROUPS])
+        floor = floor_operation("jobs", {0: 1}, is_purge=False)
+        assert list(node.broker.topic_retention._hider._popped_meanwhile(floor)) == [(0, 0)]
 
 
 def test_a_commit_copies_only_its_own_row_and_leaves_a_snapshot_unchanged():
