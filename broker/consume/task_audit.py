@@ -230,12 +230,14 @@ class TaskAudit:
             if own and topic not in ends:
                 queues = state.queues.pending.get(topic.encode(), {})
                 ends[topic] = {at: queue.next_offset for at, queue in queues.items()}
+                yield from repeat(None, len(queues) // PART_CALLS)
             for name in (*own, pulled := retry_topic(group), *retry_topics_of(state.tables, group, topic)):
                 row = row_of(group, name)
                 if row and is_at_once and name == pulled:  # one step may add a hold to many topics of this group
                     self._correct_moved_retries(group)
                 elif row and next(_beyond(row, ends[name]), None) is not None:
                     yield from self._rewind(group, name, ends[name])  # most rows need no visit
+                yield from repeat(None, len(row) // PART_CALLS)
             yield
 
     def _rewind(self, group: str, topic: str, ends: dict[int, int]) -> Steps[None]:

@@ -21,7 +21,7 @@ from broker.access.service import real_topic
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
-from broker.steps import PART_ROWS, Pacer
+from broker.steps import PART_CALLS, PART_ROWS, Pacer
 from broker.storage.records import Record, find_property, int_or_zero
 from broker.transactions.backlog import Backlog
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
@@ -215,7 +215,7 @@ class CheckBackScheduler:
 
     async def _add_to_backlog(self, now: float) -> None:
         """Read the topics of the open transactions that have become old enough, for up to one scan interval."""
-        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(PART_ROWS)
+        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(PART_CALLS)
         until = clock.monotonic() + self._scan_s
         for transaction in self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s)):
             backlog.add(transaction, await self._resolver.topic_of(transaction))

@@ -201,6 +201,14 @@ async def test_a_floor_examines_a_message_once_for_all_groups_that_have_popped_i
         assert list(node.broker.topic_retention._hider._popped_meanwhile(floor)) == [(0, 0)]
 
 
+async def test_the_audit_pauses_after_each_group_with_many_offsets(jobs, monkeypatch):
+    async with jobs(HELD, "a", "b", "c") as (node, _state):
+        monkeypatch.setattr(task_audit, "PART_CALLS", 1)
+        monkeypatch.setattr(holds, "STEPS_AT_ONCE", MANY)
+        with at_most_per_pass(1, task_audit, "_beyond"):
+            await node.broker.task_audit.examine_all()
+
+
 def test_a_commit_copies_only_its_own_row_and_leaves_a_snapshot_unchanged():
     def commit(*rows):
         table.stage(rows)
