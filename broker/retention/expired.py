@@ -94,6 +94,7 @@ class ExpiredMessages:
         state.on_role.append(self._role_changed)
         state.on_reset.append(self._clear)
         state.topics.on_deleted.append(self._topics_deleted)
+        state.groups.on_outdated.append(self._note_finished)
         state.on_groups_changed.append(self._groups_changed)
 
     def _clear(self) -> None:
@@ -111,7 +112,9 @@ class ExpiredMessages:
         self._ahead: dict[str, dict[int, dict[str, int]]] = {}
         """By topic, queue id and group, the offset up to which a group has been counted since that scan."""
         self._joined: dict[str, dict[str, dict[int, int]]] = {}
-        """By topic and group, the minimum offsets at which the group has subscribed since that scan."""
+        """By topic and group, the minimum offsets at which the group has subscribed since that scan.
+
+        For `NO_GROUP`, the offsets of the last subscriber."""
         self._unread_at_loss: set[str] = set()
         """The held topics that had no group when a trim last deleted needed messages."""
         self._lows_at: tuple[int, ...] = ()
@@ -421,6 +424,14 @@ class ExpiredMessages:
                 table.pop(name, None)
         self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[1] not in names}
         self._unreadable_popped = {key: at for key, at in self._unreadable_popped.items() if key[1] not in names}
+
+    def _note_finished(self, group: str) -> None:
+        """Before a deleted group's offsets go, keep the next scan from counting what it has finished as unread."""
+        offsets, groups, holds = self._state.offsets, self._state.groups, self._state.holds
+        if self._is_scan_due and groups.get(group) is None and groups.get_pending(group) is None:
+            for topic in filter(holds.__contains__, offsets.topics_of(group)):
+                if not (topic.startswith(DLQ_TOPIC_PREFIX) or any(holds.subscribers(topic))):
+                    self._joined.setdefault(topic, {})[NO_GROUP] = dict(offsets.row_of(group, topic))
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:

@@ -227,6 +227,23 @@ async def test_tasks_that_are_lost_just_before_the_first_subscription_are_counte
         assert node.broker.expired.counts == {"jobs": {"": 100}}
 
 
+@pytest.mark.parametrize("attributes", [HELD, WORK])
+@pytest.mark.parametrize("clean", [False, True])
+@pytest.mark.parametrize(("finished", "counts"), [(100, {}), (70, {"jobs": {"": 30}})])
+async def test_deleting_the_only_group_after_a_trim_counts_only_unfinished_messages(
+    tmp_path, attributes, clean, finished, counts
+):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 100, attributes, "g")
+        await just_after_a_scan(node)
+        await log(node, "offsets", [["g", "jobs", 0, finished]])
+        await delete_all(node)
+        await log(node, "group_del", "g", clean)
+        await wait_until(lambda: not node.broker.expired._is_scan_due, limit=3 * SCAN_INTERVAL_S)
+        assert {topic: +each for topic, each in node.broker.expired.counts.items() if +each} == counts
+
+
 async def test_finished_messages_do_not_count_as_lost_when_their_group_is_replaced(tmp_path):
     async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
         node = cluster.nodes["n0"]
