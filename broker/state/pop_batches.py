@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from broker.errors import InvariantBroken
 from broker.shares import KeyedShares
 from broker.state.offsets import OffsetTable
-from broker.state.table import LazyRows, Operation, Partitions, shared
+from broker.state.table import LazyRows, Operation, Partitions, released, released_items, shared
 
 NO_OFFSET: Final = -1
 """Used in place of a group's next offset, to mean that the group's offset does not change."""
@@ -104,9 +104,8 @@ def lower_to_first(first: dict[int, int], batches: Iterable[tuple[BatchKey, Batc
     return first
 
 
-def _in_parts(batches: Mapping[BatchKey, Batch]) -> Iterator[dict[BatchKey, Batch]]:
-    rest = iter(batches.items())
-    while part := dict(islice(rest, BATCHES_PER_PART)):
+def _in_parts(batches: Iterator[tuple[BatchKey, Batch]]) -> Iterator[dict[BatchKey, Batch]]:
+    while part := dict(islice(batches, BATCHES_PER_PART)):
         yield part
 
 
@@ -224,7 +223,7 @@ class PopTable:
 
     def parts_of(self, group: str, topic: str) -> Iterator[dict[BatchKey, Batch]]:
         """Return the group's present batches in a topic, a few at a time. The table may change meanwhile."""
-        return _in_parts(self._batches.get((group, topic), {}).copy())
+        return _in_parts(iter(self._batches.get((group, topic), {}).copy().items()))
 
     def readers(self) -> list[tuple[str, str]]:
         """Return each (group, topic) that has messages in flight."""
@@ -380,7 +379,8 @@ class PopTable:
 
     def snapshot(self) -> LazyRows:
         partitions = self._batches.share().values()
-        return LazyRows(_count_parts(partitions), chain.from_iterable(map(_in_parts, partitions)))
+        batches = map(released_items, released(partitions))
+        return LazyRows(_count_parts(partitions), chain.from_iterable(map(_in_parts, batches)))
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches, self._messages = Partitions(), {}

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from attrs import define
 
 from broker.state.pop_batches import BATCHES_PER_PART, BatchKey, stored_key
-from broker.state.table import Cleanup, LazyRows, Operation, Partitions, shared
+from broker.state.table import Cleanup, LazyRows, Operation, Partitions, released, released_items, shared
 
 PARTITION_LEASES: Final = 4_096
 """The most leases that one change copies after a snapshot."""
@@ -269,7 +269,8 @@ class PopLeases:
         while self.finish_removed():
             pass
         parts = self._all.share().values()
-        return LazyRows(sum(map(len, parts)), starmap(_row_of, chain.from_iterable(part.items() for part in parts)))
+        rows = map(released_items, released(parts))
+        return LazyRows(sum(map(len, parts)), starmap(_row_of, chain.from_iterable(rows)))
 
     def restore(self, snapshot: list[list[Any]] | None) -> None:
         self._by_batch.clear()

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from functools import lru_cache
-from itertools import starmap
+from itertools import repeat, starmap
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -120,6 +120,19 @@ class ReplicatedTable(Protocol):
         """
 
 
+def released[T](items: Iterable[T]) -> Iterator[T]:
+    """Iterate over the present items, and keep none that has been read.
+
+    A snapshot may be the last to refer to the rows of a deleted topic, and would otherwise free them all in one step.
+    """
+    rest = deque(items)
+    return map(deque.popleft, repeat(rest, len(rest)))
+
+
+def released_items[K, V](table: Mapping[K, V]) -> Iterator[tuple[K, V]]:
+    return zip(released(table), released(table.values()), strict=True)
+
+
 @frozen
 class LazyRows:
     """A large list of a checkpoint, whose items exist only while they are encoded or restored. It can be read once."""
@@ -138,7 +151,7 @@ class LazyRows:
     @staticmethod
     def of[K, V](table: Mapping[K, V], row: Callable[[K, V], Any]) -> LazyRows:
         """Return `row(key, value)` for each present item of a table whose values are replaced, and never modified."""
-        return LazyRows(len(table), map(row, list(table), list(table.values()), strict=True))
+        return LazyRows(len(table), starmap(row, released_items(table)))
 
 
 class Partitions[P, K, V](dict[P, dict[K, V]]):
@@ -210,9 +223,10 @@ class QueueRows[V](MutableMapping[tuple[str, str, int], V]):
         return (key for key, _value in self.present())
 
     def present(self) -> Iterator[tuple[tuple[str, str, int], V]]:
-        """Return the present keys and values, without copying any."""
+        """Return the present keys and values. Each partition is listed only when it is reached."""
         parts = self._parts.share()
-        return (((*name, queue_id), value) for name, rows in parts.items() for queue_id, value in rows.items())
+        rows = zip(list(parts), map(released_items, released(parts.values())), strict=True)
+        return (((*name, queue_id), value) for name, items in rows for queue_id, value in items)
 
     def by_reader(self) -> Mapping[tuple[str, str], Mapping[int, V]]:
         """Return the rows by (group, topic) and queue id."""

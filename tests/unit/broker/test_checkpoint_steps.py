@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -97,6 +99,17 @@ async def test_the_first_step_of_a_checkpoint_builds_no_rows(tmp_path: Path, tab
     tables = make_node(tmp_path).state.tables
     apply(tables, [op for n in range(ROWS) for op in FILLS[table](n)])
     assert allocated_by(tables.lazy_snapshot) < 70 * ROWS
+
+
+@pytest.mark.parametrize("table", ["pop_leases", "pop_order", "windows", "locks"])
+async def test_a_snapshot_frees_the_rows_of_deleted_topics_as_it_is_read(tmp_path: Path, table: str) -> None:
+    tables = make_node(tmp_path).state.tables
+    apply(tables, [op for n in range(ROWS) for op in FILLS[table](n)])
+    rows = iter(getattr(tables, table).snapshot())
+    tables.restore({})
+    blocks = [sys.getallocatedblocks(), *(sys.getallocatedblocks() for _row in rows), sys.getallocatedblocks()]
+    assert blocks[0] - blocks[-1] > ROWS
+    assert max(before - after for before, after in pairwise(blocks)) < ROWS // 10
 
 
 @pytest.mark.parametrize(("fill", "table"), [("pop_leases", "pop"), ("request_modes", "request_modes")])
