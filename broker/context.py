@@ -201,10 +201,12 @@ class BrokerContext:
         self.group_drain = GroupDrain(state, self.clients)
 
     def topic_operations(self, config: TopicConfig) -> list[tuple[Any, ...]]:
-        """Return the operations that give a topic a valid configuration, with those that its attributes require."""
+        """Return the operations that give a topic a valid configuration, with those that its attributes require.
+
+        Unless the topic is held already, `TaskAudit.prepare_hold` must have finished in this step.
+        """
         name, tasks, ops = config.topic_name, self.offsets.tasks, []
         if config != self.state.topics.get_pending(name):
-            self.task_audit.prepare_hold(config)
             ops += remaining_holds(self.state, name, config)
             ops += [("topic_put", config), *tasks.beginning(config), *tasks.ending(config)]
         return ops + self.topic_retention.enabling_operations(config, is_changed=bool(ops))

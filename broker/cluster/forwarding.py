@@ -294,8 +294,8 @@ class Forwarder:
     def confirm_leader(self, operation: Operation, done: Done, *, with_offsets: bool = False) -> None:
         """Confirm with a quorum that this node still leads (ReadIndex, Raft paper, section 8), then call `done`.
 
-        `done` is not called in two cases. If the node has lost leadership, `operation` is forwarded to the new leader.
-        If the client's permission was revoked in the meantime, `operation` fails.
+        `done` must check the client's permission again. It is not called if the node has lost leadership: `operation`
+        is then forwarded to the new leader, or fails if that permission was revoked in the meantime.
 
         If `with_offsets` is set, buffered consumer offsets are written to the log first.
         """
@@ -310,9 +310,7 @@ class Forwarder:
                 self.submit(operation, arrived)
 
         def checked(reason: str | None) -> None:
-            if reason is None and (denied := operation.withdrawn()) is not None:
-                operation.fail(denied)
-            elif reason is None:
+            if reason is None:
                 done(None)
             else:
                 # Whether this node still leads is clear only at the end of the driver iteration.

@@ -22,7 +22,7 @@ from broker.state.holds import QUEUES_PER_STEP
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import has_hold, retry_topic
-from broker.steps import PART_CALLS, Pacer, in_parts
+from broker.steps import PART_CALLS, PART_ROWS, Pacer, in_parts
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import properties_start
 from dledger.wake_up import WakeUp
@@ -132,25 +132,25 @@ class TaskAudit:
         """Correct the offsets of a topic that has become held at once, before sends overtake them."""
         for topic in filter(self._state.holds.uncorrected.__contains__, names if self._state.is_ready_leader else ()):
             self._state.holds.uncorrected.remove(topic)
-            self._correct_topic(topic)
+            self._correct_topic(topic, math.inf)  # `prepare_hold` has left only the offsets that moved since
             self._prepared.pop(topic, None)
 
-    def prepare_hold(self, config: TopicConfig, limit: float = math.inf) -> bool:
+    def prepare_hold(self, config: TopicConfig) -> bool:
         """Log the corrections ahead of a configuration that adds a hold, so that every later leader has them.
 
-        Returns False if that has taken a whole step, as `limit` corrections do. Repeat the call after their commit.
+        Returns False if that has taken a whole step. Repeat the call after their commit.
         """
         state, topic = self._state, config.topic_name
         if not has_hold(config.attributes) or topic in state.holds:
             return True
         examined = 0 if topic in self._prepared else len(state.offsets.readers_of(topic)) * state.topics.width_of(topic)
-        if is_whole := self._correct_topic(topic, limit):
+        if is_whole := self._correct_topic(topic, PART_ROWS):
             self._prepared.setdefault(topic, {})
         # A client's next commit may replace a correction that the log has rejected, without moving the offset.
         state.proposer.log_offsets(lambda failure: None if failure is None else self._forget_corrections())
-        return is_whole and examined < limit * QUEUES_PER_STEP
+        return is_whole and examined < PART_ROWS * QUEUES_PER_STEP
 
-    def _correct_topic(self, topic: str, limit: float = math.inf) -> bool:
+    def _correct_topic(self, topic: str, limit: float) -> bool:
         moved, end = self._prepared.get(topic), self._corrections + limit
         while moved and self._corrections < end:
             (group, queue_id), _none = moved.popitem()

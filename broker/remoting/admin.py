@@ -391,7 +391,7 @@ class AdminProcessor:
             is_ready = self._broker.subscribers.resize((old, new) for old, new in changes if old is not None)
             if isinstance(is_ready, Failure):
                 return is_ready
-            if is_ready and all(self._broker.task_audit.prepare_hold(new, PART_ROWS) for _old, new in changes):
+            if is_ready and all(self._broker.task_audit.prepare_hold(new) for _old, new in changes):
                 break
             failure: Failure | None = yield state.proposer.log_offsets
             if failure is not None:

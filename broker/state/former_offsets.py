@@ -7,6 +7,7 @@ group has its own rows, so that the deletions of one user cannot make another us
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from itertools import chain
@@ -28,11 +29,12 @@ _NO_TOPICS: Final[Mapping[str, int]] = {}
 
 def _bitmap_of(queue_ids: Collection[int]) -> int:
     """Unlike a sum of shifted bits, this takes linear time."""
-    digits, one = bytearray(b"0") * (min(max(0, max(queue_ids, default=0)), TOPIC_QUEUES) - BROADCASTS + 1), ord("1")
-    for queue_id in queue_ids:
-        if BROADCASTS <= queue_id < TOPIC_QUEUES:
-            digits[queue_id - BROADCASTS] = one
-    return int(digits[::-1], 2)
+    ids = sorted(queue_ids)
+    ids = ids[bisect_left(ids, _IDS.start) : bisect_left(ids, _IDS.stop)]
+    digits, one = bytearray(b"0") * (max([0, *ids[-1:]]) + 1 - BROADCASTS), ord("1")
+    for queue_id in ids:
+        digits[queue_id] = one  # a negative id counts from the end
+    return int((digits[BROADCASTS:] + digits[:BROADCASTS])[::-1], 2)
 
 
 def _bit_of(queue_id: int) -> int:

@@ -218,9 +218,9 @@ class Staging:
         self.store_host = store_host
         self._wall_ms = wall_ms
         self.last_store_ms = 0
+        """The store time of the newest record, committed or not."""
         self.purged_before_ms = 0
         """No new record gets an earlier time, or it would count as purged."""
-        """The store time of the newest record, committed or not."""
 
     def next_store_ms(self) -> int:
         """Return the store time for a new record. Store times never decrease, even if the wall clock does."""

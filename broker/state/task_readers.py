@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from broker.state.groups import GroupTable
     from broker.state.offsets import OffsetTable
     from broker.state.pop_batches import QueueKey
-    from broker.state.pop_order import PopOrder
-    from broker.state.windows import WindowTable
+    from broker.state.pop_order import PopOrder, Window
+    from broker.state.windows import Committed, WindowTable
 
 Filters = list[list[str]]
 """The [type, expression] of each filter that a group's members use at once. Empty if the group receives everything."""
@@ -182,8 +182,8 @@ class TaskReaders:
         lowest, no_offsets = ({} if was_filtered else _slowest(subscribed)).get, list[int]()
         with uncollected():
             for group, row in sorted(rows.items()):
-                ahead = [(at, low, end, no_offsets) for at, end in row.items() if end > (low := lowest(at, 0))]
-                self._credit_ranges(group, topic, None, sorted(ahead))
+                ahead = ((at, low, end, no_offsets) for at in sorted(row) if (end := row[at]) > (low := lowest(at, 0)))
+                self._credit_ranges(group, topic, None, ahead)
                 self._credit_windows(group, topic, None)
 
     def _end(self, _term: int, topic: str) -> None:
@@ -218,21 +218,9 @@ class TaskReaders:
     def _credit_windows(self, group: str, topic: str, filters: Filters | None) -> None:
         """Credit the progress beyond a group's offsets, which ordered pops and consumers by key record."""
         pops, windows = self._pop_order.of_reader(group, topic), self._windows.of_reader(group, topic)
-        starts = self._offsets.row_of(group, topic)
-
-        def ranges() -> Iterator[Range]:
-            for at in sorted(pops.keys() | windows.keys()):
-                if (start := starts.get(at, BEGUN)) < 0:
-                    continue
-                if popped := pops.get(at):
-                    unfinished = [each.offset for each in popped.messages if not each.is_acknowledged]
-                    yield at, start, popped.messages[-1].offset + 1, unfinished
-                elif (window := windows[at].window).unfinished:
-                    yield at, start, window.end, window.unfinished
-
         if pops or windows:
             with uncollected():
-                self._credit_ranges(group, topic, filters, ranges())
+                self._credit_ranges(group, topic, filters, _begun(self._offsets.row_of(group, topic), pops, windows))
 
     def _credit(self, key: QueueKey, new: Credit) -> None:
         self._credit_ranges(*key[:2], new.filters, [(key[2], new.start, new.end, new.excluded)])
@@ -321,6 +309,17 @@ class TaskReaders:
         self._unshared, tables = set(), [table.copy() for table in snapshot or [{}] * 6]
         self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked = tables
         self.filter_bytes = _bytes_in(chain.from_iterable(map(dict.values, self._filters.values())))
+
+
+def _begun(starts: Mapping[int, int], pops: Mapping[int, Window], windows: Mapping[int, Committed]) -> Iterator[Range]:
+    """Yield the range from a group's offset to the end of its ordered pop or window, in each queue."""
+    for at, popped in pops.items():
+        if (start := starts.get(at, BEGUN)) >= 0:
+            unfinished = [each.offset for each in popped.messages if not each.is_acknowledged]
+            yield at, start, popped.messages[-1].offset + 1, unfinished
+    for at, row in windows.items():
+        if row.window.unfinished and at not in pops and (start := starts.get(at, BEGUN)) >= 0:
+            yield at, start, row.window.end, row.window.unfinished
 
 
 def _slowest(rows: list[Mapping[int, int]]) -> dict[int, int]:

@@ -187,7 +187,7 @@ async def test_other_floors_rise_in_parts_too(tmp_path, monkeypatch, cause):
 
 
 async def test_a_conversion_corrects_offsets_in_parts(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.remoting.admin.PART_ROWS", PART)
+    monkeypatch.setattr("broker.consume.task_audit.PART_ROWS", PART)
     monkeypatch.setattr("broker.consume.task_audit.PART_CALLS", 2)
     monkeypatch.setattr("broker.consume.task_audit.QUEUES_PER_STEP", 1)
     async with whole_cluster(tmp_path) as (mq, _, cluster):
