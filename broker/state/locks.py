@@ -384,13 +384,8 @@ class QueueLocks:
             del owned[owner][key]
         for key in keys if self._gone_at else ():
             self._gone_at.pop(key, None)
-
-        def free(_number: int) -> None:
-            for key in keys[-PART_ROWS:]:
-                self._drop_lease(key)
-            del keys[-PART_ROWS:], holders[-PART_ROWS:]
-
-        self._cleanup.for_each(range(math.ceil(len(keys) / PART_ROWS)), free)
+        self._cleanup.free(keys, PART_ROWS, self._drop_lease)
+        self._cleanup.free(holders, PART_ROWS)
 
     def _drop_lease(self, key: LockKey) -> None:
         if self._holders.get(key) is None and not self._holders.is_pending(key):

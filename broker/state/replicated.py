@@ -84,10 +84,11 @@ class ReplicatedTables:
         self._tables: dict[str, ReplicatedTable] = {}
         """The tables by their names in a checkpoint, in checkpoint order."""
         self.cleanup = Cleanup()
+        free_queues = partial(self.cleanup.free, at_once=PART_ROWS, forget=queues.release)
         self._queue_operations = {
             "topic_del": Operation(
                 stage=lambda name, _wall_ms: queues.stage_delete(name.encode()),
-                apply=lambda _term, name, _wall_ms: self.cleanup.free(queues.apply_delete(name), PART_ROWS),
+                apply=lambda _term, name, _wall_ms: free_queues(queues.apply_delete(name)),
                 discard=lambda _name, _wall_ms: queues.discard_delete(),
             )
         }

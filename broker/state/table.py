@@ -13,6 +13,7 @@ log after a truncation.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from functools import lru_cache
@@ -90,14 +91,15 @@ class Cleanup:
         self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
         """Makes a call for each number. A broker spreads the calls over many passes of its event loop."""
 
-    def free(self, removed: list[Any], at_once: int) -> None:
-        """Release the items of a list, `at_once` in each call. Freeing a full table takes up to 0.2 s."""
+    def free[T](self, removed: list[T], at_once: int, forget: Callable[[T], object] = nothing) -> None:
+        """Release the items of a list, `at_once` in each call, after passing each to `forget`."""
 
         def free_some(_number: int) -> None:
+            for item in removed[-at_once:]:
+                forget(item)
             del removed[-at_once:]
 
-        if len(removed) > at_once:
-            self.for_each(range(len(removed) // at_once), free_some)
+        self.for_each(range(math.ceil(len(removed) / at_once)), free_some)
 
 
 class ReplicatedTable(Protocol):

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import batched, islice
 from typing import Any, Final, Protocol
@@ -73,16 +73,6 @@ class LogReader(Log, Protocol):
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None: ...
 
     def is_unreadable(self, position: int) -> bool: ...
-
-
-def _drop_deleted(table: dict[QueueState, Any], deleted: Collection[QueueState]) -> None:
-    if len(table) < 1.5 * len(deleted):  # a scan costs less than as many lookups
-        kept = {queue: value for queue, value in table.items() if not queue.gone}
-        table.clear()
-        table.update(kept)
-    else:
-        for queue in deleted:
-            table.pop(queue, None)
 
 
 class QueueTable:
@@ -193,17 +183,19 @@ class QueueTable:
             self.pending[topic] = queues
 
     def apply_delete(self, topic: str) -> list[QueueState]:
-        """Delete and return a topic's queues. Their files go to the trash, which is emptied in the background."""
+        """Delete a topic's queues, and return them for `release`. Their files go to the trash, to be removed later."""
         _topic, removed = self._deleting.popleft()
         self.deletions += 1
         for queue in removed.values():
             queue.gone = True
-        for table in (self._shrunk, self.ahead, self._dirty, self._long):
-            _drop_deleted(table, removed.values())
         self._topics.pop(topic, None)
         self._names.discard(topic)
         self.files.drop_folder(folder_name(topic))
         return list(removed.values())
+
+    def release(self, deleted: QueueState) -> None:
+        for table in (self._shrunk, self.ahead, self._dirty, self._long):
+            table.pop(deleted, None)
 
     # ------------------------------------------------------------------------------------------------------ reading
 
@@ -409,7 +401,7 @@ class QueueTable:
 
     def _plan(self, queues: list[QueueState], writes: list[TailWrite]) -> list[TailWrite]:
         for queue in queues:
-            if queue in self._dirty and not self.is_full:
+            if queue in self._dirty and not (queue.gone or self.is_full):
                 writes += self.files.plan_writes(queue)
         return writes
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import tracemalloc
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -110,6 +111,20 @@ async def test_a_snapshot_frees_the_rows_of_deleted_topics_as_it_is_read(tmp_pat
     blocks = [sys.getallocatedblocks(), *(sys.getallocatedblocks() for _row in rows), sys.getallocatedblocks()]
     assert blocks[0] - blocks[-1] > ROWS
     assert max(before - after for before, after in pairwise(blocks)) < ROWS // 10
+
+
+async def test_a_deleted_queue_is_released_in_a_later_step_and_not_written_meanwhile(tmp_path: Path) -> None:
+    node, later = make_node(tmp_path), []
+    node.send_now("T", b"x")
+    queues, queue = node.state.queues, node.state.queues.get("T", 0)
+    node.state.tables.cleanup.for_each = lambda items, call: later.extend(partial(call, each) for each in items)
+    apply(node.state.tables, [["topic_del", "T", 0]])
+    with patch.object(queues.files, "plan_writes", side_effect=AssertionError):
+        queues.flush()
+    assert queue in queues._dirty
+    for step in later:
+        step()
+    assert queue not in queues._dirty
 
 
 @pytest.mark.parametrize(("fill", "table"), [("pop_leases", "pop"), ("request_modes", "request_modes")])
