@@ -127,7 +127,7 @@ class GroupDrain:
                 settings = state.groups.get(group)
                 topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
                 if topic.messages:
-                    self._count_lag(topic, group, queue_ids, inherited)
+                    yield from self._count_lag(topic, group, queue_ids, inherited)
                 page.count(0, rows=1)
                 yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
             if readers and uncounted and not any(topic.lag.values()):  # all groups may have skipped these tasks
@@ -145,12 +145,14 @@ class GroupDrain:
                 readers.append(group)
         return readers
 
-    def _count_lag(self, topic: DrainTopic, group: str, queue_ids: list[int], inherited: dict[str, int]) -> None:
+    def _count_lag(
+        self, topic: DrainTopic, group: str, queue_ids: list[int], inherited: dict[str, int]
+    ) -> Iterator[None]:
         connected = self._clients.consumer_group(group)
         if connected is not None and connected.message_model == "BROADCASTING":
             topic.broadcast_groups.append(group)
         else:
-            topic.lag[group] = topic_lag(self._state, group, topic.name, queue_ids, inherited)
+            topic.lag[group] = yield from topic_lag(self._state, group, topic.name, queue_ids, inherited)
 
     def _count_scheduled(self, status: DrainStatus) -> Iterator[None]:
         """Count the delayed messages and retries that are not delivered yet, and find when the last one is due."""

@@ -6,13 +6,15 @@ The admin statistics, the CLI, the preview of an offset reset and the metrics al
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.state.pop_batches import QueueKey, bit_of, offsets_of
+from broker.state.offsets import BEGUN
+from broker.state.pop_batches import QueueKey, lower_to_first, offsets_of
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import retry_topic
-from broker.steps import by_weight
+from broker.steps import by_weight, in_parts
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
@@ -33,6 +35,44 @@ class QueueLag(NamedTuple):
     """
     lag: int | None
     """The number of unfinished messages. None for a broadcasting group, whose offsets the broker does not know."""
+    first_popped: int | None = None
+    """The offset of the first message in flight, unless its pop is ordered."""
+
+    @property
+    def first_unfinished(self) -> int:
+        return self.resume_offset if self.first_popped is None else min(self.resume_offset, self.first_popped)
+
+
+class _Progress:
+    """A group's offsets and in-flight messages in a topic at one moment. Later pops hide nothing from a count."""
+
+    def __init__(self, state: BrokerState, group: str, topic: str) -> None:
+        self._state, self._reader = state, (group, topic)
+        self._offsets = dict(state.offsets.row_of(group, topic))
+        self._batches = state.tables.pop.batches_in_steps(group, topic)
+        self.in_flight: Counter[int] = Counter()
+        """By queue id, the retained in-flight messages before the group's offset. Later ones count as waiting."""
+        self.first_popped: dict[int, int] = {}
+
+    def count_in_flight(self) -> Iterator[None]:
+        """Fill in `in_flight` and `first_popped`."""
+        bounds, pinned_in = cache(self.bounds), partial(self._state.queues.pinned, self._reader[1])
+        for batches, pause in self._batches:
+            yield from pause
+            lower_to_first(self.first_popped, batches)
+            for key, batch in batches:
+                low, resume, _high = bounds(key.queue_id)
+                from_low, waiting = batch.bits >> max(0, low - key.start), batch.bits >> max(0, resume - key.start)
+                self.in_flight[key.queue_id] += from_low.bit_count() - waiting.bit_count()
+                if key.start < low and (pinned := pinned_in(key.queue_id)):
+                    self.in_flight[key.queue_id] += sum(at in pinned for at in offsets_of(key.start, batch.bits))
+
+    def bounds(self, queue_id: int) -> tuple[int, int, int]:
+        """Return the first retained offset, the offset at which the group resumes, and the end of the queue."""
+        low, high = self._state.queues.offsets_of(self._reader[1], queue_id)
+        if (offset := self._offsets.get(queue_id, BEGUN)) < 0:
+            offset = 0 if self._state.holds.waits_without_offset(*self._reader, queue_id) else high
+        return low, high if offset > high else low if offset < low else offset, high
 
 
 def add_consumed_topics(state: BrokerState, clients: ClientTable, group: str, found: set[str]) -> Iterator[None]:
@@ -54,36 +94,44 @@ def queue_lags(
 ) -> Iterator[QueueLag | None]:
     """Yield the group's lag in each queue that is readable or still holds unfinished messages, and None for others.
 
-    The caller must first call `add_inherited` for the topic.
+    It also yields None to pause. The caller must first call `add_inherited` for the topic.
     """
     config = state.topics.get(topic)
     if config is None:
         return
     connected = clients.consumer_group(group)
     is_broadcast = connected is not None and connected.message_model == "BROADCASTING"
-    in_flight = _in_flight(state, group, topic)
+    progress = _Progress(state, group, topic)
+    yield from progress.count_in_flight()
+    in_flight = progress.in_flight
     in_flight[0] += 0 if state.holds.has_left(group, topic) else inherited[topic]
     closed = sorted(queue_id for queue_id in state.queues.queues_of(topic) if queue_id >= config.read_queue_nums)
     for queue_id in (*range(config.read_queue_nums), *closed):
-        _low, resume, high = _bounds(state, group, topic, queue_id)
+        _low, resume, high = progress.bounds(queue_id)
         lag = high - resume + in_flight[queue_id] - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
         is_listed = queue_id < config.read_queue_nums or lag
-        yield QueueLag(queue_id, resume, None if is_broadcast else lag) if is_listed else None
+        found = QueueLag(queue_id, resume, None if is_broadcast else lag, progress.first_popped.get(queue_id))
+        yield found if is_listed else None
 
 
 def topic_lag(
-    state: BrokerState, group: str, topic: str, queue_ids: Iterable[int], inherited: Mapping[str, int]
-) -> int:
-    """Return the sum of a clustering group's lags in the given queues, several times faster than `queue_lags`."""
-    return _own_lag(state, group, topic, queue_ids) + (0 if state.holds.has_left(group, topic) else inherited[topic])
+    state: BrokerState, group: str, topic: str, queue_ids: Sequence[int], inherited: Mapping[str, int]
+) -> Generator[None, None, int]:
+    """Find the sum of a clustering group's lags in the given queues, several times faster than `queue_lags`."""
+    others = 0 if state.holds.has_left(group, topic) else inherited[topic]
+    return others + (yield from _own_lag(state, group, topic, queue_ids))
 
 
-def _own_lag(state: BrokerState, group: str, topic: str, queue_ids: Iterable[int]) -> int:
-    lag = _in_flight(state, group, topic).total() if state.tables.pop.shares.by_key.get(group) else 0
-    for queue_id in queue_ids:
-        _low, resume, high = _bounds(state, group, topic, queue_id)
-        if resume < high:
-            lag += high - resume - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
+def _own_lag(state: BrokerState, group: str, topic: str, queue_ids: Sequence[int]) -> Generator[None, None, int]:
+    progress = _Progress(state, group, topic)
+    yield from progress.count_in_flight()
+    lag = progress.in_flight.total()
+    for part, pause in in_parts(queue_ids):
+        yield from pause
+        for queue_id in part:
+            _low, resume, high = progress.bounds(queue_id)
+            if resume < high:
+                lag += high - resume - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
     return lag
 
 
@@ -96,9 +144,9 @@ def add_inherited(state: BrokerState, topic: str, inherited: dict[str, int]) -> 
     if topic not in inherited:
         count = 0
         for group in state.holds.departed(topic):
-            count += _in_flight(state, group, topic).total()
+            count += yield from _own_lag(state, group, topic, ())
             for name in state.holds.left_retries(group, topic):
-                count += _own_lag(state, group, name, state.queues.queues_of(name))
+                count += yield from _own_lag(state, group, name, state.queues.queues_of(name))
             yield
         inherited[topic] = count
 
@@ -111,45 +159,3 @@ def _acknowledged_ahead(state: BrokerState, queue: QueueKey, resume: int, high: 
     if window is None:
         return 0
     return sum(message.is_acknowledged and resume <= message.offset < high for message in window.messages)
-
-
-def message_state(state: BrokerState, group: str, topic: str, queue_id: int, offset: int) -> str:
-    """Return "waiting", "in_flight" or "consumed" for the message at a queue offset, as far as the group is concerned.
-
-    Only popped messages are in flight. A pull consumer's message is waiting until the group's offset has passed it.
-    """
-    if (by_key := state.tables.windows.get((group, topic, queue_id))) is not None:
-        return "consumed" if by_key.count_finished(offset, offset + 1) else "waiting"
-    window = state.tables.pop_order.get((group, topic, queue_id))
-    delivery = None if window is None else window.find(offset)
-    if delivery is not None:
-        return "consumed" if delivery.is_acknowledged else "in_flight"
-    batches = state.tables.pop.of_topic(group, topic)
-    if any(key.queue_id == queue_id and batch.bits & bit_of(key, offset) for key, batch in batches):
-        return "in_flight"
-    return "consumed" if offset < (state.offsets.query(group, topic, queue_id) or 0) else "waiting"
-
-
-def _bounds(state: BrokerState, group: str, topic: str, queue_id: int) -> tuple[int, int, int]:
-    """Return the first retained offset, the offset at which the group resumes, and the end of the queue."""
-    low, high = state.queues.offsets_of(topic, queue_id)
-    offset = state.holds.offset_of(group, topic, queue_id)
-    return low, high if offset is None or offset > high else low if offset < low else offset, high
-
-
-def _in_flight(state: BrokerState, group: str, topic: str) -> Counter[int]:
-    """Count the group's popped but unacknowledged messages in each queue of the topic.
-
-    Only retained messages before the group's consumer offset count. Later messages are already included in the lag.
-    """
-    counts: Counter[int] = Counter()
-    bounds: dict[int, tuple[int, int, int]] = {}
-    for key, batch in state.tables.pop.of_topic(group, topic):
-        if key.queue_id not in bounds:
-            bounds[key.queue_id] = _bounds(state, group, topic, key.queue_id)
-        low, resume, _high = bounds[key.queue_id]
-        from_low, from_resume = batch.bits >> max(0, low - key.start), batch.bits >> max(0, resume - key.start)
-        counts[key.queue_id] += from_low.bit_count() - from_resume.bit_count()
-        if key.start < low and (pinned := state.queues.pinned(topic, key.queue_id)):
-            counts[key.queue_id] += sum(offset in pinned for offset in offsets_of(key.start, batch.bits))
-    return counts

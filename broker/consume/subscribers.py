@@ -104,7 +104,7 @@ class Subscribers:
         state, offsets = self._state, self._state.offsets
         finished: dict[int, bool] = {}
         for group in (subscribers := set(state.holds.subscribers(topic))):
-            row, in_flight = offsets.row_of(group, topic), state.tables.pop.first_in_flight(group, topic)
+            row, in_flight = offsets.row_of(group, topic), state.tables.pop.queues_in(group, topic)
             for at in row.keys() & ends.keys():
                 if row[at] >= 0 and finished.get(at, True):
                     finished[at] = row[at] == ends[at] and at not in in_flight

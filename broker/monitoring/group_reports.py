@@ -14,7 +14,7 @@ from broker.consume.clients import ConsumerGroup, Member
 from broker.consume.lag import NAMES_PER_STEP, QueueLag, add_consumed_topics, add_inherited, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
-from broker.monitoring.unfinished import unfinished_messages
+from broker.monitoring.unfinished import find_unfinished_messages
 from broker.retention.usage import RetentionUsage
 from broker.state.holds import QUEUES_PER_STEP
 from broker.stats import TOPIC_PUT_NUMS
@@ -76,7 +76,7 @@ class GroupReporter:
                 if query.with_ages:
                     yield from self._examine_queues(group, part, with_queues=False)
                 elif not report.is_broadcast:
-                    part.lag = topic_lag(self._state, group, part.topic, queue_ids, self._inherited)
+                    part.lag = yield from topic_lag(self._state, group, part.topic, queue_ids, self._inherited)
                 page.count(0, rows=len(queue_ids) // QUEUES_PER_STEP)
                 yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
             if only is None or report.topics:
@@ -111,18 +111,16 @@ class GroupReporter:
                 or (connected is not None and connected.consume_type == "CONSUME_POP")
             )
             lagging = yield from self._examine_queues(group, part, with_queues=True)
-            part.in_flight = sum(
-                each.bits.bit_count() for _, each in self._state.tables.pop.of_topic(group, part.topic)
-            )
+            part.in_flight = self._state.tables.pop.count_in(group, part.topic)
             yield
             if may_read(part.topic):
-                self._add_messages(group, part, lagging, messages)
+                yield from self._add_messages(group, part, lagging, messages)
             page.count(len(msgspec.json.encode(part)), rows=len(part.queues))
             yield
 
-    def _add_messages(self, group: str, part: TopicReport, lagging: list[QueueLag], count: int) -> None:
+    def _add_messages(self, group: str, part: TopicReport, lagging: list[QueueLag], count: int) -> Iterator[None]:
         state = self._state
-        part.unfinished = list(unfinished_messages(state, self.ages, group, part.topic, lagging, count))
+        part.unfinished = yield from find_unfinished_messages(state, self.ages, group, part.topic, lagging, count)
         windows = ((each.queue_id, state.tables.windows.get((group, part.topic, each.queue_id))) for each in lagging)
         delayed = ((queue_id, key) for queue_id, window in windows if window for key in window.delayed)
         part.delayed = nlargest(DELAYED_KEYS_MAX, delayed, key=lambda pair: pair[1].attempts)
@@ -212,7 +210,6 @@ class GroupReporter:
         """
         yield from add_inherited(self._state, report.topic, self._inherited)
         topic, window_s = report.topic, self._window_s(group) if with_queues else None
-        first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
         positions: list[int | None] = []
         lagging = []
         for queue in queue_lags(self._state, self._broker.clients, group, topic, self._inherited):
@@ -220,7 +217,7 @@ class GroupReporter:
                 yield
                 continue
             report.lag = None if report.lag is None or queue.lag is None else report.lag + queue.lag
-            first = min(queue.resume_offset, first_in_flight.get(queue.queue_id, queue.resume_offset))
+            first = queue.first_unfinished
             positions.append(self.ages.position(topic, queue.queue_id, first) if queue.lag else None)
             if queue.lag:
                 lagging.append(queue)

@@ -50,7 +50,7 @@ class _QueueBacklog(NamedTuple):
     messages: int
     ready: int
     """How many of the messages have not been delivered yet."""
-    resume_offset: int
+    first_unfinished: int
     ready_offset: int
 
 
@@ -143,9 +143,6 @@ class MessageMetrics:
                 yield from (1 for _ in add_inherited(self._state, topic, self._inherited))
                 if not broker.raft.is_ready_leader:
                     return
-                yield self._state.tables.pop.count_in(group, topic)
-                if not broker.raft.is_ready_leader:
-                    return
                 queues = []
                 for queue in self._queue_backlogs(group, topic):
                     queues += [] if queue is None else [queue]
@@ -186,17 +183,15 @@ class MessageMetrics:
                 window = state.tables.pop_order.get(key)
                 popped = window.messages[-1].offset + 1 if window is not None and window.messages else 0
                 ready_offset = min(end, max(resume, popped, pulled.get(key, 0)))
-                yield _QueueBacklog(queue_id, lag, end - ready_offset, resume, ready_offset)
+                yield _QueueBacklog(queue_id, lag, end - ready_offset, queue.first_unfinished, ready_offset)
 
     def _find_oldest_unfinished(self, backlog: _Backlog) -> Iterator[int]:
         """Fill in the log positions of a backlog's oldest messages."""
         group, topic = backlog.group, backlog.topic
-        in_flight = self._state.tables.pop.first_in_flight(group, topic)
         unfinished, ready = [], []
         for queue in self._queue_backlogs(group, topic):
             if queue is not None and queue.messages:
-                offset = min(queue.resume_offset, in_flight.get(queue.queue_id, queue.resume_offset))
-                unfinished.append(self._ages.position(topic, queue.queue_id, offset))
+                unfinished.append(self._ages.position(topic, queue.queue_id, queue.first_unfinished))
             if queue is not None and queue.ready:
                 ready.append(self._ages.position(topic, queue.queue_id, queue.ready_offset))
             yield 1

@@ -148,5 +148,5 @@ class LongResponses:
 
 def _take_steps(steps: Iterator[None], monotonic: Callable[[], float]) -> bool:
     """Advance the generator `steps` by as many iterations as may run without a pause. Return whether it has ended."""
-    until = monotonic() + SLICE_S  # a step that scans a group's pops is as long as thousands of others
+    until = monotonic() + SLICE_S  # steps differ widely in length
     return not any(taken >= STEPS_AT_ONCE or monotonic() >= until for taken, _step in enumerate(steps, 1))

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.consume.groups import group_not_found
-from broker.consume.lag import add_consumed_topics, add_inherited, message_state, queue_lags
+from broker.consume.lag import add_consumed_topics, add_inherited, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
 from broker.monitoring.group_reports import GroupReporter
-from broker.monitoring.unfinished import holder_of
+from broker.monitoring.unfinished import find_message_state
 from broker.remoting.client_calls import push
 from broker.remoting.incremental import Listing, LongResponses, Rows
 from broker.remoting.responses import (
@@ -78,7 +78,8 @@ class ProgressProcessor:
 
         def steps() -> Iterator[None]:
             for topic in listing.take(sorted(set(topics)) or self._state.offsets.topics_of(group)):
-                yield from starmap(listing.put, self._offsets_in(body, group, topic))
+                first_in_flight = yield from self._state.tables.pop.find_first_in_flight(group, topic)
+                yield from starmap(listing.put, self._offsets_in(body, group, topic, first_in_flight))
 
         return self._long.respond_with(request, conn, listing, steps())
 
@@ -93,7 +94,6 @@ class ProgressProcessor:
             yield  # it may have no queues
             inherited: dict[str, int] = {}
             yield from add_inherited(self._state, topic, inherited)
-            first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             yield
             holds = self._state.holds
             lowest: dict[int, int] = {}
@@ -104,29 +104,29 @@ class ProgressProcessor:
                 if queue is None:
                     yield
                     continue
-                queue_id, resume_offset, lag = queue
+                queue_id, resume_offset, lag, first_popped = queue
                 offsets = OffsetWrapper(
                     broker_offset=self._queues.max_offset(topic, queue_id),
-                    consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),
+                    consumer_offset=self._consumed(group, topic, queue_id, first_popped),
                     resume_offset=resume_offset,
                     lag=lag,
                     lowest_offset=lowest.get(queue_id),
                 )
                 if queue_id == message[0]:
                     yield
-                    offsets.message_state = message_state(self._state, group, topic, *message)
-                    if offsets.message_state == "in_flight":
-                        holder = holder_of(self._state, (group, topic, queue_id), message[1])
-                        offsets.message_client_id, offsets.message_pop_ms = holder or (None, None)
+                    found = yield from find_message_state(self._state, (group, topic, queue_id), message[1])
+                    offsets.message_state, offsets.message_client_id, offsets.message_pop_ms = found
                 listing.put(self._queue(topic, queue_id), offsets)
                 yield
 
-    def _consumed(self, group: str, topic: str, queue_id: int, first_in_flight: dict[int, int]) -> int:
+    def _consumed(self, group: str, topic: str, queue_id: int, first_popped: int | None) -> int:
         """Return the group's first unfinished offset, counting popped but unacknowledged messages as unfinished."""
         offset = self._state.offsets.query(group, topic, queue_id) or 0
-        return min(offset, first_in_flight.get(queue_id, offset))
+        return offset if first_popped is None else min(offset, first_popped)
 
-    def _offsets_in(self, body: ConsumeStats, group: str, topic: str) -> Iterator[tuple[MessageQueue, OffsetWrapper]]:
+    def _offsets_in(
+        self, body: ConsumeStats, group: str, topic: str, first_in_flight: dict[int, int]
+    ) -> Iterator[tuple[MessageQueue, OffsetWrapper]]:
         """Yield a group's offsets in each queue of `topic`, and add its consumption rate to `body`."""
         config = self._state.topics.get(topic)
         if config is None:
@@ -134,10 +134,9 @@ class ProgressProcessor:
         connected = self._broker.clients.consumer_group(group)
         if connected is not None and connected.subscriptions and topic not in connected.subscriptions:
             return  # the group no longer consumes this topic
-        first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
         for queue_id in range(config.read_queue_nums):
             handed_out = max(0, self._state.offsets.query(group, topic, queue_id) or 0)
-            consumed = self._consumed(group, topic, queue_id, first_in_flight)
+            consumed = self._consumed(group, topic, queue_id, first_in_flight.get(queue_id))
             last_ms = store_time_at(self._queues, topic, queue_id, consumed - 1) if consumed else 0
             pulled = max(handed_out, self._broker.offsets.pulled.get((group, topic, queue_id), 0))
             offsets = OffsetWrapper(
@@ -166,7 +165,8 @@ class ProgressProcessor:
                     continue
                 stats = ConsumeStats()
                 table = Rows(stats, "offsetTable")
-                for queue, wrapper in self._offsets_in(stats, group, topic):
+                first_in_flight = yield from self._state.tables.pop.find_first_in_flight(group, topic)
+                for queue, wrapper in self._offsets_in(stats, group, topic, first_in_flight):
                     listing.count(table.put(queue, wrapper))
                     body.total_diff += wrapper.broker_offset - wrapper.consumer_offset
                     body.total_inflight_diff += (wrapper.pull_offset or 0) - wrapper.consumer_offset

@@ -190,16 +190,11 @@ class TopicReportProcessor:
         for _ in add_inherited(self._state, topic, work.inherited):
             await work.step()
         if not consumer.is_broadcast and config.read_queue_nums <= work.lags_left:
-            queues = queue_lags(self._state, clients, group, topic, work.inherited)
-            # A pause among the open queues would miss the messages that are popped meanwhile.
-            lags = [each.lag or 0 for each in islice(queues, config.read_queue_nums) if each]
-            work.lags_left -= len(lags)
-            await work.step(len(lags) + self._state.tables.pop.count_in(group, topic))
-            for closed in queues:
-                lags += [closed.lag or 0] if closed else []
-                work.lags_left -= 1 if closed else _EMPTY_WEIGHT
+            consumer.lag = 0
+            for queue in queue_lags(self._state, clients, group, topic, work.inherited):
+                consumer.lag += (queue.lag or 0) if queue else 0
+                work.lags_left -= 1 if queue else _EMPTY_WEIGHT
                 await work.step()
-            consumer.lag = sum(lags)
         return consumer
 
     async def _ranges(self, config: TopicConfig, work: _Work) -> list[QueueRange]:

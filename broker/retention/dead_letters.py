@@ -112,7 +112,7 @@ class ResentLetters:
         """Return the first letter that is not resent, or stays for a reader or a `reserve.time` until a limit."""
         state, topic = self._state, queue.topic
         readers = list(filter(state.groups.get, state.offsets.readers_of(topic)))  # also those that have yet to start
-        is_popped = any(state.tables.pop.first_in_flight(each, topic) for each in readers)
+        is_popped = any(any(state.tables.pop.of_topic(each, topic)) for each in readers)
         is_unread = topic in state.holds and next(state.holds.holders(topic), None) is None
         if is_popped or is_unread or RESERVE_TIME.of(state.topics.attributes_of(topic)) > 0:
             return 0

@@ -136,9 +136,9 @@ class Hider:
             pins = state.queues.pinned(topic, at := queue.queue_id).items()
             found[at].update(offset for offset, unit in pins if UNIT_RANGE.unpack(unit)[0] > (letter or 0))
             found[at].update(each for each in self.letters.copies.get(queue, (0, []))[1] if each < floors[at])
-        for parts in [state.tables.pop.parts_of(group, topic) for group in state.offsets.groups_of(topic)]:
-            for batches in parts:
-                for key, batch in batches.items():
+        for parts in [state.tables.pop.batches_in_steps(group, topic) for group in state.offsets.groups_of(topic)]:
+            for batches, _pause in parts:
+                for key, batch in batches:
                     if key.start < (floor := floors.get(key.queue_id, 0)):
                         found[key.queue_id].update(each for each in offsets_of(key.start, batch.bits) if each < floor)
                 yield

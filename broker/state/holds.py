@@ -19,7 +19,7 @@ import trio
 
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import RAFT_GROUPS_SINCE, WORK_QUEUES_SINCE
-from broker.state.pop_batches import QueueKey, lower_to_first
+from broker.state.pop_batches import QueueKey
 from broker.state.pop_order import Window
 from broker.state.retry_topics import retry_topics_of, split_names
 from broker.state.topics import HALF_TOPIC, dlq_topic, has_hold, open_queues, owner_of, retry_topic
@@ -461,7 +461,7 @@ class Holds:
             return True
         if not self.may_hold(topic):
             return False
-        if group in self._tables.pop.shares.by_key and self._has_pins(group, topic):
+        if (self.rising or topic in self._queues.pins) and self._has_pins(group, topic):
             return True
         # Other subscribers have their own deliveries, and would get each retry as a late duplicate.
         of_pops = (self._has_retries(group, name) for name in retry_topics_of(self._tables, group, topic))
@@ -504,16 +504,18 @@ class Holds:
         return group if is_kept else None
 
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
+        """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does."""
+        offset = self._tables.offsets.query(group, topic, queue_id)
+        return 0 if offset is None and self.waits_without_offset(group, topic, queue_id) else offset
+
+    def waits_without_offset(self, group: str, topic: str, queue_id: int) -> bool:
+        """Return whether a queue's messages wait for a subscriber that has no offset in it.
 
         An open queue without an offset is newer than the subscription. A closed one was closed before it, because
         closing a queue gives its subscribers an offset. A group's own retries wait for it in any queue.
         """
-        offset = self._tables.offsets.query(group, topic, queue_id)
-        if offset is None:
-            config = None if owner_of(topic) == group else self._tables.topics.get(topic)
-            return 0 if config is None or queue_id < open_queues(config) else None
-        return offset
+        config = None if owner_of(topic) == group else self._tables.topics.get(topic)
+        return config is None or queue_id < open_queues(config)
 
     def reserve_start(self, group: str, topic: str, queue_id: int) -> int:
         """Return the offset at which a group without one starts in a queue, and `reserve` it."""
@@ -656,7 +658,7 @@ class Holds:
             checked_to = partial(self.checked_to, topic, is_filtered=self.is_filtered(topic))
             return (yield from _by_queue(first, lambda at: (min(first[at][0], checked_to(at)), first[at][1])))
         for group in () if can_pin else self._tables.offsets.groups_of(topic):
-            for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
+            for queue_id, offset in (yield from self._tables.pop.find_first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
             yield
         groups = len(self._tables.offsets.readers_of(topic)) if self._tables.pop_order.shares.total else 0
@@ -682,13 +684,6 @@ class Holds:
             is_purged = window.messages[-1].offset < self._queues.floor(key[1], key[2])
             yield None if first is None or is_purged else (key, first)
 
-    def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
-        first: dict[int, int] = {}
-        for batches in self._tables.pop.parts_of(group, topic) if group in self._tables.pop.shares.by_key else ():
-            lower_to_first(first, batches.items())
-            yield
-        return first
-
     def holders(self, topic: str) -> Iterator[str]:
         """Yield the groups whose offsets release a held topic's messages. Without any, all of them stay."""
         tables, owner = self._tables, topic.removeprefix(DLQ_TOPIC_PREFIX)
@@ -706,7 +701,7 @@ class Holds:
         for group in groups if queue_ids else ():
             # The offsets are read first, because a pop takes messages from there into flight.
             offsets = yield from _by_queue(queue_ids, partial(self._received, group, topic))
-            in_flight = {} if can_pin else (yield from self._first_in_flight(group, topic))
+            in_flight = {} if can_pin else (yield from self._tables.pop.find_first_in_flight(group, topic))
             for queue_id, offset in offsets.items():
                 if offset is not None:
                     offset = min(offset, in_flight.get(queue_id, offset))
@@ -714,9 +709,10 @@ class Holds:
                         first[queue_id] = offset, group
             yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
         for group in () if can_pin else self.departed(topic):
-            for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
+            for queue_id, offset in (yield from self._tables.pop.find_first_in_flight(group, topic)).items():
                 if queue_id in first and offset < first[queue_id][0]:
                     first[queue_id] = offset, None
+            yield
         # Only an offset releases messages, also in a queue that was closed before the groups came.
         return (yield from _by_queue(queue_ids, lambda at: first.get(at, (0, None))))
 
@@ -757,7 +753,8 @@ class Holds:
             if not number % QUEUES_PER_STEP:
                 yield
         for group, topic in tables.pop.readers():
-            in_flight = yield from self._first_in_flight(group, topic)
+            in_flight = yield from tables.pop.find_first_in_flight(group, topic)
+            yield
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
         for needed in self._needed_by_ordered(tables.pop_order.windows()):
             if needed is not None:

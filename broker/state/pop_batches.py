@@ -11,10 +11,11 @@ That is always after the pop, so a new leader never redelivers a message too ear
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, ItemsView, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.errors import InvariantBroken
@@ -214,16 +215,29 @@ class PopTable:
         return iter(self._batches.get((group, topic), {}).items())
 
     def count_in(self, group: str, topic: str) -> int:
-        """Return the number of those batches."""
-        return len(self._batches.get((group, topic), ()))
+        """Return the number of messages in those batches."""
+        return self._messages.get((group, topic), 0)
+
+    def queues_in(self, group: str, topic: str) -> set[int]:
+        """Return the ids of the queues that those batches are from."""
+        return set(map(attrgetter("queue_id"), self._batches.get((group, topic), ())))
 
     def first_in_flight(self, group: str, topic: str) -> dict[int, int]:
         """Return the offset of the group's first in-flight message in each queue of the topic."""
         return lower_to_first({}, self.of_topic(group, topic))
 
-    def parts_of(self, group: str, topic: str) -> Iterator[dict[BatchKey, Batch]]:
-        """Return the group's present batches in a topic, a few at a time. The table may change meanwhile."""
-        return _in_parts(iter(self._batches.get((group, topic), {}).copy().items()))
+    def find_first_in_flight(self, group: str, topic: str) -> Generator[None, None, dict[int, int]]:
+        """Like `first_in_flight`, in steps."""
+        first: dict[int, int] = {}
+        for batches, pause in self.batches_in_steps(group, topic):
+            yield from pause
+            lower_to_first(first, batches)
+        return first
+
+    def batches_in_steps(self, group: str, topic: str) -> Iterator[tuple[ItemsView[BatchKey, Batch], list[None]]]:
+        """Return the group's present batches in a topic in small parts, each with the pause to `yield from` first."""
+        parts = _in_parts(iter(self._batches.get((group, topic), {}).copy().items()))
+        return ((part.items(), [None] * (number > 0)) for number, part in enumerate(parts))
 
     def readers(self) -> list[tuple[str, str]]:
         """Return each (group, topic) that has messages in flight."""

@@ -10,6 +10,7 @@ import trio
 
 from broker.consume.clients import ConsumerGroup
 from broker.consume.groups import GroupService
+from broker.consume.lag import queue_lags
 from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.pop_waits import PopWaits, Waiting
 from broker.consume.subscriptions import AnyFilter
@@ -26,6 +27,7 @@ from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import HOUR_MS, G, H, Request, T, U, create_topic, heartbeat, pop, secured, send
+from tests.support.broker.trims import log
 from tests.support.env import wait_until
 
 
@@ -88,6 +90,46 @@ async def test_a_loop_over_large_cached_messages_lets_other_tasks_run(tmp_path: 
         with at_most_per_pass(2, state.reader, "read_message"):
             for _ in range(8):
                 assert await state.reader.read_queued(state.queues, T, 0, 1)
+
+
+REPORTS = {
+    "topic": Request(Code.TOPIC_DESCRIBE, {"topic": T}),
+    "offsets": Request(Code.GET_CONSUME_STATS, {"consumerGroup": G}),
+    "message": Request(
+        Code.GET_CONSUME_STATS, {"consumerGroup": G, "topic": T, "withLag": "true", "queueId": 0, "messageOffset": 9}
+    ),
+    "details": Request(Code.GROUP_DETAILS, {"consumerGroup": G, "maxMessages": 5}),
+    "lags": Request(Code.GROUP_LAGS, body={"groups": [G]}),
+    "broker": Request(Code.GET_BROKER_CONSUME_STATS),
+}
+
+
+async def add_pops(rig, offsets: range) -> None:
+    await rig.ok("root", send(body=encode_batch_item(0, b"x", b"") * len(offsets), m="true", e=0))
+    await log(rig.cluster.nodes[rig.leader], "pop", [[G, T, 0, at + 1, at, 1, HOUR_MS, 1] for at in offsets])
+
+
+@pytest.mark.parametrize("report", REPORTS)
+async def test_a_report_examines_many_pops_in_steps(tmp_path: Path, monkeypatch, report: str) -> None:
+    count = 3_000
+    monkeypatch.setattr("broker.remoting.topic_reports.STEPS_AT_ONCE", 4)
+    monkeypatch.setattr("broker.remoting.incremental.STEPS_AT_ONCE", 4)
+    async with secured(tmp_path) as rig:
+        await add_pops(rig, range(count))
+        await rig.settle()
+        with lines_per_pass() as lines:
+            await rig.ok("root", REPORTS[report])
+        assert max(lines) < count < sum(lines)
+
+
+async def test_a_lag_includes_the_messages_that_are_popped_while_it_is_counted(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await add_pops(rig, range(100))
+        broker, end = rig.broker(), rig.broker().state.queues.max_offset(T, 0)
+        queues = queue_lags(broker.state, broker.clients, G, T, {T: 0})
+        assert next(queues) is None
+        await add_pops(rig, range(100, 150))
+        assert next(filter(None, queues))[2:] == (end + 50, 0)
 
 
 async def notifications_received(rig, connections: str) -> None:

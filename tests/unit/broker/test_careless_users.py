@@ -39,7 +39,6 @@ from broker.service import ErrorCode, Failure, ignore_result
 from broker.shares import RecentRows
 from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
-from broker.state.pop_batches import PopTable
 from broker.state.proposer import Proposer
 from broker.steps import PART_CALLS, SLICE_S
 from broker.storage.records import UNIT
@@ -884,24 +883,6 @@ async def test_requests_that_return_from_a_leader_leave_the_reserve_of_the_queue
             await wait_until(lambda: responses or len(forwarder._queued) == 41)
         await wait_until(lambda: responses)
         assert responses[0].code == ResponseCode.SUCCESS
-
-
-@pytest.mark.parametrize("code", [RequestCode.TOPIC_DESCRIBE, RequestCode.GET_CONSUME_STATS])
-async def test_a_report_pauses_between_scans_of_many_pops(tmp_path: Path, monkeypatch, code: int) -> None:
-    def slowly(table: PopTable, group: str, topic: str) -> Any:
-        trio.lowlevel.current_clock().jump(1.1 * SLICE_S)
-        return of_topic(table, group, topic)
-
-    of_topic = PopTable.of_topic
-    monkeypatch.setattr("broker.remoting.topic_reports.STEPS_AT_ONCE", 20)
-    async with secured(tmp_path) as rig:
-        for _ in range(20):
-            await rig.ok("root", send())
-        for group, _number in product((G, H), range(20)):
-            await rig.ok("root", pop(group=group))
-        ext = {"topic": T, "consumerGroup": G, "withLag": "true"}
-        with patch.object(PopTable, "of_topic", slowly), at_most_per_pass(1, PopTable, "of_topic"):
-            await rig.ok("root", Request(code, ext))
 
 
 @pytest.mark.parametrize("is_malformed", [False, True])
