@@ -35,31 +35,30 @@ class QueueLag(NamedTuple):
     """
     lag: int | None
     """The number of unfinished messages. None for a broadcasting group, whose offsets the broker does not know."""
-    first_popped: int | None = None
-    """The offset of the first message in flight, unless its pop is ordered."""
+    end: int
+    first_unfinished: int
+    """Like `resume_offset`, but it is not beyond a message in flight."""
+    consumed: int
+    """See `Progress.consumed`."""
 
-    @property
-    def first_unfinished(self) -> int:
-        return self.resume_offset if self.first_popped is None else min(self.resume_offset, self.first_popped)
 
-
-class _Progress:
-    """A group's offsets and in-flight messages in a topic at one moment. Later pops hide nothing from a count."""
+class Progress:
+    """A group's state in a topic at one moment, so that a report may pause while messages are sent and consumed."""
 
     def __init__(self, state: BrokerState, group: str, topic: str) -> None:
         self._state, self._reader = state, (group, topic)
-        self._offsets = dict(state.offsets.row_of(group, topic))
+        self._offsets, self._ends = dict(state.offsets.row_of(group, topic)), state.queues.max_offsets(topic)
         self._batches = state.tables.pop.batches_in_steps(group, topic)
+        self._first_popped: dict[int, int] = {}
         self.in_flight: Counter[int] = Counter()
         """By queue id, the retained in-flight messages before the group's offset. Later ones count as waiting."""
-        self.first_popped: dict[int, int] = {}
 
     def count_in_flight(self) -> Iterator[None]:
-        """Fill in `in_flight` and `first_popped`."""
+        """Examine the group's pops. Exhaust this first."""
         bounds, pinned_in = cache(self.bounds), partial(self._state.queues.pinned, self._reader[1])
         for batches, pause in self._batches:
             yield from pause
-            lower_to_first(self.first_popped, batches)
+            lower_to_first(self._first_popped, batches)
             for key, batch in batches:
                 low, resume, _high = bounds(key.queue_id)
                 from_low, waiting = batch.bits >> max(0, low - key.start), batch.bits >> max(0, resume - key.start)
@@ -67,9 +66,19 @@ class _Progress:
                 if key.start < low and (pinned := pinned_in(key.queue_id)):
                     self.in_flight[key.queue_id] += sum(at in pinned for at in offsets_of(key.start, batch.bits))
 
+    def end(self, queue_id: int) -> int:
+        return self._ends.get(queue_id, 0)
+
+    def consumed(self, queue_id: int) -> int:
+        """Return the group's stored offset, or that of an earlier message in flight."""
+        return self.before_popped(queue_id, max(0, self._offsets.get(queue_id, 0)))
+
+    def before_popped(self, queue_id: int, offset: int) -> int:
+        return min(offset, self._first_popped.get(queue_id, offset))
+
     def bounds(self, queue_id: int) -> tuple[int, int, int]:
         """Return the first retained offset, the offset at which the group resumes, and the end of the queue."""
-        low, high = self._state.queues.offsets_of(self._reader[1], queue_id)
+        low = min(self._state.queues.min_offset(self._reader[1], queue_id), high := self.end(queue_id))
         if (offset := self._offsets.get(queue_id, BEGUN)) < 0:
             offset = 0 if self._state.holds.waits_without_offset(*self._reader, queue_id) else high
         return low, high if offset > high else low if offset < low else offset, high
@@ -101,7 +110,7 @@ def queue_lags(
         return
     connected = clients.consumer_group(group)
     is_broadcast = connected is not None and connected.message_model == "BROADCASTING"
-    progress = _Progress(state, group, topic)
+    progress = Progress(state, group, topic)
     yield from progress.count_in_flight()
     in_flight = progress.in_flight
     in_flight[0] += 0 if state.holds.has_left(group, topic) else inherited[topic]
@@ -110,8 +119,8 @@ def queue_lags(
         _low, resume, high = progress.bounds(queue_id)
         lag = high - resume + in_flight[queue_id] - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
         is_listed = queue_id < config.read_queue_nums or lag
-        found = QueueLag(queue_id, resume, None if is_broadcast else lag, progress.first_popped.get(queue_id))
-        yield found if is_listed else None
+        first, consumed = progress.before_popped(queue_id, resume), progress.consumed(queue_id)
+        yield QueueLag(queue_id, resume, None if is_broadcast else lag, high, first, consumed) if is_listed else None
 
 
 def topic_lag(
@@ -123,7 +132,7 @@ def topic_lag(
 
 
 def _own_lag(state: BrokerState, group: str, topic: str, queue_ids: Sequence[int]) -> Generator[None, None, int]:
-    progress = _Progress(state, group, topic)
+    progress = Progress(state, group, topic)
     yield from progress.count_in_flight()
     lag = progress.in_flight.total()
     for part, pause in in_parts(queue_ids):

@@ -217,12 +217,11 @@ class GroupReporter:
                 yield
                 continue
             report.lag = None if report.lag is None or queue.lag is None else report.lag + queue.lag
-            first = queue.first_unfinished
-            positions.append(self.ages.position(topic, queue.queue_id, first) if queue.lag else None)
+            positions.append(self.ages.position(topic, queue.queue_id, queue.first_unfinished) if queue.lag else None)
             if queue.lag:
                 lagging.append(queue)
             if with_queues:
-                report.queues.append(row := self._queue_report(group, topic, queue, first, window_s))
+                report.queues.append(row := self._queue_report(group, topic, queue, window_s))
                 row.age_ms = self.ages.age_ms(position := self.ages.oldest_of(positions[-1:]))
                 if row.age_ms is None and position is not None:  # the rest need not wait for the one step of `finish`
                     self._oldest.append((row, position))
@@ -241,16 +240,16 @@ class GroupReporter:
             yield
         return max(used, self._usage.of_log_size(topic, position))
 
-    def _queue_report(self, group: str, topic: str, queue: QueueLag, first: int, window_s: float | None) -> QueueReport:
-        """Return the report of one queue, without its age. `first` is the offset of its first unfinished message."""
+    def _queue_report(self, group: str, topic: str, queue: QueueLag, window_s: float | None) -> QueueReport:
+        """Return the report of one queue, without its age."""
         state, now = self._state, self._monotonic()
         config, history = state.topics.get(topic), self._history.of_topic(group, topic).get(queue.queue_id)
         changed_at = self._history.since if history is None else history.changed_at
         is_open = config is not None and queue.queue_id < config.read_queue_nums and config.perm & PERM_READ
         return QueueReport(
             queue_id=queue.queue_id,
-            offset=None if state.offsets.query(group, topic, queue.queue_id) is None else first,
-            end=state.queues.max_offset(topic, queue.queue_id),
+            offset=None if state.offsets.query(group, topic, queue.queue_id) is None else queue.first_unfinished,
+            end=queue.end,
             lag=queue.lag,
             idle_ms=None if changed_at is None else int(1000 * (now - changed_at)),
             consumed_rate=window_s and (0 if history is None else history.advanced(now)) / window_s,

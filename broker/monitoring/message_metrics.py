@@ -179,7 +179,7 @@ class MessageMetrics:
                 yield None
             else:
                 queue_id, resume, lag = queue.queue_id, queue.resume_offset, queue.lag
-                key, end = (group, topic, queue_id), state.queues.max_offset(topic, queue_id) if lag else resume
+                key, end = (group, topic, queue_id), queue.end if lag else resume
                 window = state.tables.pop_order.get(key)
                 popped = window.messages[-1].offset + 1 if window is not None and window.messages else 0
                 ready_offset = min(end, max(resume, popped, pulled.get(key, 0)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.consume.groups import group_not_found
-from broker.consume.lag import add_consumed_topics, add_inherited, queue_lags
+from broker.consume.lag import Progress, add_consumed_topics, add_inherited, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
 from broker.monitoring.group_reports import GroupReporter
 from broker.monitoring.unfinished import find_message_state
@@ -78,8 +78,7 @@ class ProgressProcessor:
 
         def steps() -> Iterator[None]:
             for topic in listing.take(sorted(set(topics)) or self._state.offsets.topics_of(group)):
-                first_in_flight = yield from self._state.tables.pop.find_first_in_flight(group, topic)
-                yield from starmap(listing.put, self._offsets_in(body, group, topic, first_in_flight))
+                yield from self._offsets_in(body, group, topic, listing.put)
 
         return self._long.respond_with(request, conn, listing, steps())
 
@@ -104,12 +103,12 @@ class ProgressProcessor:
                 if queue is None:
                     yield
                     continue
-                queue_id, resume_offset, lag, first_popped = queue
+                queue_id = queue.queue_id
                 offsets = OffsetWrapper(
-                    broker_offset=self._queues.max_offset(topic, queue_id),
-                    consumer_offset=self._consumed(group, topic, queue_id, first_popped),
-                    resume_offset=resume_offset,
-                    lag=lag,
+                    broker_offset=queue.end,
+                    consumer_offset=queue.consumed,
+                    resume_offset=queue.resume_offset,
+                    lag=queue.lag,
                     lowest_offset=lowest.get(queue_id),
                 )
                 if queue_id == message[0]:
@@ -119,33 +118,31 @@ class ProgressProcessor:
                 listing.put(self._queue(topic, queue_id), offsets)
                 yield
 
-    def _consumed(self, group: str, topic: str, queue_id: int, first_popped: int | None) -> int:
-        """Return the group's first unfinished offset, counting popped but unacknowledged messages as unfinished."""
-        offset = self._state.offsets.query(group, topic, queue_id) or 0
-        return offset if first_popped is None else min(offset, first_popped)
-
     def _offsets_in(
-        self, body: ConsumeStats, group: str, topic: str, first_in_flight: dict[int, int]
-    ) -> Iterator[tuple[MessageQueue, OffsetWrapper]]:
-        """Yield a group's offsets in each queue of `topic`, and add its consumption rate to `body`."""
+        self, body: ConsumeStats, group: str, topic: str, add: Callable[[MessageQueue, OffsetWrapper], object]
+    ) -> Iterator[None]:
+        """Call `add` with a group's offsets in each queue of `topic`, and add its consumption rate to `body`."""
         config = self._state.topics.get(topic)
         if config is None:
             return
         connected = self._broker.clients.consumer_group(group)
         if connected is not None and connected.subscriptions and topic not in connected.subscriptions:
             return  # the group no longer consumes this topic
+        progress = Progress(self._state, group, topic)
+        yield from progress.count_in_flight()
         for queue_id in range(config.read_queue_nums):
             handed_out = max(0, self._state.offsets.query(group, topic, queue_id) or 0)
-            consumed = self._consumed(group, topic, queue_id, first_in_flight.get(queue_id))
+            consumed = progress.consumed(queue_id)
             last_ms = store_time_at(self._queues, topic, queue_id, consumed - 1) if consumed else 0
             pulled = max(handed_out, self._broker.offsets.pulled.get((group, topic, queue_id), 0))
             offsets = OffsetWrapper(
-                broker_offset=self._queues.max_offset(topic, queue_id),
+                broker_offset=progress.end(queue_id),
                 consumer_offset=consumed,
                 last_timestamp=max(0, last_ms),
-                pull_offset=max(pulled, consumed),
+                pull_offset=max(min(pulled, progress.end(queue_id)), consumed),
             )
-            yield self._queue(topic, queue_id), offsets
+            add(self._queue(topic, queue_id), offsets)
+            yield
         body.consume_tps += self._broker.stats.minute_rate(GROUP_GET_NUMS, f"{topic}@{group}")
 
     def broker_consume_stats(self, request: Command, conn: Client) -> bytes | None:
@@ -157,6 +154,12 @@ class ProgressProcessor:
 
     def _add_groups(self, listing: Listing, body: ConsumeStatsList, *, only_ordered: bool) -> Iterator[None]:
         """Add all groups' statistics. This generator pauses after each queue, so other tasks can run."""
+
+        def add(table: Rows, queue: MessageQueue, wrapper: OffsetWrapper) -> None:
+            listing.count(table.put(queue, wrapper))
+            body.total_diff += wrapper.broker_offset - wrapper.consumer_offset
+            body.total_inflight_diff += (wrapper.pull_offset or 0) - wrapper.consumer_offset
+
         offsets = self._state.offsets
         for group in listing.take(offsets.groups.after(listing.after)):
             topics, rows = offsets.topics_of(group), []
@@ -165,12 +168,7 @@ class ProgressProcessor:
                     continue
                 stats = ConsumeStats()
                 table = Rows(stats, "offsetTable")
-                first_in_flight = yield from self._state.tables.pop.find_first_in_flight(group, topic)
-                for queue, wrapper in self._offsets_in(stats, group, topic, first_in_flight):
-                    listing.count(table.put(queue, wrapper))
-                    body.total_diff += wrapper.broker_offset - wrapper.consumer_offset
-                    body.total_inflight_diff += (wrapper.pull_offset or 0) - wrapper.consumer_offset
-                    yield
+                yield from self._offsets_in(stats, group, topic, partial(add, table))
                 if table:
                     rows.append(msgspec.Raw(table.encode()))
             if topics:

@@ -94,7 +94,7 @@ class ExpiredMessages:
         state.on_role.append(self._role_changed)
         state.on_reset.append(self._clear)
         state.topics.on_deleted.append(self._topics_deleted)
-        state.groups.on_outdated.append(self._note_finished)
+        state.offsets.on_group_deleted.append(self._note_finished)
         state.on_groups_changed.append(self._groups_changed)
 
     def _clear(self) -> None:
@@ -114,7 +114,7 @@ class ExpiredMessages:
         self._joined: dict[str, dict[str, dict[int, int]]] = {}
         """By topic and group, the minimum offsets at which the group has subscribed since that scan.
 
-        For `NO_GROUP`, the offsets of the last subscriber."""
+        For `NO_GROUP`, how far the last subscriber had finished the messages before those."""
         self._unread_at_loss: set[str] = set()
         """The held topics that had no group when a trim last deleted needed messages."""
         self._lows_at: tuple[int, ...] = ()
@@ -427,11 +427,13 @@ class ExpiredMessages:
 
     def _note_finished(self, group: str) -> None:
         """Before a deleted group's offsets go, keep the next scan from counting what it has finished as unread."""
-        offsets, groups, holds = self._state.offsets, self._state.groups, self._state.holds
-        if self._is_scan_due and groups.get(group) is None and groups.get_pending(group) is None:
-            for topic in filter(holds.__contains__, offsets.topics_of(group)):
-                if not (topic.startswith(DLQ_TOPIC_PREFIX) or any(holds.subscribers(topic))):
-                    self._joined.setdefault(topic, {})[NO_GROUP] = dict(offsets.row_of(group, topic))
+        offsets, holds = self._state.offsets, self._state.holds
+        for topic in offsets.topics_of(group) if self._is_scan_due and self._is_in_log_order else ():
+            if topic in holds and not (topic.startswith(DLQ_TOPIC_PREFIX) or any(holds.subscribers(topic))):
+                row, lows = offsets.row_of(group, topic), self._unscanned(topic)
+                self._joined.setdefault(topic, {})[NO_GROUP] = lows | {
+                    at: offset for at, low in lows.items() if (offset := row.get(at, 0)) < low
+                }
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:

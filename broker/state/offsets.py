@@ -56,6 +56,7 @@ class OffsetTable:
         "moves",
         "on_begun_elsewhere",
         "on_buffered",
+        "on_group_deleted",
         "on_moving",
         "on_new_row",
     )
@@ -84,6 +85,8 @@ class OffsetTable:
         """Called with a group whose `latest_start` in a topic is being applied."""
         self.on_new_row: list[Callable[[tuple[str, str]], None]] = []
         """Called with the (group, topic) of each new row."""
+        self.on_group_deleted: list[Callable[[str], None]] = []
+        """Called with a group whose deletion is being applied, while it still has its offsets."""
         self.on_buffered: list[Callable[[], None]] = []
         """Called when an update has been buffered, which must be written to the log soon."""
         self.on_moving: list[Callable[[str, str, int, int, bool], None]] = []
@@ -319,6 +322,8 @@ class OffsetTable:
                 self.update(group, topic, queue_id, unlogged)
 
     def _group_deleted(self, _term: int, name: str, clean: bool, _wall_ms: int) -> None:
+        for listener in self.on_group_deleted:
+            listener(name)
         if clean:
             self.remove_group(name)
 

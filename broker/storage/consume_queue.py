@@ -222,6 +222,9 @@ class QueueTable:
             self._settle(queue)
         return {queue_id: queue.min_offset for queue_id, queue in queues.items()}
 
+    def max_offsets(self, topic: str) -> dict[int, int]:
+        return {queue_id: queue.max_offset for queue_id, queue in self._topics.get(topic, {}).items()}
+
     def max_offset(self, topic: str, queue_id: int) -> int:
         """Return the offset after the newest committed message, or 0 for an unknown queue."""
         queue = self.get(topic, queue_id)

@@ -10,7 +10,7 @@ import trio
 
 from broker.consume.clients import ConsumerGroup
 from broker.consume.groups import GroupService
-from broker.consume.lag import queue_lags
+from broker.consume.lag import QueueLag, queue_lags
 from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.pop_waits import PopWaits, Waiting
 from broker.consume.subscriptions import AnyFilter
@@ -122,14 +122,14 @@ async def test_a_report_examines_many_pops_in_steps(tmp_path: Path, monkeypatch,
         assert max(lines) < count < sum(lines)
 
 
-async def test_a_lag_includes_the_messages_that_are_popped_while_it_is_counted(tmp_path: Path) -> None:
+async def test_a_lag_is_of_one_moment_although_messages_are_sent_and_popped_meanwhile(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         await add_pops(rig, range(100))
         broker, end = rig.broker(), rig.broker().state.queues.max_offset(T, 0)
         queues = queue_lags(broker.state, broker.clients, G, T, {T: 0})
         assert next(queues) is None
         await add_pops(rig, range(100, 150))
-        assert next(filter(None, queues))[2:] == (end + 50, 0)
+        assert next(filter(None, queues)) == QueueLag(0, 100, lag=end, end=end, first_unfinished=0, consumed=0)
 
 
 async def notifications_received(rig, connections: str) -> None:

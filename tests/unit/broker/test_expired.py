@@ -11,6 +11,7 @@ import quorate
 from broker.monitoring.message_metrics import MessageMetrics
 from broker.node import BrokerNode
 from broker.retention.expired import SCAN_INTERVAL_S
+from broker.service import ignore_result
 from quorate._admin.group_progress import _totals_of
 from quorate.cluster.checkup import retention_findings
 from quorate.console.pages.group_diagnosis import diagnose
@@ -242,6 +243,34 @@ async def test_deleting_the_only_group_after_a_trim_counts_only_unfinished_messa
         await log(node, "group_del", "g", clean)
         await wait_until(lambda: not node.broker.expired._is_scan_due, limit=3 * SCAN_INTERVAL_S)
         assert {topic: +each for topic, each in node.broker.expired.counts.items() if +each} == counts
+
+
+async def test_all_members_count_alike_if_the_only_group_is_recreated_after_a_trim(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes[await cluster.leader()]
+        await declare(mq, 100, HELD, "g")
+        await just_after_a_scan(node)
+        await log(node, "offsets", [["g", "jobs", 0, 70]])
+        await delete_all(node)
+        node.state.proposer.propose_op(("group_del", "g", True), ignore_result)
+        await log(node, "group_put", SubscriptionGroupConfig(group_name="g"))
+        members = [each.broker.expired for each in cluster.nodes.values()]
+        await wait_until(lambda: all(each.counts for each in members), limit=3 * SCAN_INTERVAL_S)
+        assert [each.counts for each in members] == [{"jobs": {"": 30}}] * 3
+
+
+async def test_a_trim_after_the_deletion_of_the_only_group_counts_even_if_a_scan_was_due(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 100, HELD, "g")
+        await prepare(node)
+        await just_after_a_scan(node)
+        await log(node, "offsets", [["g", "jobs", 0, 100]])
+        await log(node, "topic_floor", "T", [[0, 100]], True)
+        await log(node, "group_del", "g", True)
+        await delete_all(node)
+        await wait_until(lambda: not node.broker.expired._is_scan_due, limit=3 * SCAN_INTERVAL_S)
+        assert node.broker.expired.counts == {"jobs": {"": 100}}
 
 
 async def test_finished_messages_do_not_count_as_lost_when_their_group_is_replaced(tmp_path):
