@@ -577,8 +577,8 @@ class TopicRetention:
             done(TOO_MANY_READS)
 
     async def _purge_before(self, user: str, topic: str, before_ms: int, done: Callback[int]) -> None:
+        state, before_ms = self._state, self._state.staging.begin_purge(before_ms)
         floors = await self._older_than(topic, before_ms) if before_ms > 0 else {}  # reads could meet damage
-        state, before_ms = self._state, min(before_ms, self._state.staging.last_store_ms + 1)
         if floors is None:
             done(LOG_UNAVAILABLE if state.topics.get_pending(topic) is not None else TOPIC_DELETED)
             return
@@ -594,10 +594,9 @@ class TopicRetention:
 
     def _marking(self, topic: str, before_ms: int | None) -> list[Operation]:
         """A repeated send must know whether a task or a transaction was purged, which the floors do not show."""
-        state, before_ms = self._state, self._state.staging.last_store_ms + 1 if before_ms is None else before_ms
+        state, before_ms = self._state, self._state.staging.begin_purge(before_ms)
         is_new = before_ms > (state.tables.purged_before.get_pending(topic) or 0)
         is_logged = is_new and not state.raft.older_members(PURGED_BEFORE_SINCE)
-        state.staging.purged_before_ms = max(state.staging.purged_before_ms, before_ms)
         return [("topic_purge_before", topic, before_ms)] if is_logged else []
 
     def _passes(self, topic: str) -> Iterator[Sequence[QueueState]]:

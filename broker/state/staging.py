@@ -227,6 +227,12 @@ class Staging:
         self.last_store_ms = self.peek_store_ms()
         return self.last_store_ms
 
+    def begin_purge(self, before_ms: int | None) -> int:
+        """Return the time, at most `before_ms`, before which a purge hides messages. It spares all later records."""
+        before_ms = self.last_store_ms + 1 if before_ms is None else min(before_ms, self.last_store_ms + 1)
+        self.purged_before_ms = max(self.purged_before_ms, before_ms)
+        return before_ms
+
     def peek_store_ms(self) -> int:
         """Like `next_store_ms`, but keep `last_store_ms`, which retention reads as the newest record's time."""
         return max(self._wall_ms(), self.last_store_ms, self.purged_before_ms)

@@ -1,6 +1,6 @@
 """The floors and offsets of a topic with very many queues change in several log entries."""
 
-from functools import cache
+from functools import cache, partial
 from unittest.mock import Mock, patch
 
 import pytest
@@ -134,6 +134,27 @@ async def test_a_purge_of_many_retries_does_not_reach_the_successor_of_its_topic
     rig.state.proposer.propose_op(("topic_put", config), Mock())
     in_parts.call_args.args[-1]()
     assert results == [TOPIC_DELETED]
+
+
+async def test_a_task_that_arrives_during_a_purge_up_to_a_future_time_is_stored_once(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 1, WORK)
+        node = cluster.nodes["n0"]
+        retention, send = node.broker.topic_retention, partial(mq.send, "jobs", b"late", message_id="late")
+        older_than = retention._older_than
+
+        async def search_and_send(*arguments):
+            floors = await older_than(*arguments)
+            await send()
+            return floors
+
+        with patch.object(retention, "_older_than", search_and_send):
+            ext = {"topic": "jobs", "beforeMs": node.state.env.clock.wall_ms() + 60_000}
+            await mq.admin.call(cluster.address("n0"), RequestCode.PURGE_TOPIC, ext)
+        assert node.state.queues.offsets_of("jobs", 0) == (1, 2)
+        await log(node, "topic_floor", "jobs", [[0, 2]], True)  # it is finished
+        await send()
+        assert node.state.queues.max_offset("jobs", 0) == 2
 
 
 async def test_a_transfer_waits_for_a_purge(tmp_path):
