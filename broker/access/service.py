@@ -85,7 +85,7 @@ class AccessService:
         self._catalog = Catalog(state)
         self._sizes = TopicSizes(state)
         self._queue_count = QueueCount(state)
-        self._owners: OrderedDict[str, tuple[str, float]] = OrderedDict()
+        self._owners: OrderedDict[int, tuple[str, float]] = OrderedDict()
         """Maps a client id to its user and the monotonic time at which that claim expires. The oldest comes first."""
         self._owned: Counter[str] = Counter()
 
@@ -385,9 +385,9 @@ class AccessService:
         if principal is None or not principal.user:
             return None
         now = self._state.env.clock.monotonic()
-        owners, key = self._owners, client_id[:CLIENT_ID_LENGTH]
+        owners, key = self._owners, hash(name := client_id[:CLIENT_ID_LENGTH])
         if self._is_taken(principal, key):
-            return self._reject(principal, f"User:{principal.user} cannot use the client id {key} of another user.")
+            return self._reject(principal, f"User:{principal.user} cannot use the client id {name} of another user.")
         if key in owners:
             self._release(key)
         for _ in range(min(len(owners), PART_ROWS)):
@@ -404,15 +404,15 @@ class AccessService:
         """Return whether the principal may receive a reply message (request-reply messaging) sent to `client_id`."""
         if not self.is_enforcing:
             return True
-        return self.is_user(principal) and not self._is_taken(principal or _NOBODY, client_id[:CLIENT_ID_LENGTH])
+        return self.is_user(principal) and not self._is_taken(principal or _NOBODY, hash(client_id[:CLIENT_ID_LENGTH]))
 
-    def _is_taken(self, principal: Principal, key: str) -> bool:
+    def _is_taken(self, principal: Principal, key: int) -> bool:
         user, until = self._owners.get(key, (principal.user, 0.0))
         return (
             user != principal.user and until > self._state.env.clock.monotonic() and self.is_user(Principal(user, ""))
         )
 
-    def _release(self, key: str) -> None:
+    def _release(self, key: int) -> None:
         user, _until = self._owners.pop(key)
         self._owned[user] -= 1
         if not self._owned[user]:

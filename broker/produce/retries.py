@@ -183,8 +183,12 @@ def count_dead_letter(state: BrokerState, stats: BrokerStats, dead_letter_topic:
     """Count a stored dead letter under its consumer group and its original topic."""
     name = dead_letter_topic.decode()
     origin = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode("utf-8", "replace")
-    # A client can set this property to any text, which must not become a label of a metric.
-    stats.count_dead_letter(name if state.topics.get(origin) is None else origin, name.removeprefix(DLQ_TOPIC_PREFIX))
+    stats.count_dead_letter(_counted_topic(state, origin, name), name.removeprefix(DLQ_TOPIC_PREFIX))
+
+
+def _counted_topic(state: BrokerState, named: str, stored: str) -> str:
+    """A client can name any text as a message's origin, which must not become a key of statistics or a label."""
+    return stored if state.topics.get(named) is None else named
 
 
 class SendBackService:
@@ -309,7 +313,7 @@ class SendBackService:
         nbytes = SEND_BYTES + text_bytes(request.error_type + request.error_text + request.origin_topic)
         if self._parked.park_copy(user_of(principal), topic, nbytes, retry, done):
             return
-        self._stats.count_send_back(request.origin_topic, name)
+        self._stats.count_send_back(_counted_topic(state, request.origin_topic, origin), name)
         preferred = 0 if dead else self._rng.randrange(group.retry_queue_nums)
         level = request.delay_level if request.delay_level > 0 else 3 + record.reconsume_times
         levels = self._due_times.levels

@@ -227,11 +227,29 @@ static PyObject *stage_entries(PyObject *Py_UNUSED(self), PyObject *args)
     return result;
 }
 
+static PyObject *has_u32(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    const char *data;
+    Py_ssize_t length;
+    unsigned int wanted;
+    if (!PyArg_ParseTuple(args, "y#I", &data, &length, &wanted))
+        return NULL;
+    unsigned int found = 0;
+    /* Without an early exit, the compiler can compare many numbers at once. */
+    for (Py_ssize_t at = 0; at < length / 4; at++) {
+        uint32_t number;
+        memcpy(&number, data + 4 * at, 4);
+        found |= number == wanted;
+    }
+    return PyBool_FromLong(found);
+}
+
 static PyMethodDef methods[] = {
     {"stage", (PyCFunction)(void (*)(void))stage, METH_FASTCALL, "See _hot.pyi."},
     {"stage_entries", stage_entries, METH_VARARGS, "See _hot.pyi."},
     {"count_signed", count_signed, METH_VARARGS, "See _hot.pyi."},
     {"crc32", crc32_of_buffer, METH_VARARGS, "See _hot.pyi."},
+    {"has_u32", has_u32, METH_VARARGS, "See _hot.pyi."},
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
     {"pick_headers", pick_headers, METH_VARARGS, "See _hot.pyi."},

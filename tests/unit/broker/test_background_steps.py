@@ -1,6 +1,8 @@
 """The work that abandoned messages and large groups cause is bounded in each pass of the event loop."""
 
+import sys
 from base64 import b64encode
+from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
@@ -18,6 +20,7 @@ from broker.pop import ack
 from broker.produce.reappend import STEP_PROPERTIES, properties_in
 from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import STEP_BYTES
+from broker.stats import SEND_BACK_NUMS
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
 from broker.storage.key_index import Rows
 from broker.timers import service as timers
@@ -130,6 +133,22 @@ async def test_a_lag_is_of_one_moment_although_messages_are_sent_and_popped_mean
         assert next(queues) is None
         await add_pops(rig, range(100, 150))
         assert next(filter(None, queues)) == QueueLag(0, 100, lag=end, end=end, first_unfinished=0, consumed=0)
+
+
+async def test_statistics_and_requesters_keep_no_long_text_of_a_client(tmp_path: Path) -> None:
+    def kept_bytes() -> int:
+        tables = broker.requesters._senders._rows, broker.access._owners, *broker.stats._items.values()
+        return sum(map(sys.getsizeof, chain(*tables)))
+
+    async with secured(tmp_path) as rig:
+        broker, text = rig.broker(), "\N{GRINNING FACE}" + "c" * 1_000
+        before = kept_bytes()
+        sent = await rig.ok("root", send(T, f"REPLY_TO_CLIENT\x01{text}\x02"))
+        ext = {"group": G, "offset": int(sent.ext["msgId"][-16:], 16), "delayLevel": 1, "originTopic": text}
+        await rig.ok("consumer", Request(Code.CONSUMER_SEND_MSG_BACK, ext))
+        assert broker.requesters.find(text) is not None
+        assert broker.stats._items[SEND_BACK_NUMS].keys() == {f"{T}@{G}"}
+        assert kept_bytes() - before < len(text)
 
 
 async def notifications_received(rig, connections: str) -> None:
