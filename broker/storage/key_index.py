@@ -6,7 +6,7 @@ crc32 of `topic#key`, the message's log position, and its store time in seconds.
 
 Rows stay in log order, because sorting them would be the largest part of the indexing cost
 (docs/decisions/0006-unsorted-key-index.md). So a lookup scans all hashes, newest segment first, which takes about
-0.1 ms per segment. Hashes may collide, so clients compare the keys again, as they do with RocketMQ's index.
+0.3 ms per segment. Hashes may collide, so clients compare the keys again, as they do with RocketMQ's index.
 
 A segment file is little endian. Its 64-byte header holds magic, version, row count, crc32 of the columns, first and
 last store time, and first and last log position. Three columns follow: hashes (u32), positions (u64) and seconds (u32).
@@ -316,7 +316,7 @@ class KeyIndex:
         """Return the log positions of the messages with this key that were stored from `begin_ms` to `end_ms`.
 
         The result is newest first, and is limited to `max_num` or 64 positions, whichever is less. Raises OSError if an
-        index file is unreadable. Each file blocks the event loop for up to 0.3 ms, so use `scan` for a large index.
+        index file is unreadable. Each file blocks the event loop for about 0.3 ms, so use `scan` for a large index.
         """
         limit = max(0, min(max_num, MAX_LOOKUP))
         hash_ = index_key(topic.encode(), key.encode())
