@@ -86,7 +86,7 @@ class AccessService:
         self._sizes = TopicSizes(state)
         self._queue_count = QueueCount(state)
         self._owners: OrderedDict[int, tuple[str, float]] = OrderedDict()
-        """Maps a client id to its user and the monotonic time at which that claim expires. The oldest comes first."""
+        """By the hash of a client id, its user and the monotonic time at which that claim expires, oldest first."""
         self._owned: Counter[str] = Counter()
 
     # --------------------------------------------------------------------------------------------------- principals

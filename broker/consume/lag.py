@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from functools import cache, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.state.offsets import BEGUN
@@ -55,15 +54,17 @@ class Progress:
 
     def count_in_flight(self) -> Iterator[None]:
         """Examine the group's pops. Exhaust this first."""
-        bounds, pinned_in = cache(self.bounds), partial(self._state.queues.pinned, self._reader[1])
+        bounds: dict[int, tuple[int, int, int]] = {}
         for batches, pause in self._batches:
             yield from pause
             lower_to_first(self._first_popped, batches)
             for key, batch in batches:
-                low, resume, _high = bounds(key.queue_id)
+                if key.queue_id not in bounds:
+                    bounds[key.queue_id] = self.bounds(key.queue_id)
+                low, resume, _high = bounds[key.queue_id]
                 from_low, waiting = batch.bits >> max(0, low - key.start), batch.bits >> max(0, resume - key.start)
                 self.in_flight[key.queue_id] += from_low.bit_count() - waiting.bit_count()
-                if key.start < low and (pinned := pinned_in(key.queue_id)):
+                if key.start < low and (pinned := self._state.queues.pinned(key.topic, key.queue_id)):
                     self.in_flight[key.queue_id] += sum(at in pinned for at in offsets_of(key.start, batch.bits))
 
     def end(self, queue_id: int) -> int:

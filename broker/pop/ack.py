@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from broker.consume.pop_waits import PopWaits
@@ -196,9 +195,7 @@ class AckService:
         for name in (topic, *pop_retry_topics_of(state, topic)):
             is_hidden = partial(state.queues.is_hidden, name)
             for group in list(state.offsets.readers_of(name)):  # each pop sets an offset
-                for key, batch in chain.from_iterable(
-                    part for part, _pause in tables.pop.batches_in_steps(group, name)
-                ):
+                for key, batch in (row for part, _pause in tables.pop.batches_in_steps(group, name) for row in part):
                     offsets = [at for at in offsets_of(key.start, batch.bits) if is_hidden(key.queue_id, at)]
                     yield [BatchReceipt(key, bits_of(key.start, offsets))] if offsets else []
                 yield from (self._hidden_ordered((group, name, at)) for at in state.offsets.of_topic(group, name))

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from broker.remoting.responses import Client, start_job
-from broker.shares import user_of
+from broker.shares import Shares, user_of
 from broker.steps import SLICE_S
 from quorate._limits import LONG_RESPONSES
 from quorate.remoting.bodies import encode_body
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 STEPS_AT_ONCE: Final = 500
 """Number of queues or groups to process before yielding to other tasks."""
+BEGUN_MAX: Final = 8
+"""With this many unfinished responses, a user's next one begins only in its turn. A begun one may keep megabytes."""
 COLD_READS_S: Final = 0.3
 """How long one request may spend reading the store times of old messages from the disk."""
 
@@ -104,6 +106,7 @@ class LongResponses:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
         self._builders = Builders()
+        self._unfinished = Shares()
 
     def respond_with(self, request: Command, conn: Client, listing: Listing, steps: Iterator[None]) -> bytes | None:
         """Respond with `listing`, to which the generator `steps` adds the rows."""
@@ -138,10 +141,14 @@ class LongResponses:
                     return encode()
             except ListingTooLarge as error:
                 return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
+            finally:
+                self._unfinished.add(user, -1)
 
-        if _take_steps(steps, monotonic) and not (ages is not None and ages.has_cold):
+        may_begin = not user or self._unfinished.by_user.get(user, 0) < BEGUN_MAX
+        if may_begin and _take_steps(steps, monotonic) and not (ages is not None and ages.has_cold):
             return encode()
         if start_job(self._broker.jobs, finish, request, conn):
+            self._unfinished.add(user, 1)
             return None
         return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries are running")
 

@@ -114,7 +114,8 @@ class ExpiredMessages:
         self._joined: dict[str, dict[str, dict[int, int]]] = {}
         """By topic and group, the minimum offsets at which the group has subscribed since that scan.
 
-        For `NO_GROUP`, how far the last subscriber had finished the messages before those."""
+        For `NO_GROUP`, how far the last subscriber had finished the messages before those.
+        """
         self._unread_at_loss: set[str] = set()
         """The held topics that had no group when a trim last deleted needed messages."""
         self._lows_at: tuple[int, ...] = ()

@@ -6,18 +6,20 @@ from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
+from weakref import WeakSet
 
 import pytest
 import trio
 
 from broker.consume.clients import ConsumerGroup
 from broker.consume.groups import GroupService
-from broker.consume.lag import QueueLag, queue_lags
+from broker.consume.lag import Progress, QueueLag, queue_lags
 from broker.consume.long_poll import SUSPEND_MAX_MS
 from broker.consume.pop_waits import PopWaits, Waiting
 from broker.consume.subscriptions import AnyFilter
 from broker.pop import ack
 from broker.produce.reappend import STEP_PROPERTIES, properties_in
+from broker.remoting.incremental import BEGUN_MAX
 from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import STEP_BYTES
 from broker.stats import SEND_BACK_NUMS
@@ -123,6 +125,23 @@ async def test_a_report_examines_many_pops_in_steps(tmp_path: Path, monkeypatch,
         with lines_per_pass() as lines:
             await rig.ok("root", REPORTS[report])
         assert max(lines) < count < sum(lines)
+
+
+async def test_few_of_a_users_waiting_reports_keep_a_copy_of_its_pops(tmp_path: Path, monkeypatch) -> None:
+    def counted(*arguments):
+        kept.add(progress := Progress(*arguments))
+        counts.append(len(kept))
+        return progress
+
+    kept, counts = WeakSet(), []
+    monkeypatch.setattr("broker.remoting.incremental.STEPS_AT_ONCE", 1)
+    monkeypatch.setattr("broker.remoting.progress.Progress", counted)
+    async with secured(tmp_path) as rig:
+        await add_pops(rig, range(2_000))
+        async with trio.open_nursery() as nursery:
+            for _ in range(4 * BEGUN_MAX):
+                nursery.start_soon(rig.ok, "root", REPORTS["offsets"])
+        assert len(counts) == 4 * BEGUN_MAX and max(counts) <= BEGUN_MAX + 1
 
 
 async def test_a_lag_is_of_one_moment_although_messages_are_sent_and_popped_meanwhile(tmp_path: Path) -> None:
