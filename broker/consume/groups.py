@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import zip_longest
+from operator import length_hint
 from typing import Any, Final, NamedTuple
 
 from broker.access.service import AccessService, weight_of
@@ -332,15 +333,19 @@ class GroupService:
 
     def _notify_members(self, group: ConsumerGroup) -> None:
         """Tell all members to rebalance. Changes that come together share one notification."""
-        if group.name not in self._unnotified:
-            self._unnotified.add(group.name)
-            self._state.steps.later(self.clients.shares.user_of(group.name), [group.name], self._notify_now)
+        self._unnotified.add(name := group.name)
+        self._state.steps.once(("notify", name), self._notify_in_steps(name), self.clients.shares.user_of(name))
 
-    def _notify_now(self, name: str) -> None:
-        self._unnotified.discard(name)
-        if (group := self.clients.consumer_group(name)) is not None and self.may_notify(group):
-            user = self.clients.shares.user_of(name)
-            self._state.steps.for_each(list(group.members), partial(self.notify, group=name), lambda _member: user)
+    def _notify_in_steps(self, name: str) -> Steps[None]:
+        yield None
+        while name in self._unnotified:
+            self._unnotified.discard(name)
+            group, boundary = self.clients.consumer_group(name), self._state.failures.request
+            rest = iter(list(group.members) if group is not None and self.may_notify(group) else [])
+            while length_hint(rest):
+                members = self._state.steps.one_step(rest)
+                boundary("step").call_each(partial(self.notify, each, group=name) for each in members)
+                yield None
 
     def compile_filter(self, expression_type: str | None, expression: str) -> Filter | Failure:
         """Compile an SQL92 filter expression. Return a failure if it is invalid or the broker's settings forbid it."""

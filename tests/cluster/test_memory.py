@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from benchmarks.full_tables import ROWS, fill, running_broker, strain
+from quorate import _limits
 from quorate._limits import CONNECTIONS, RESERVE_PERCENT
 from quorate.runtime.limits import limit_data_of
 from tests.support.trees import ROOT
@@ -19,6 +20,8 @@ GUIDE = (ROOT / "docs/guides/sizing.md").read_text().replace(",", "")
 TERMS = re.findall(r"^\| ([a-z ]+) \|.*\| (\d+) \| (\d+) \|( yes)? \|$", GUIDE, re.MULTILINE)
 BYTES_EACH = {name: int(each) for name, each, _limit, _shares in TERMS}
 BROKER_BYTES, NAME_SERVER_BYTES = (int(mebibytes) << 20 for mebibytes in re.findall(r"= (\d+) MiB \+", GUIDE))
+(OVERLOAD_BYTES,) = (int(mebibytes) << 20 for mebibytes in re.findall(r"(\d+) MiB under overload", GUIDE))
+RELAYED_CALL_BYTES = 4_000
 
 
 def test_the_chart_requests_the_memory_for_all_limits() -> None:
@@ -30,7 +33,14 @@ def test_the_chart_requests_the_memory_for_all_limits() -> None:
     assert ROWS.items() <= {name: int(limit) for name, _each, limit, _shares in TERMS}.items()
     terms = (int(each) * int(limit) * (1 + bool(shares) * RESERVE_PERCENT / 100) for _, each, limit, shares in TERMS)
     assert requested("brokers") >= BROKER_BYTES + sum(terms)
-    assert requested("nameServers") >= NAME_SERVER_BYTES + CONNECTIONS * BYTES_EACH["connections"]
+    assert requested("nameServers") >= NAME_SERVER_BYTES + CONNECTIONS * BYTES_EACH["connections"] + OVERLOAD_BYTES
+
+
+def test_the_formulas_cover_the_pools() -> None:
+    pools = _limits.UNAUTHENTICATED_BYTES + _limits.UNFINISHED_BYTES + _limits.UNSENT_BYTES
+    calls = (2 * _limits.GRPC_RELAYED_CALLS + _limits.GRPC_RELAYED_WAITS) * RELAYED_CALL_BYTES
+    assert pools == next(int(limit) for name, _each, limit, _shares in TERMS if name == "pool bytes")
+    assert pools + calls + 3 * _limits.GRPC_RELAYED_BYTES + _limits.GRPC_SESSIONS_BYTES <= OVERLOAD_BYTES
 
 
 @pytest.mark.slow

@@ -190,6 +190,25 @@ async def test_members_that_leave_together_cause_one_notification_for_each_other
         assert notified == list(range(4, 8))
 
 
+async def test_changes_during_a_round_of_notifications_share_the_next_round(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        for number in range(8):
+            await rig.ok("root", heartbeat(f"c{number}", {G: [T]}), via=str(number))
+        await notifications_received(rig, "01234567")
+        service, group, notified = rig.broker().consumers, rig.broker().clients.consumer_group(G), []
+
+        def notify(member, **_named):
+            notified.append(member)
+            if len(notified) <= 8:
+                service._notify_members(group)
+
+        set_step_clock(rig.broker(), slow_clock().monotonic)
+        with patch.object(service, "notify", notify):
+            service._notify_members(group)
+            await wait_until(lambda: ("notify", G) not in rig.broker().state.steps._unfinished)
+        assert notified == 2 * list(group.members)
+
+
 async def test_a_departure_examines_each_member_once_for_all_of_its_topics(tmp_path: Path) -> None:
     class Reports(dict):
         def get(self, *arguments):
