@@ -84,14 +84,7 @@ class ReplicatedTables:
         self._tables: dict[str, ReplicatedTable] = {}
         """The tables by their names in a checkpoint, in checkpoint order."""
         self.cleanup = Cleanup()
-        free_queues = partial(self.cleanup.free, at_once=PART_ROWS, forget=queues.release)
-        self._queue_operations = {
-            "topic_del": Operation(
-                stage=lambda name, _wall_ms: queues.stage_delete(name.encode()),
-                apply=lambda _term, name, _wall_ms: free_queues(queues.apply_delete(name)),
-                discard=lambda _name, _wall_ms: queues.discard_delete(),
-            )
-        }
+        self._queue_operations = _queue_operations(queues, self.cleanup)
         """Handlers of the log operations that affect ConsumeQueues, such as deleting a topic.
 
         They are kept separately because they must also be replayed when lost queue files are rebuilt from the log.
@@ -332,6 +325,16 @@ class ReplicatedTables:
         self.operation_bytes = 0
         self._skipped = read_skipped(self._files, self._log_dir)
         self.skipped_entries = 0
+
+
+def _queue_operations(queues: QueueTable, cleanup: Cleanup) -> dict[str, Operation]:
+    return {
+        "topic_del": Operation(
+            stage=lambda name, _wall_ms: queues.stage_delete(name.encode()),
+            apply=lambda _term, name, _wall_ms: cleanup.free(queues.apply_delete(name), PART_ROWS, queues.release),
+            discard=lambda _name, _wall_ms: queues.discard_delete(),
+        )
+    }
 
 
 def _to_plain(config: msgspec.Struct) -> Any:

@@ -501,7 +501,7 @@ async def test_a_report_examines_closed_queues_in_steps(tmp_path: Path, monkeypa
         )
         for request in (*(send(e=number) for number in range(50)), create_topic(T), heartbeat("c", {G: [T]})):
             await rig.ok("root", request)
-        with at_most_per_pass(10, lag, "_bounds"):
+        with at_most_per_pass(10, lag.Progress, "bounds"):
             await rig.ok("root", Request(RequestCode.TOPIC_DESCRIBE, {"topic": T}))
 
 
@@ -956,7 +956,8 @@ async def test_a_report_counts_the_tasks_of_deleted_groups_once_and_in_steps(tmp
         "metrics": MessageMetrics(rig.broker).measure(),
         "drain": GroupDrain(rig.state, rig.broker.clients)._count_topics(Page(None), Mock()),
     }
-    with patch.object(lag, "_in_flight", wraps=lag._in_flight) as visited:
+    visited, progress = Mock(wraps=lag.Progress), lag.Progress
+    with patch.object(lag, "Progress", lambda *named: (visited if named[2] == "T" else progress)(*named)):
         if report == "topic":
             await TopicReportProcessor(rig.broker)._reports(["T"])
         else:

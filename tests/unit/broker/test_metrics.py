@@ -133,13 +133,13 @@ async def test_a_scrape_of_many_groups_lets_other_tasks_run(tmp_path: Path, monk
         node = cluster.nodes[await cluster.leader()]
         await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
         node.state.offsets.restore([[f"G{group}", "T", [[0, 0]]] for group in range(600)])
-        max_offset = node.state.queues.max_offset
+        min_offset = node.state.queues.min_offset
 
         def counted(topic: str, queue_id: int) -> int:
             steps[Steps.number] += topic == "T"
-            return max_offset(topic, queue_id)
+            return min_offset(topic, queue_id)
 
-        monkeypatch.setattr(node.state.queues, "max_offset", counted)
+        monkeypatch.setattr(node.state.queues, "min_offset", counted)
         trio.lowlevel.add_instrument(Steps())
         lags = (await scrape(node))["rocketmq_consumer_lag_messages"]
     assert [lag for _labels, lag in lags] == [1] * 600
