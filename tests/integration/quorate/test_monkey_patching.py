@@ -7,7 +7,7 @@ import sys
 import pytest
 import trio
 
-from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.fake_cluster import Node, fake_cluster
 from tests.support.env import HANG_S
 from tests.support.env import test_env as make_env
 
@@ -23,16 +23,17 @@ with mq, mq.subscribe("t", group="g", start="first") as inbox:
     print(inbox.receive().body.decode())
 """
 COOPERATION = """
-import gevent
+import gevent, quorate._bridge.first_attempt
+quorate._bridge.first_attempt.LATE_AFTER_S = 1_000  # or the client's thread would end a wait that blocks the hub
 with mq, mq.subscribe("t", group="g", start="first") as inbox:
     receiver = gevent.spawn(inbox.receive)
     gevent.sleep()  # it now waits for a message that only another greenlet can send
     mq.send_soon("t", "hello").result()
     print(receiver.get().body.decode())
     for _ in range(10):
-        other = gevent.spawn(int)
-        mq.send("t", "x")
-        assert other.dead
+        other = gevent.spawn(mq.send, "t", "pair", timeout=2_000)
+        mq.send("t", "pair", timeout=2_000)
+        other.get()
     gevent.joinall([gevent.spawn(mq.send, "t", "x") for _ in range(20)], raise_error=True)
 """
 PROGRAM_CODE = """
@@ -60,10 +61,29 @@ print([each is hub for each in hubs])
 """
 
 
+def respond_in_pairs(node: Node) -> None:
+    """Withhold the response to a message with the body "pair" until a second one arrives."""
+    handle, held = node.handle, []
+
+    def handle_in_pairs(connection, frame):
+        if frame[2] != b"pair":
+            handle(connection, frame)
+        elif not held:
+            held.append((connection, frame))
+        else:
+            for each in (held.pop(), (connection, frame)):
+                handle(*each)
+                each[0].flush()
+
+    node.handle = handle_in_pairs
+
+
 async def run(program: str) -> tuple[str, str]:
     """Return the program's output, and the last line of its errors."""
     async with fake_cluster(make_env(), nodes=1) as cluster:
         cluster.topics["t"] = 1
+        (group,) = cluster.groups.values()
+        respond_in_pairs(group.nodes[0])
         with trio.fail_after(HANG_S):
             command = [sys.executable, "-W", "ignore", "-c", program, cluster.namesrv]
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
