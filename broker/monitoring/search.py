@@ -69,6 +69,7 @@ class Search:
     def __init__(self, state: BrokerState, access: AccessService, principal: Principal | None, query: Query) -> None:
         self._state = state
         self._may_read = partial(access.may_read, principal)
+        self._may_read_topic = partial(access.may_read_topic, principal)
         self._query = query
         self._limit = max(1, min(query.limit, PAGE_MESSAGES_MAX))
         self._bytes = 0
@@ -126,7 +127,8 @@ class Search:
         query, key = self._query, self._query.key.encode()
         hashes: set[int] = set()
         for number, topic in enumerate([query.topic, *WAITING_TOPICS] if query.topic else self._state.queues.topics()):
-            hashes.add(index_key(topic.encode(), key))
+            if topic in WAITING_TOPICS or self._may_read_topic(topic):  # or other users' topics would slow the search
+                hashes.add(index_key(topic.encode(), key))
             if number % _TOPICS_PER_STEP == 0:
                 await trio.lowlevel.checkpoint()
         return hashes

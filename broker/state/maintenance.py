@@ -15,6 +15,9 @@ from quorate.runtime.clock import next_tick
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
+FILTERS_AT_ONCE = 4
+"""Checkpoints wait for this work."""
+
 
 class Maintenance:
     """A background task that commits buffered consumer offsets, flushes index files and takes checkpoints.
@@ -90,6 +93,9 @@ class Maintenance:
         retained = state.raft.log_position, state.raft.count_retained(0, state.raft.log_position)
         if retained != self._keys_shrunk_for and await shrink_keys(state.index, state.raft, state.env.run_in_thread):
             self._keys_shrunk_for = retained
+        for _ in range(FILTERS_AT_ONCE):
+            if not await state.index.add_filter(state.env.run_in_thread):
+                break
 
     async def _empty_trash(self) -> None:
         state = self._state

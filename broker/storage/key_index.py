@@ -5,8 +5,8 @@ crc32 of `topic#key`, the message's log position, and its store time in seconds.
 65,536 rows are written as one immutable segment file.
 
 Rows stay in log order, because sorting them would be the largest part of the indexing cost
-(docs/decisions/0006-unsorted-key-index.md). So a lookup scans all hashes, newest segment first, which takes about
-0.3 ms per segment. Hashes may collide, so clients compare the keys again, as they do with RocketMQ's index.
+(docs/decisions/0006-unsorted-key-index.md). So a lookup scans whole segments, newest first, but skips those that a
+filter rules out (`key_filters`). Hashes may collide, so clients compare the keys again, as with RocketMQ's index.
 
 A segment file is little endian. Its 64-byte header holds magic, version, row count, crc32 of the columns, first and
 last store time, and first and last log position. Three columns follow: hashes (u32), positions (u64) and seconds (u32).
@@ -19,20 +19,22 @@ import sys
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import closing, suppress
 from errno import EIO
+from hashlib import blake2b
 from heapq import merge
-from itertools import compress, groupby
-from typing import Any, Final
+from itertools import compress, groupby, islice
+from typing import Any, Final, NamedTuple
 
 import trio
-from attrs import define, evolve, field
+from attrs import define, field
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken, LogUnreadable, sync_or_stop
-from quorate._native import crc32, hot
-from quorate.runtime.env import File, Files
+from broker.storage import key_filters
+from quorate._native import crc32
+from quorate.runtime.env import Files
 from quorate.runtime.fd_cache import UNREADABLE
 from quorate.runtime.files import sync_dirs, thread_lock
 
@@ -52,6 +54,8 @@ STEP_SEGMENTS: Final = 16
 """Number of segments that are searched before other tasks may run."""
 FEW_HASHES: Final = 8
 """Up to this many hashes, one byte search per hash is faster than looking up each row's hash in a set."""
+FILTERED_HASHES: Final = 64
+"""A search for more hashes uses no filter, because each costs a read and a filter would rule out little."""
 _MAGIC: Final = 0x51494458
 _VERSION: Final = 1
 _HEADER = struct.Struct("<IIIIQQQQ16x")
@@ -69,6 +73,14 @@ def index_key(topic: bytes, key: bytes) -> int:
     return zlib.crc32(key, topic_seed(topic))
 
 
+class KeyFilter(NamedTuple):
+    """Describes a filter's file. It is never synced, because a damaged or missing one is only built again."""
+
+    name: str
+    """A digest of its segments' descriptions, so that another node's checkpoint cannot confuse two filters."""
+    blocks: int
+
+
 @define(unsafe_hash=True)
 class KeySegment:
     """Describes one full, immutable segment of the key index and its file."""
@@ -79,8 +91,12 @@ class KeySegment:
     last_second: int
     first_position: int
     last_position: int
-    hashes_crc: int | None = field(default=None, eq=False)
-    """Known once the whole file has been written or verified. A search without a match then reads only the hashes."""
+    filter: KeyFilter | None = field(default=None, eq=False)
+    filter_bit: int = field(default=0, eq=False)
+
+    @property
+    def name(self) -> str:
+        return self.path.rpartition("/")[2]
 
 
 class KeysLost(OSError, LogUnreadable):
@@ -108,19 +124,6 @@ class Rows:
         self.positions += other.positions[start:end]
         self.seconds += other.seconds[start:end]
 
-    def find(self, hash_: int, begin_s: int, end_s: int, limit: int) -> list[int]:
-        """Return the log positions of up to `limit` messages with this key hash, newest first.
-
-        Only messages stored between `begin_s` and `end_s` (Unix seconds, inclusive) are returned.
-        """
-        found: list[int] = []
-        for row in rows_of(self.hashes.tobytes(), hash_):
-            if len(found) == limit:
-                break
-            if begin_s <= self.seconds[row] <= end_s:
-                found.append(self.positions[row])
-        return found
-
     def find_any(self, hashes: Set[int], before: int, begin_s: int, end_s: int) -> Iterator[int]:
         """Return the log positions below `before` of the messages with one of these key hashes, newest first.
 
@@ -139,12 +142,6 @@ def _rows_with(hashes: Set[int], column: array[int]) -> Iterator[int]:
         return compress(reversed(range(len(column))), map(hashes.__contains__, reversed(column)))
     packed = column.tobytes()
     return iter(merge(*(rows_of(packed, hash_) for hash_ in hashes), reverse=True))
-
-
-def _has_any(hashes: Set[int], packed: bytes) -> bool:
-    if hot is not None and len(hashes) <= FEW_HASHES:
-        return any(hot.has_u32(packed, hash_) for hash_ in hashes)
-    return next(_rows_with(hashes, array("I", packed)), None) is not None
 
 
 def encode_segment(rows: Rows) -> bytes:
@@ -166,25 +163,14 @@ def rows_of(hashes: bytes, hash_: int) -> Iterator[int]:
         end = at + 3  # also skips a match that straddles two rows
 
 
-def _read_exactly(file: File, nbytes: int, offset: int) -> bytes:
-    data = file.pread(nbytes, offset)
-    if len(data) < nbytes:
-        raise OSError(EIO, "the file is truncated", file.path)
-    return data
-
-
-def _read_rows(file: File, segment: KeySegment, hashes: Set[int] | None) -> Rows:
-    """Return the rows of a key index file, or no rows if none has one of `hashes`. Raises OSError for damage."""
+def _read_rows(files: Files, segment: KeySegment) -> Rows:
+    """Return the rows of a key index file. Raises OSError for damage. May run in a thread."""
     count, rows = segment.count, Rows()
-    if hashes is not None and segment.hashes_crc is not None:
-        packed = _read_exactly(file, 4 * count, _HEADER.size)
-        if crc32(packed) == segment.hashes_crc and not _has_any(hashes, packed):
-            return rows
-    data = _read_exactly(file, _HEADER.size + 16 * count, 0)
+    with closing(files.open(segment.path)) as file:
+        data = file.pread(_HEADER.size + 16 * count, 0)
     columns = memoryview(data)[_HEADER.size :]
-    if crc32(columns) != _HEADER.unpack_from(data)[3]:
-        raise OSError(EIO, "the checksum does not match", file.path)
-    segment.hashes_crc = crc32(columns[: 4 * count])
+    if len(columns) < 16 * count or crc32(columns) != _HEADER.unpack_from(data)[3]:
+        raise OSError(EIO, "the checksum does not match", segment.path)
     rows.hashes.frombytes(columns[: 4 * count])
     rows.positions.frombytes(columns[4 * count : 12 * count])
     rows.seconds.frombytes(columns[12 * count :])
@@ -204,6 +190,10 @@ class KeyIndex:
         self._active = Rows()
         self._sealed: deque[Rows] = deque()
         self._segments: list[KeySegment] = []
+        self._filters: set[KeyFilter] = set()
+        """The filters whose files are still to be deleted, even if no segment uses them any more."""
+        self._filter_segments = max(2, min(key_filters.FILTER_SEGMENTS, segment_keys // 128))
+        """Fewer for the tiny segments of tests and simulations, which would otherwise have no filters."""
         self._unsynced: list[str] = []
         self._dropped: list[str] = []
         self._persisting = trio.Lock()
@@ -278,13 +268,16 @@ class KeyIndex:
                 # A record with very many keys can fill more than one segment from the same position.
                 suffix += 1
                 path = f"{name}.{suffix}"
-            with closing(self._files.open(path, create=True)) as file:
-                try:
-                    file.pwrite(data, 0)
-                except OSError:
-                    self._files.unlink(path)  # leave no half segment for the next attempt
-                    raise
-        return evolve(self._describe(path, data), hashes_crc=crc32(rows.hashes.tobytes()))
+            self._create(path, data)
+        return self._describe(path, data)
+
+    def _create(self, path: str, data: bytes) -> None:
+        with closing(self._files.open(path, create=True)) as file:
+            try:
+                file.pwrite(data, 0)
+            except OSError:
+                self._files.unlink(path)  # leave no half file for the next attempt
+                raise
 
     def _add(self, segment: KeySegment) -> None:
         """Replace the oldest full segment in memory with its file. The fsync is left to the next checkpoint."""
@@ -318,21 +311,10 @@ class KeyIndex:
         The result is newest first, and is limited to `max_num` or 64 positions, whichever is less. Raises OSError if an
         index file is unreadable. Each file blocks the event loop for about 0.3 ms, so use `scan` for a large index.
         """
-        limit = max(0, min(max_num, MAX_LOOKUP))
-        hash_ = index_key(topic.encode(), key.encode())
-        begin_s = min(max(0, begin_ms) // 1000, LAST_SECOND)
-        end_s = max(0, end_ms) // 1000
-        found: list[int] = []
-        for rows in (self._active, *reversed(self._sealed)):
-            if len(found) < limit:
-                found += rows.find(hash_, begin_s, end_s, limit - len(found))
-        for segment in self._segments[::-1]:
-            if len(found) >= limit or segment.last_second < begin_s:
-                break
-            if segment.first_second <= end_s:
-                found += (self._read(segment, {hash_}) or Rows()).find(hash_, begin_s, end_s, limit - len(found))
-        # A key that is both UNIQ_KEY and one of KEYS has two rows.
-        return list(dict.fromkeys(found))
+        matches = self.scan({index_key(topic.encode(), key.encode())}, 1 << 63, begin_ms, end_ms)
+        # The keys of a message may continue in the next segment.
+        distinct = groupby(position for position, is_match in matches if is_match)
+        return [position for position, _same in islice(distinct, max(0, min(max_num, MAX_LOOKUP)))]
 
     @property
     def is_long(self) -> bool:
@@ -342,7 +324,7 @@ class KeyIndex:
     def scan(self, hashes: Set[int], before: int, begin_ms: int, end_ms: int) -> Iterator[tuple[int, bool]]:
         """Yield (log position, True) for each message below the position `before` with one of `hashes`, newest first.
 
-        After each segment, yield (its first log position, False), so that the caller can pause or stop. Only messages
+        After each read, yield (the log position reached, False), so that the caller can pause or stop. Only messages
         stored in the seconds from `begin_ms` to `end_ms` are returned. Raises OSError if an index file is unreadable.
         """
         begin_s, end_s = min(max(0, begin_ms) // 1000, LAST_SECOND), max(0, end_ms) // 1000
@@ -351,23 +333,26 @@ class KeyIndex:
             if rows.positions:
                 yield from ((position, True) for position in rows.find_any(hashes, before, begin_s, end_s))
                 yield rows.positions[0], False
+        candidates: dict[KeyFilter, int] = {}
         for segment in segments:
             if segment.last_second >= begin_s and segment.first_second <= end_s and segment.first_position < before:
-                rows = self._read(segment, hashes) or Rows()
-                yield from ((position, True) for position in rows.find_any(hashes, before, begin_s, end_s))
-                yield segment.first_position, False
+                key_filter = segment.filter if len(hashes) <= FILTERED_HASHES else None
+                if has_read := key_filter is not None and key_filter not in candidates:
+                    candidates[key_filter] = self._read_candidates(key_filter, hashes)
+                if key_filter is None or candidates[key_filter] >> segment.filter_bit & 1:
+                    rows, has_read = self._read(segment) or Rows(), True
+                    yield from ((position, True) for position in rows.find_any(hashes, before, begin_s, end_s))
+                if has_read:
+                    yield segment.first_position, False
 
-    def _read(self, segment: KeySegment, hashes: Set[int] | None) -> Rows | None:
-        """Like `_read_rows`, but return None if the segment has been trimmed.
-
-        Raises KeysLost if the file is unreadable, corrupt or missing.
+    def _read(self, segment: KeySegment) -> Rows | None:
+        """Return a segment's rows, or None if it has been trimmed. Raises KeysLost if its file is damaged or missing.
 
         A damaged file is also deleted. If the node exits before repairing it, the next startup then notices the missing
         file and rebuilds the index.
         """
         try:
-            with closing(self._files.open(segment.path)) as file:
-                return _read_rows(file, segment, hashes)
+            return _read_rows(self._files, segment)
         except OSError as error:
             if error.errno not in UNREADABLE:
                 raise
@@ -387,7 +372,7 @@ class KeyIndex:
     def rows_of(self, segment: KeySegment) -> Rows | None:
         """Read a segment. Return None if it has been dropped, or awaits repair. Raises OSError."""
         try:
-            return self._read(segment, None)
+            return self._read(segment)
         except KeysLost:
             return None
 
@@ -416,6 +401,58 @@ class KeyIndex:
         if segment in self.lost:
             self.lost.remove(segment)
 
+    # ------------------------------------------------------------------------------------------------------ filters
+
+    async def add_filter(self, run_in_thread: Callable[..., Awaitable[Any]]) -> bool:
+        """Build a filter if enough segments have none, and return whether it was built. Raises OSError."""
+        unfiltered = (each for each in self._segments if each.filter is None and each not in self.lost)
+        segments = list(islice(unfiltered, self._filter_segments))
+        if len(segments) < self._filter_segments:
+            return False
+        digest = blake2b(repr([(each.name, each.count, each.last_position) for each in segments]).encode())
+        blocks = key_filters.blocks_for(max(each.count for each in segments))
+        new = KeyFilter(f"{digest.hexdigest()[:32]}.filter", blocks)
+        if (unreadable := await run_in_thread(self._write_filter, new, segments)) is not None:
+            self.rows_of(unreadable)  # has it repaired
+            return False
+        self._filters.add(new)
+        for bit, segment in enumerate(segments):
+            segment.filter, segment.filter_bit = new, bit
+        return True
+
+    def _write_filter(self, new: KeyFilter, segments: list[KeySegment]) -> KeySegment | None:
+        """Write the file of a filter, or return a segment that cannot be read. May run in a thread."""
+        words = key_filters.new_filter(new.blocks)
+        for bit, segment in enumerate(segments):
+            try:
+                key_filters.add_to_filter(words, _read_rows(self._files, segment).hashes, bit)
+            except OSError:
+                return segment
+        data = key_filters.encode_filter(words)
+        with self._writing:
+            self._files.make_dirs(self.folder)
+            if self._files.exists(path := f"{self.folder}/{new.name}"):
+                self._files.unlink(path)  # it is damaged
+            self._create(path, data)
+        return None
+
+    def _read_candidates(self, key_filter: KeyFilter, hashes: Set[int]) -> int:
+        """Return the bits of the segments that may have one of `hashes`: all bits if the filter is gone or damaged."""
+        try:
+            with closing(self._files.open(f"{self.folder}/{key_filter.name}")) as file:
+                return key_filters.read_candidates(file, key_filter.blocks, hashes)
+        except OSError as error:
+            if error.errno not in UNREADABLE:
+                raise
+        self._stop_using({key_filter})
+        return -1
+
+    def _stop_using(self, filters: Set[KeyFilter]) -> None:
+        """Leave the segments of these filters to the next one."""
+        for segment in self._segments if filters else ():
+            if segment.filter in filters:
+                segment.filter = None
+
     # ------------------------------------------------------------------------------------------- checkpoint, restart
 
     def snapshot(self) -> dict[str, Any]:
@@ -424,11 +461,13 @@ class KeyIndex:
         Call `persist` first, to keep the result small.
         """
         rows = [*self._sealed, self._active]
+        filters = {each.name: [*each.filter, each.filter_bit] for each in self._segments if each.filter}
         return {
             "hashes": b"".join(part.hashes.tobytes() for part in rows),
             "positions": b"".join(part.positions.tobytes() for part in rows),
             "seconds": b"".join(part.seconds.tobytes() for part in rows),
-            "segments": [[segment.path.rpartition("/")[2], segment.count] for segment in self._segments],
+            "segments": [[segment.name, segment.count] for segment in self._segments],
+            **({"filters": filters} if filters else {}),
             "last": [self.last_store_timestamp, self.last_physical_offset],
         }
 
@@ -440,6 +479,7 @@ class KeyIndex:
         self._active = Rows()
         self._sealed.clear()
         self._segments = []
+        self._filters = set()
         self._unsynced = []
         self._dropped = []
         self.lost = []
@@ -453,11 +493,15 @@ class KeyIndex:
             segment = self._load(name)
             if segment is None or segment.count != count:
                 return False
+            if (row := snapshot.get("filters", {}).get(name)) is not None:
+                segment.filter, segment.filter_bit = KeyFilter(*row[:2]), row[2]
             self._segments.append(segment)
+        self._filters = {segment.filter for segment in self._segments if segment.filter}
         with self._writing:
-            for name in self._files.listdir(self.folder):
-                if name not in wanted:
-                    self._files.unlink(f"{self.folder}/{name}")
+            names = set(self._files.listdir(self.folder))
+            for name in sorted(names.difference(wanted, (each.name for each in self._filters))):
+                self._files.unlink(f"{self.folder}/{name}")
+        self._stop_using({each for each in self._filters if each.name not in names})
         self._add_rows(
             array("I", snapshot["hashes"]), array("Q", snapshot["positions"]), array("I", snapshot["seconds"])
         )
@@ -495,11 +539,15 @@ class KeyIndex:
             self._dropped.append(self._segments.pop(0).path)
 
     def collect_dropped(self) -> list[str]:
-        """Return the paths of the index files that `trim` has made obsolete since the last call.
+        """Return the paths of the index files that have become obsolete since the last call.
 
         Call this when taking a checkpoint, and delete the files once that checkpoint is saved.
         """
-        dropped, self._dropped = self._dropped, []
+        used = Counter(segment.filter for segment in self._segments)
+        sparse = {each for each in self._filters if 4 * used[each] < self._filter_segments}
+        self._stop_using(sparse)
+        self._filters -= sparse
+        dropped, self._dropped = sorted({*self._dropped, *(f"{self.folder}/{each.name}" for each in sparse)}), []
         return dropped
 
     def requeue_dropped(self, dropped: list[str]) -> None:

@@ -140,6 +140,11 @@ def keys_not_made_again(patch: Any) -> None:
     patch.setattr(KeyIndex, "snapshot", without_rows)
 
 
+def filter_bits_swapped(patch: Any) -> None:
+    """Injected bug: A filter of the key index has its segments in the wrong order, so a search skips the right one."""
+    reword(patch, KeyIndex, "_write_filter", ("enumerate(segments)", "enumerate(reversed(segments))"))
+
+
 def leads_from_the_start(patch: Any) -> None:
     """Injected bug: A node that does not know the leader yet tells the name server that it is the leader."""
     broker_id = Registration._broker_id
@@ -175,6 +180,7 @@ INJECTED = (
     InjectedBug(old_offsets_logged, 4, "acknowledged was", {"kinds": ("kill", "transfer"), **LONG}),
     InjectedBug(locks_forgotten, 0, "hand-overs", ORDERED_TRANSFERS),
     InjectedBug(leases_ignored, 1, "hand-overs", {"kinds": ("kill",), **ORDERED}),
+    InjectedBug(filter_bits_swapped, 0, "by its key", {"kinds": ("kill",), "rate": 150.0, **LONG}),
     InjectedBug(keys_not_made_again, 0, "by its key", {"kinds": ("kill",), **LONG}),
     InjectedBug(leads_from_the_start, 2, "is registered as the leader", {"kinds": ("kill",)}),
     InjectedBug(partitions_not_healed, 0, "not converged", {"kinds": ("partition",)}),

@@ -37,8 +37,8 @@ def stage_entries(
 def crc32(data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
     """Equivalent to `zlib.crc32`."""
 
-def has_u32(packed: bytes, number: int, /) -> bool:
-    """Equivalent to `number in array("I", packed)`."""
+def add_to_filter(words: array[int], hashes: array[int], bit: int, /) -> None:
+    """Equivalent to the function of this name in broker/storage/key_filters.py. Releases the GIL."""
 
 def cut_frames(data: bytes | bytearray | memoryview, limit: int) -> tuple[list[tuple[int, bytes, bytes]], int]:
     """Parse the leading complete frames. Return them and the position of the first incomplete or invalid frame."""

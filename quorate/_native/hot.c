@@ -12,6 +12,8 @@
 #define END_BYTES 128
 #define CACHE_LINE_BYTES 64
 #define ENTRY_DATA 1
+#define FILTER_BLOCK_WORDS 512
+#define FILTER_FACTOR UINT64_C(0x9E3779B97F4A7C15)
 #define MERGED_RECORDS_MAX 64 /* larger entries gain little */
 
 static PyObject *name_delay_ms, *name_frame;
@@ -227,21 +229,29 @@ static PyObject *stage_entries(PyObject *Py_UNUSED(self), PyObject *args)
     return result;
 }
 
-static PyObject *has_u32(PyObject *Py_UNUSED(module), PyObject *args)
+/* The places of a hash are those of `_place_of` in broker/storage/key_filters.py. */
+static PyObject *add_to_filter(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    const char *data;
-    Py_ssize_t length;
-    unsigned int wanted;
-    if (!PyArg_ParseTuple(args, "y#I", &data, &length, &wanted))
+    Py_buffer words, hashes;
+    unsigned char bit;
+    if (!PyArg_ParseTuple(args, "w*y*b", &words, &hashes, &bit))
         return NULL;
-    unsigned int found = 0;
-    /* Without an early exit, the compiler can compare many numbers at once. */
-    for (Py_ssize_t at = 0; at < length / 4; at++) {
-        uint32_t number;
-        memcpy(&number, data + 4 * at, 4);
-        found |= number == wanted;
+    uint64_t blocks = (uint64_t)words.len / (8 * FILTER_BLOCK_WORDS);
+    bool is_valid = blocks && bit < 64 && (uintptr_t)words.buf % 8 == 0;
+    Py_BEGIN_ALLOW_THREADS
+    for (Py_ssize_t at = 0; is_valid && at < hashes.len / 4; at++) {
+        uint32_t hash;
+        memcpy(&hash, (const char *)hashes.buf + 4 * at, 4);
+        uint64_t mixed = hash * FILTER_FACTOR;
+        mixed = (mixed ^ mixed >> 32) * FILTER_FACTOR;
+        uint64_t *block = (uint64_t *)words.buf + ((mixed >> 48) * blocks >> 16) * FILTER_BLOCK_WORDS;
+        for (int shift = 12; shift < 48; shift += 9)
+            block[(mixed >> shift) % FILTER_BLOCK_WORDS] |= (uint64_t)1 << bit;
     }
-    return PyBool_FromLong(found);
+    Py_END_ALLOW_THREADS
+    PyBuffer_Release(&words);
+    PyBuffer_Release(&hashes);
+    return is_valid ? Py_NewRef(Py_None) : PyErr_Format(PyExc_ValueError, "the filter has no block, or no such bit");
 }
 
 static PyMethodDef methods[] = {
@@ -249,7 +259,7 @@ static PyMethodDef methods[] = {
     {"stage_entries", stage_entries, METH_VARARGS, "See _hot.pyi."},
     {"count_signed", count_signed, METH_VARARGS, "See _hot.pyi."},
     {"crc32", crc32_of_buffer, METH_VARARGS, "See _hot.pyi."},
-    {"has_u32", has_u32, METH_VARARGS, "See _hot.pyi."},
+    {"add_to_filter", add_to_filter, METH_VARARGS, "See _hot.pyi."},
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
     {"pick_headers", pick_headers, METH_VARARGS, "See _hot.pyi."},

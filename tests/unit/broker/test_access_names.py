@@ -347,6 +347,17 @@ async def test_a_message_with_many_keys_of_one_hash_is_one_result_of_the_index(t
         assert [each for each, is_match in found if is_match] == [position]
 
 
+async def test_a_search_in_all_topics_leaves_out_those_of_other_users(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        for name, topic in ("producer", T), ("other", U):
+            await rig.ok(name, send(topic, "KEYS\x01salary\x02", name.encode()))
+        index = rig.broker().state.index
+        with patch.object(index, "scan", side_effect=index.scan) as scan:
+            response = await rig.ok("other", Request(Code.FIND_MESSAGES, {"key": "salary", "maxNum": 9}))
+        assert [each.body for each in decode_stored_many(response.body)] == [b"other"]
+        assert index_key(T.encode(), b"salary") not in scan.call_args.args[0]
+
+
 async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:
     def ack(group: str, topic: str, kind: str = "0") -> dict[str, object]:
         return {"consumerGroup": group, "topic": topic, "retry": kind, "so": 0, "q": 0, "pt": 1, "b": "AQ=="}

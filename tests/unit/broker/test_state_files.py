@@ -24,7 +24,7 @@ from broker.state.checkpoints import CheckpointUnusable, decode_checkpoint
 from broker.state.maintenance import Maintenance
 from broker.storage.consume_queue import AHEAD_QUEUES, FLUSHED_AT_ONCE, QueueTable
 from broker.storage.dedup import DedupFiles, DedupWindow
-from broker.storage.key_index import SEGMENT_KEYS_MAX, KeyIndex, KeysLost, _has_any, index_key, rows_of
+from broker.storage.key_index import SEGMENT_KEYS_MAX, KeyIndex, KeysLost, index_key, rows_of
 from broker.storage.queue_files import QueueFilesShort
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.queue_state import QueueState
@@ -402,22 +402,15 @@ async def test_keys_that_could_not_be_synced_are_synced_with_the_next_checkpoint
 # ----------------------------------------------------------------------------------------------------------- key index
 
 
-@pytest.mark.parametrize("was_searched", [False, True])
 @pytest.mark.parametrize("byte", [64, 64 + 4 * 16, 64 + 12 * 16 + 3], ids=["hash", "position", "second"])
-async def test_a_flipped_bit_in_the_key_index_is_noticed(tmp_path: Path, byte: int, was_searched: bool) -> None:
+async def test_a_flipped_bit_in_the_key_index_is_noticed(tmp_path: Path, byte: int) -> None:
     keys = KeyIndex(RealFiles(), str(tmp_path), segment_keys=16)
     keys.extend([index_key(b"T", b"k%d" % number) for number in range(16)], range(16), 1_000)
     await keys.persist(run_inline)
-    assert not was_searched or keys.lookup("T", "k0", 1, 0, 2_000) == [0]
+    assert keys.lookup("T", "k0", 1, 0, 2_000) == [0]
     flip_byte(*(tmp_path / "index").iterdir(), byte, mask=1)
     with pytest.raises(KeysLost):
         keys.lookup("T", "k0", 1, 0, 2_000)
-
-
-@pytest.mark.parametrize("wanted", [{0}, {7}, {2**32 - 1}, {5, 9}, {7 << 8}, set(range(10, 30))])
-def test_a_segment_is_skipped_only_if_it_has_none_of_the_hashes(wanted: set[int]) -> None:
-    for column in ([], [7], [*range(100, 133), 2**32 - 1], [0, 7, 9]):
-        assert _has_any(wanted, array("I", column).tobytes()) == bool(wanted.intersection(column))
 
 
 def test_an_entry_with_several_segments_of_keys_leaves_less_than_one_unsealed() -> None:
