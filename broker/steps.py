@@ -144,14 +144,14 @@ class Stepper:
 
     def later[T](self, user: str, items: list[T], call: Callable[[T], None]) -> None:
         """Call a function with each item, in the user's next steps."""
+        self._advance(_Work(self.each(items, call), ignore_result, principal=Principal(user, "")))
 
-        def steps() -> Steps[None]:
-            rest = iter(items)
-            while length_hint(rest):
-                yield None
-                self._failures.request("step").call_each(partial(call, item) for item in self.one_step(rest))
-
-        self._advance(_Work(steps(), ignore_result, principal=Principal(user, "")))
+    def each[T](self, items: list[T], call: Callable[[T], None]) -> Steps[None]:
+        """Return the steps that call a function with each item. Each begins with a pause."""
+        rest = iter(items)
+        while length_hint(rest):
+            yield None
+            self._failures.request("step").call_each(partial(call, item) for item in self.one_step(rest))
 
     def once(self, name: Hashable, steps: Steps[None], user: str = "") -> bool:
         """Begin background work, which is never rejected. Return False instead if work of this name is unfinished."""

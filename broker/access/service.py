@@ -86,7 +86,7 @@ class AccessService:
         self._sizes = TopicSizes(state)
         self._queue_count = QueueCount(state)
         self._owners: OrderedDict[int, tuple[str, float]] = OrderedDict()
-        """By the hash of a client id, its user and the monotonic time at which that claim expires, oldest first."""
+        """By `client_key`, a client's user and the monotonic time at which that claim expires, oldest first."""
         self._owned: Counter[str] = Counter()
 
     # --------------------------------------------------------------------------------------------------- principals
@@ -385,7 +385,7 @@ class AccessService:
         if principal is None or not principal.user:
             return None
         now = self._state.env.clock.monotonic()
-        owners, key = self._owners, hash(name := client_id[:CLIENT_ID_LENGTH])
+        owners, key = self._owners, client_key(name := client_id[:CLIENT_ID_LENGTH])
         if self._is_taken(principal, key):
             return self._reject(principal, f"User:{principal.user} cannot use the client id {name} of another user.")
         if key in owners:
@@ -404,7 +404,8 @@ class AccessService:
         """Return whether the principal may receive a reply message (request-reply messaging) sent to `client_id`."""
         if not self.is_enforcing:
             return True
-        return self.is_user(principal) and not self._is_taken(principal or _NOBODY, hash(client_id[:CLIENT_ID_LENGTH]))
+        key = client_key(client_id[:CLIENT_ID_LENGTH])
+        return self.is_user(principal) and not self._is_taken(principal or _NOBODY, key)
 
     def _is_taken(self, principal: Principal, key: int) -> bool:
         user, until = self._owners.get(key, (principal.user, 0.0))
@@ -422,6 +423,11 @@ class AccessService:
 def real_topic(waiting: Record) -> str:
     """Return the topic to which a delayed message or a half message will be delivered."""
     return (find_property(waiting.properties, b"REAL_TOPIC\x01") or waiting.topic).decode(errors="replace")
+
+
+def client_key(client_id: str) -> int:
+    """Return what a table keeps in place of a client id, which may be long. It differs between processes."""
+    return hash(client_id)
 
 
 def destination_topic(message: Record) -> str:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import zip_longest
-from operator import length_hint
 from typing import Any, Final, NamedTuple
 
 from broker.access.service import AccessService, weight_of
@@ -337,15 +336,11 @@ class GroupService:
         self._state.steps.once(("notify", name), self._notify_in_steps(name), self.clients.shares.user_of(name))
 
     def _notify_in_steps(self, name: str) -> Steps[None]:
-        yield None
         while name in self._unnotified:
+            yield None
             self._unnotified.discard(name)
-            group, boundary = self.clients.consumer_group(name), self._state.failures.request
-            rest = iter(list(group.members) if group is not None and self.may_notify(group) else [])
-            while length_hint(rest):
-                members = self._state.steps.one_step(rest)
-                boundary("step").call_each(partial(self.notify, each, group=name) for each in members)
-                yield None
+            if (group := self.clients.consumer_group(name)) is not None and self.may_notify(group):
+                yield from self._state.steps.each(list(group.members), partial(self.notify, group=name))
 
     def compile_filter(self, expression_type: str | None, expression: str) -> Filter | Failure:
         """Compile an SQL92 filter expression. Return a failure if it is invalid or the broker's settings forbid it."""

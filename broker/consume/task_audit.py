@@ -129,10 +129,14 @@ class TaskAudit:
         list(self._rewind(group, retry_topic(group), {}))
 
     def _topics_changed(self, names: list[str]) -> None:
-        """Correct the offsets of a topic that has become held at once, before sends overtake them."""
+        """Correct the offsets of a topic that has become held at once, before sends overtake them.
+
+        After `prepare_hold` on this leader, only the offsets that have moved since are left. Otherwise, as for an
+        inherited hold, `TOPIC_OFFSETS` bounds those in the topic itself.
+        """
         for topic in filter(self._state.holds.uncorrected.__contains__, names if self._state.is_ready_leader else ()):
             self._state.holds.uncorrected.remove(topic)
-            self._correct_topic(topic, math.inf)  # `prepare_hold` has left only the offsets that moved since
+            self._correct_topic(topic, math.inf)
             self._prepared.pop(topic, None)
 
     def prepare_hold(self, config: TopicConfig) -> bool:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from attrs import Factory, define, frozen
 
+from broker.access.service import client_key
 from broker.jobs import JOB_BYTES, Jobs
 from broker.peer_messages import PUSH_OUTCOME, PUSH_REPLY, first_request_id
 from broker.peer_versions import RELAYED_REPLIES_SINCE, REQUESTER_USERS_SINCE
@@ -132,7 +133,7 @@ class Requesters:
         self._access = access
         self._clients = clients
         self._senders: RecentRows[int, tuple[Caller, Principal | None]] = RecentRows(SENDERS_MAX)
-        """By the hash of a client id, which may be long, the connection and user of its latest request."""
+        """By `client_key`, the connection and user of a client's latest request."""
 
     def note(self, caller: Caller, topic: str, properties: bytes) -> None:
         """If this message expects a reply, remember `caller` as the connection to which the reply must go.
@@ -143,12 +144,12 @@ class Requesters:
         if client_id is None or len(client_id) > CLIENT_ID_CHARS or find_property(properties, b"CLUSTER\x01"):
             return
         if self._access.claim_client_id(caller.principal, client_id.decode()) is None and not caller.is_forwarded:
-            self._senders.put(user_of(caller.principal), hash(client_id.decode()), (caller, caller.principal))
+            self._senders.put(user_of(caller.principal), client_key(client_id.decode()), (caller, caller.principal))
 
     def find(self, reply_to: str) -> Caller | None:
         """Return the open connection to this node of the client, and any user, that a REPLY_TO_CLIENT names."""
         client_id, suffix = split_requester(reply_to)
-        sender = self._senders.get(hash(client_id))
+        sender = self._senders.get(client_key(client_id))
         newest = islice(self._clients.producer_connections(client_id), CONNECTIONS_TRIED)
         for caller, principal in chain(newest, [sender] if sender else ()):
             is_usable = not caller.is_closed and (not suffix or suffix == user_suffix(user_of(principal)))
@@ -177,7 +178,7 @@ class ReplyRelay:
         self.jobs = Jobs(loop, PUSHES_MAX)
         self._queries: dict[int, _PeerQuery] = {}
         self._remote_users: dict[int, str] = {}
-        """The users of the requesters that other nodes have found, by the hash of the client id."""
+        """The users of the requesters that other nodes have found, by `client_key`."""
         self._windows = Windows[trio.Event]()
         self._next_id = first_request_id(state.env.ids)
         self._kept: dict[tuple[str, str], _Kept] = {}
@@ -189,7 +190,7 @@ class ReplyRelay:
         """Return whose share a reply takes: its requester's if that is known, as one replier serves many."""
         if (requester := self.requesters.find(client_id)) is not None:
             return user_of(requester.principal)
-        return self._remote_users.get(hash(client_id)) or user_of(replier.principal)
+        return self._remote_users.get(client_key(client_id)) or user_of(replier.principal)
 
     async def push(self, client_id: str, push: ReplyPush, window: str = "") -> bytes:
         """Deliver the reply to the client through this node or a peer, within the window of that name. Cancel-safe.
@@ -274,7 +275,7 @@ class ReplyRelay:
         if outcome.startswith(_FOUND):
             if len(self._remote_users) >= SENDERS_MAX:
                 self._remote_users.clear()
-            self._remote_users[hash(query.client_id)] = outcome.removeprefix(_FOUND).decode(errors="replace")
+            self._remote_users[client_key(query.client_id)] = outcome.removeprefix(_FOUND).decode(errors="replace")
             return
         query.waiting.discard(peer_id)
         if outcome != ABSENT:
