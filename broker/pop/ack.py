@@ -314,7 +314,7 @@ class AckService:
                 tables.pop_order.expire(key[:3])
                 self._waits.wake(*key[:3])
             else:
-                tables.pop.reschedule(key, now)
+                tables.pop.deadlines.add(key, now)
 
     def end_ordered(self, key: BatchKey, offsets: Sequence[int]) -> None:
         """Log the end of the invisible time of ordered messages, unless an earlier change is not committed yet."""

@@ -43,5 +43,6 @@ class DeadLetterService:
         else:
             # The position comes from the queue, so that no receipt can name a message of another topic.
             position, _size = UNIT_RANGE.unpack(queues.units(key.topic, key.queue_id, offset, 1))
-            request = SendBack(key.group, position, delay_level=-1, origin_topic=normal_topic(key.group, key.topic))
+            origin = normal_topic(key.group, key.topic)
+            request = SendBack(key.group, position, delay_level=-1, origin_topic=origin, is_named=False)
             self._send_backs.send_back(caller, request, copied)

@@ -10,6 +10,7 @@ neither loses nor duplicates a message.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -17,6 +18,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
+from attrs import define, field
 from msgspec.structs import replace
 
 from broker.pop.service import POPPING_S, PopService
@@ -30,7 +32,7 @@ from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of, split_names
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
-from broker.steps import by_weight
+from broker.steps import PART_ROWS, Pacer, by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.config import AccessMode
@@ -41,7 +43,7 @@ from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY, RETRY_V2, kind_of, 
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
-    from broker.consume.clients import ClientTable
+    from broker.consume.clients import ClientTable, ConsumerGroup
     from broker.pop.batcher import PopBatcher
     from broker.state.machine import BrokerState
 
@@ -70,19 +72,27 @@ class _Unread(NamedTuple):
     """A retry queue with messages that no consumer may be reading."""
 
     queue: QueueKey
-    user: str
-    """Whose turn the move takes."""
     stalled_s: float = 0.0
     """How long the group's offset must stay unchanged before the messages move."""
     is_left: bool = False
     """Whether the group has been deleted."""
 
 
-class _Stall(NamedTuple):
+@define
+class _Stall:
     """A group's offset in a retry queue, and the time since which no consumer has moved it."""
 
     offset: int
     since: float
+
+
+@define
+class _Groups:
+    """The consumer groups that one user's scan examines."""
+
+    connected: list[ConsumerGroup] = field(factory=list)
+    popping: list[str] = field(factory=list)
+    deleted: list[str] = field(factory=list)
 
 
 class RetryMigration:
@@ -97,7 +107,9 @@ class RetryMigration:
         self._batcher = batcher
         self._pops = pops
         self._clients = clients
-        self._stalled: dict[QueueKey, _Stall] = {}
+        self._stalled: dict[str, dict[QueueKey, _Stall]] = {}
+        """By user, the queues that its last scan has found."""
+        self._scanning: set[str] = set()
         self._busy: set[str] = set()
         """The users whose queues from an earlier scan are still being moved."""
         self._moving = trio.Lock()
@@ -109,13 +121,46 @@ class RetryMigration:
         async with trio.open_nursery() as nursery:
             if self._state.config.access.mode is not AccessMode.OFF:
                 nursery.start_soon(self._adopt_v1_topics)
+            nursery.start_soon(self._forget_unused)
             while True:
                 await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
-                for user, due in (await self._scan()).items():
-                    if user not in self._busy:
-                        self._busy.add(user)
-                        nursery.start_soon(self._move_all, user, due)
+                by_user = await self._groups_by_user() if self._state.is_ready_leader else {}
+                self._stalled = {user: self._stalled.get(user, {}) for user in by_user}
+                for user, groups in by_user.items():
+                    if user not in self._scanning:
+                        self._scanning.add(user)
+                        nursery.start_soon(self._scan, user, groups, nursery)
                         await trio.lowlevel.checkpoint()
+
+    async def _groups_by_user(self) -> dict[str, _Groups]:
+        """Each user has its own scan, because that takes seconds for one with very many subscriptions or queues."""
+        state, by_user, pacer = self._state, defaultdict[str, _Groups](_Groups), Pacer(8 * PART_ROWS)
+        for group in list(self._clients.consumer_groups()):
+            if retry_topic(group.name) in group.subscriptions and group.members:
+                by_user[user_of(next(iter(group.members.values())).principal)].connected.append(group)
+            await pacer.add()
+        since = state.env.clock.monotonic() - POPPING_S
+        for name, (at, user) in self._pops.popped_at.copy().items():
+            if at >= since:
+                by_user[user].popping.append(name)
+            await pacer.add()
+        deleted: dict[str, None] = {}  # each once, although it may have left thousands of work queues
+        for topic in list(state.tables.departures.groups):
+            deleted.update(left := state.tables.departures.groups.get(topic, {}) if topic in state.holds else {})
+            await pacer.add(1 + len(left) // _ROWS_AT_ONCE)
+        for name in deleted:
+            by_user[state.tables.pop_users.get(name) or ""].deleted.append(name)
+            await pacer.add()
+        return by_user
+
+    async def _forget_unused(self) -> None:
+        """Periodically remove what is kept about groups that no longer pop."""
+        state, clock = self._state, self._state.env.clock
+        while True:
+            await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
+            steps = chain(self._pops.forget_before(clock.monotonic() - POPPING_S), self._forget_users())
+            while state.is_ready_leader and list(state.steps.one_step(steps)):
+                await trio.lowlevel.checkpoint()
 
     async def _adopt_v1_topics(self) -> None:
         """Give a group an offset in each V1 retry topic that 0.2.0 has created for it, and that it has never read.
@@ -156,30 +201,37 @@ class RetryMigration:
             state.log.warning(text, topic=name, consumer_groups=groups)
         return True
 
-    async def _scan(self) -> dict[str, list[tuple[_Unread, _Stall]]]:
-        """Return each user's retry queues that have stalled for long enough."""
+    async def _scan(self, user: str, groups: _Groups, nursery: trio.Nursery) -> None:
+        """Begin to move the retries of a user's queues that have stalled for long enough."""
         state, now = self._state, self._state.env.clock.monotonic()
-        before, self._stalled = self._stalled, {}
-        popping = self._pops.groups_since(now - POPPING_S)
+        before, stalled = self._stalled.get(user, {}), dict[QueueKey, _Stall]()
         found = chain(
-            self._unread_by_pull_consumers(), self._unread_by_pops(popping), self._left(), self._forget_users()
+            self._unread_by_pull_consumers(groups.connected),
+            self._unread_by_pops(groups.popping),
+            self._left(groups.deleted),
         )
         due: dict[str, list[tuple[_Unread, _Stall]]] = {}
         while state.is_ready_leader and (part := list(state.steps.one_step(found))):
             for unread in filter(None, part):
                 queue, offset = unread.queue, self._next_offset(unread.queue)
-                stall = self._stalled.get(queue) or before.get(queue)  # a move may have updated it during this scan
-                stall = self._stalled[queue] = stall if stall and stall.offset == offset else _Stall(offset, now)
+                stall = stalled.get(queue) or before.get(queue)
+                stall = stalled[queue] = stall if stall and stall.offset == offset else _Stall(offset, now)
                 if now >= stall.since + unread.stalled_s:
-                    due.setdefault(unread.user or queue[0], []).append((unread, stall))
+                    due.setdefault(user or queue[0], []).append((unread, stall))
             await trio.lowlevel.checkpoint()
-        return due
+        self._stalled[user] = stalled
+        for turn, queues in due.items():
+            if turn not in self._busy:
+                self._busy.add(turn)
+                nursery.start_soon(self._move_all, turn, queues)
+                await trio.lowlevel.checkpoint()
+        self._scanning.remove(user)
 
     async def _move_all(self, user: str, due: list[tuple[_Unread, _Stall]]) -> None:
         """Move the retries of one user's queues, unless a queue or its group has changed since the scan."""
         state = self._state
         try:
-            for (queue, _user, _stalled_s, is_left), stall in due:
+            for (queue, _stalled_s, is_left), stall in due:
                 await trio.lowlevel.checkpoint()
                 if not state.is_ready_leader:
                     return
@@ -191,20 +243,18 @@ class RetryMigration:
                         async with self._moving:
                             if not await self._move(queue):
                                 break
-                        self._stalled[queue] = _Stall(self._next_offset(queue), stall.since)
+                        stall.offset = self._next_offset(queue)
         finally:
             self._busy.remove(user)
 
-    def _unread_by_pull_consumers(self) -> Iterator[_Unread | None]:
+    def _unread_by_pull_consumers(self, groups: Iterable[ConsumerGroup]) -> Iterator[_Unread | None]:
         """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop.
 
         Yields None wherever the scan may pause.
         """
         state = self._state
-        for group in list(self._clients.consumer_groups()):
+        for group in groups:
             yield None
-            if retry_topic(group.name) not in group.subscriptions:
-                continue
             for topic, pause in by_weight(list(group.subscriptions), lambda _topic: 1, _ROWS_AT_ONCE):
                 yield from pause
                 # Java consumers subscribe to the V1 topic themselves when the broker assigns them pull queues.
@@ -216,19 +266,15 @@ class RetryMigration:
                     queues += yield from self._backlogs(group.name, name)
                 if queues and group.has_subscriber(topic, retry_topic(group.name)):
                     is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
-                    user = user_of(next(iter(group.members.values())).principal)
                     wait_s = STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S
-                    yield from (_Unread(queue, user, wait_s) for queue in queues)
+                    yield from (_Unread(queue, wait_s) for queue in queues)
                 elif queues:
                     yield None  # every member has been examined
 
-    def _unread_by_pops(self, popping: Iterable[tuple[str, str] | None]) -> Iterator[_Unread | None]:
+    def _unread_by_pops(self, popping: Iterable[str]) -> Iterator[_Unread | None]:
         """Yield each pull retry queue with messages whose group only pops."""
-        for each in popping:
+        for name in popping:
             yield None
-            if each is None:
-                continue
-            name, user = each
             group = self._clients.consumer_group(name)
             if group is not None and retry_topic(name) in group.subscriptions:
                 continue
@@ -236,15 +282,11 @@ class RetryMigration:
             has_grpc = group is None or any(member.is_grpc for member in group.members.values())
             queues = yield from self._backlogs(name, retry_topic(name))
             if queues and (has_grpc or self._state.holds.is_holder(name)):
-                yield from (_Unread(queue, user) for queue in queues)
+                yield from map(_Unread, queues)
 
-    def _left(self) -> Iterator[_Unread | None]:
+    def _left(self, groups: Iterable[str]) -> Iterator[_Unread | None]:
         """Yield each retry queue with messages that a deleted group has left to a work queue."""
         state, holds = self._state, self._state.holds
-        groups: dict[str, None] = {}  # each once, although it may have left thousands of work queues
-        for topic in list(state.tables.departures.groups):
-            yield None
-            groups.update(state.tables.departures.groups.get(topic, {}) if topic in holds else {})
         for group in groups:
             yield None
             prefixes = (pop_retry_topic(group, "", form) for form in (RETRY, RETRY_V2))
@@ -254,7 +296,7 @@ class RetryMigration:
                 is_own = name == names[0] or name in holds.left_retries(group, normal_topic(group, name))
                 if is_own and state.groups.get(group) is None and state.groups.get_pending(group) is None:
                     queues = yield from self._backlogs(group, name)
-                    yield from (_Unread(queue, state.tables.turn_of(group), is_left=True) for queue in queues)
+                    yield from (_Unread(queue, is_left=True) for queue in queues)
 
     def _forget_users(self) -> Iterator[None]:
         """Remove the users of deleted groups whose work queues are gone too."""

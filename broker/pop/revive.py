@@ -34,6 +34,7 @@ from broker.state.topics import dlq_topic, one_queue_topic
 from broker.steps import PART_CALLS, PART_ROWS
 from broker.storage.records import decode_record, join_properties
 from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
+from quorate.access.config import AccessMode
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.remoting.message import offset_msg_id
@@ -125,17 +126,17 @@ class PopReviver:
 
         Users take turns, so that none waits for all the messages that another has abandoned.
         """
-        state, table = self._state, self._table
-        due = _Due()
+        state, deadlines = self._state, self._table.deadlines
+        due, has_users = _Due(), state.config.access.mode is not AccessMode.OFF
         try:
             while now >= self._paused_until and state.is_ready_leader:
-                for key in table.take_due(now, PART_ROWS):
+                for key in deadlines.take_due(now, PART_ROWS):
                     due.add(state.tables.turn_of(key.group), key)
-                has_more = table.has_due(now)
+                has_more = deadlines.has_due(now)
                 if not due.by_user and not has_more:
                     return
                 await trio.lowlevel.checkpoint()
-                if not has_more:
+                if has_users or not has_more:  # otherwise groups take turns, and all their deadlines share one heap
                     await self._revive(self._take_part(due, now))
                     if self._copied_bytes >= COPIED_AT_ONCE_BYTES:
                         self._copied_bytes = 0
@@ -144,14 +145,14 @@ class PopReviver:
                     self._waits.fire_timers(state.env.clock.monotonic())
         finally:
             for key in chain.from_iterable(due.by_user.values()):
-                table.reschedule(key, now)
+                deadlines.add(key, now)
 
     def _take_part(self, due: _Due, now: float) -> Iterator[BatchKey]:
         """Remove the batches of one step from `due`. They become due again unless their redelivery succeeds."""
         part: set[BatchKey] = set()
         count = 0
         while count < PART_CALLS and self._copied_bytes < COPIED_AT_ONCE_BYTES and (key := due.take()):
-            self._table.reschedule(key, now + RETRY_AFTER_S)
+            self._table.deadlines.add(key, now + RETRY_AFTER_S)
             messages, before = self._batcher.in_flight(key).bit_count() or 1, self._copied_bytes
             count += messages
             if key not in part:

@@ -229,7 +229,7 @@ class PopService:
         self._ordered = OrderedSelector(state, batcher, offsets.resets, waits, self._selector)
         self._clock = state.env.clock
         self._rng = state.env.rng("broker.pop")
-        self._popped_at: dict[str, tuple[float, str]] = {}
+        self.popped_at: dict[str, tuple[float, str]] = {}
         """The monotonic time and the user of each group's last pop."""
         self._filters: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
         """By (group, work queue), when each filter was last used, oldest first."""
@@ -241,11 +241,8 @@ class PopService:
         self.early_pops = 0
         """How many pops were logged before all of their messages were committed."""
 
-    def groups_since(self, moment: float) -> Iterator[tuple[str, str] | None]:
-        """Yield each group that has popped since the monotonic time `moment` with its user, and forget the others.
-
-        Yields None wherever the caller may pause.
-        """
+    def forget_before(self, moment: float) -> Iterator[None]:
+        """Forget the groups and filters that have not popped since the monotonic time `moment`, in steps."""
         for key, pause in by_weight(list(self._filters), lambda _key: 1, _ROWS_AT_ONCE):
             yield from pause
             if (row := self._filters.get(key)) is not None and min(row.values(), default=-math.inf) < moment:
@@ -256,11 +253,10 @@ class PopService:
             yield from pause
             if not self._state.tables.task_readers.filter_of(*key):
                 self._unused_filters.pop(key, None)
-        for group in list(self._popped_at):
-            at, user = self._popped_at[group]
-            if at < moment:
-                del self._popped_at[group]
-            yield None if at < moment else (group, user)
+        for group, pause in by_weight(list(self.popped_at), lambda _group: 1, _ROWS_AT_ONCE):
+            yield from pause
+            if self.popped_at[group][0] < moment:
+                del self.popped_at[group]
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
         """Pop messages, waiting up to `request.wait_ms`. A waiting pop is dropped if its caller disconnects."""
@@ -269,7 +265,7 @@ class PopService:
             done(pop)
             return
         if not request.topic.startswith(RETRY_TOPIC_PREFIX):
-            self._popped_at[request.group] = self._clock.monotonic(), pop.user
+            self.popped_at[request.group] = self._clock.monotonic(), pop.user
         elif (denied := self._withdrawn(pop)) is not None:  # another group may have created it while the pop waited
             done(denied)
             return
@@ -585,6 +581,9 @@ class PopService:
         is_admitted = is_reset or self.memory.admits(pop.user, request.wait_key, pop.nbytes, request.through_follower)
         if is_admitted:
             self._log(pop, selections)
+            if pop.user and not self._state.tables.pop_users.get_pending(request.group):
+                # This precedes the batched pop in the log, so that its deadline counts for the user.
+                self._log_for_group("pop_user", POP_USERS_SINCE, request.group, pop.user)
         return is_admitted
 
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
@@ -668,8 +667,6 @@ class PopService:
             pop.done(failure)
         else:
             self._state.tables.pop.shares.claim(pop.request.group, pop.user)
-            if pop.user and not self._state.tables.pop_users.get_pending(pop.request.group):
-                self._log_for_group("pop_user", POP_USERS_SINCE, pop.request.group, pop.user)
             key = BatchKey(*selections[0].queue, selections[0].start, pop_ms)
             if (lease := self._state.tables.pop_leases.of_batch(key)) is not None:
                 lease.is_responding, pop.done = True, partial(_respond, lease, pop.done)

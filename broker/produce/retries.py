@@ -160,6 +160,8 @@ class SendBack:
     error_type: str = ""
     error_text: str = ""
     """The consumer's exception, which is stored if the message becomes a dead letter."""
+    is_named: bool = True
+    """Whether the client has named `position`. Checking that a record begins there can take milliseconds."""
 
 
 def _dead_letter_properties(
@@ -235,18 +237,18 @@ class SendBackService:
         If the message is not in memory, a background job reads it and calls this method again. `from_disk` is then the
         message, or b"" if it was not found.
         """
-        state, position = self._state, request.position
+        state, position, is_named = self._state, request.position, request.is_named
         group = self._validate(request)
         if isinstance(group, Failure):
             done(group)
             return
 
         async def read_and_retry() -> None:
-            data = await state.reader.read_message_cold(position, is_named=True)
+            data = await state.reader.read_message_cold(position, is_named=is_named)
             self._send_back(caller, principal, request, done, data or b"")
             state.raft.schedule_iteration()
 
-        data = from_disk or (state.reader.read_message(position, is_named=True) if position >= 0 else None)
+        data = from_disk or (state.reader.read_message(position, is_named=is_named) if position >= 0 else None)
         if data is not None:
             self._redeliver(caller, principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):

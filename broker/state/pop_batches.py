@@ -35,7 +35,7 @@ SPAN_MAX: Final = 4_096
 _SWEPT_AT_ONCE: Final = 8
 BATCHES_PER_PART: Final = 16
 STALE_DEADLINES: Final = 256
-"""The heap of redelivery deadlines is rebuilt when it has this many more obsolete entries than live ones.
+"""The heaps of redelivery deadlines are rebuilt when they may have this many more obsolete entries than live ones.
 
 Thousands of finished batches would lengthen each garbage collection by milliseconds.
 """
@@ -135,20 +135,75 @@ class Leases(Protocol):
     def finish_later(self, keys: Iterator[BatchKey], count: int) -> None: ...
 
 
+class Deadlines:
+    """When batches are to be redelivered. Each user has a heap, so that no user's deadlines hide those of another."""
+
+    def __init__(self, is_in_flight: Callable[[BatchKey], bool], user_of: Callable[[str], str | None]) -> None:
+        self._is_in_flight, self._user_of = is_in_flight, user_of
+        self.clear()
+
+    def clear(self) -> None:
+        self._heaps: dict[str | None, list[tuple[float, BatchKey]]] = {}
+        """Entries of finished batches are removed lazily."""
+        self._unswept: list[list[tuple[float, BatchKey]]] = []
+        """Former heaps with many such entries. Their others move to `_heaps` a few at a time."""
+        self._size = 0
+        """The number of entries that were added to `_heaps`."""
+
+    def add(self, key: BatchKey, deadline: float) -> None:
+        """Make `take_due` return a batch at `deadline`, if it still has unacknowledged messages then."""
+        heappush(self._heaps.setdefault(self._user_of(key.group), []), (deadline, key))
+        self._size += 1
+
+    def sweep(self, batches: int) -> None:
+        """Remove a few entries of finished batches, if there are many. `batches` is the number in flight."""
+        if self._unswept:
+            heap = self._unswept[-1]
+            for deadline, key in heap[-_SWEPT_AT_ONCE:]:
+                if self._is_in_flight(key):
+                    self.add(key, deadline)
+            del heap[-_SWEPT_AT_ONCE:]  # the start of a heap is a heap
+            if not heap:
+                self._unswept.pop()
+        elif self._size > 2 * batches + STALE_DEADLINES:
+            self._unswept, self._heaps, self._size = list(self._heaps.values()), {}, 0
+
+    def take_due(self, now: float, limit: int) -> list[BatchKey]:
+        """Examine about `limit` deadlines, some of each user, and return the batches that have expired by `now`.
+
+        A batch is returned only once. If its redelivery fails, call `add` to get it again.
+        """
+        due: dict[BatchKey, None] = {}  # a batch that was added again can have several deadlines
+        for heap in (heaps := list(self._due_heaps(now))):
+            for _ in range(max(1, limit // len(heaps))):
+                if not heap or heap[0][0] > now:
+                    break
+                if self._is_in_flight(key := heappop(heap)[1]):
+                    due[key] = None
+        return list(due)
+
+    def has_due(self, now: float) -> bool:
+        """Return whether `take_due` has a deadline to examine."""
+        return any(self._due_heaps(now))
+
+    def _due_heaps(self, now: float) -> Iterator[list[tuple[float, BatchKey]]]:
+        return (heap for heap in chain(self._unswept, self._heaps.values()) if heap and heap[0][0] <= now)
+
+
 class PopTable:
     """Holds the batches of popped, unacknowledged messages by (group, topic), and their redelivery deadlines."""
 
-    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float], leases: Leases) -> None:
+    def __init__(
+        self, offsets: OffsetTable, monotonic: Callable[[], float], leases: Leases, user_of: Callable[[str], str | None]
+    ) -> None:
+        """`user_of` returns the user of a consumer group, if that is known."""
         self._leases = leases
         self._offsets = offsets
         self._monotonic = monotonic
         self._batches: Partitions[tuple[str, str], BatchKey, Batch] = Partitions()
         self._messages: dict[tuple[str, str], int] = {}
         """The number of in-flight messages in each partition of `_batches`."""
-        self._deadlines: list[tuple[float, BatchKey]] = []
-        """Heap of redelivery deadlines. Entries of finished batches are removed lazily."""
-        self._unswept: list[tuple[float, BatchKey]] = []
-        """A former heap with many such entries. Its others move to `_deadlines` a few at a time."""
+        self.deadlines = Deadlines(lambda key: self.get(key) is not None, user_of)
         self._count = 0
         self.shares: KeyedShares[str] = KeyedShares()
         """The in-flight messages by consumer group."""
@@ -243,33 +298,6 @@ class PopTable:
         """Return each (group, topic) that has messages in flight."""
         return list(self._batches)
 
-    def take_due(self, now: float, limit: int) -> list[BatchKey]:
-        """Examine up to `limit` deadlines, and return the popped batches whose invisible time has expired by `now`.
-
-        A batch is returned only once. If its redelivery fails, call `reschedule` to get it again.
-        """
-        due: dict[BatchKey, None] = {}
-        for _ in range(limit):
-            if not self.has_due(now):
-                break
-            _deadline, key = heappop(self._earlier_heap())
-            if self.get(key) is not None:
-                due[key] = None  # a rescheduled batch can have several deadlines
-        return list(due)
-
-    def has_due(self, now: float) -> bool:
-        """Return whether `take_due` has a deadline to examine."""
-        heap = self._earlier_heap()
-        return bool(heap) and heap[0][0] <= now
-
-    def _earlier_heap(self) -> list[tuple[float, BatchKey]]:
-        old, new = self._unswept, self._deadlines
-        return old if old and (not new or old[0] < new[0]) else new
-
-    def reschedule(self, key: BatchKey, deadline: float) -> None:
-        """Make `take_due` return this batch again at `deadline`, if it still has unacknowledged messages then."""
-        heappush(self._deadlines, (deadline, key))
-
     # ------------------------------------------------------------------------------------------------ state machine
 
     def check_invariants(self) -> None:
@@ -333,14 +361,8 @@ class PopTable:
         batches[key] = batch
         self._count += 1
         self._count_messages(reader, batch.bits.bit_count())
-        heappush(self._deadlines, (now + batch.invisible_ms / 1000, key))
-        if self._unswept:
-            for row in self._unswept[-_SWEPT_AT_ONCE:]:
-                if self.get(row[1]) is not None:
-                    heappush(self._deadlines, row)
-            del self._unswept[-_SWEPT_AT_ONCE:]  # the start of a heap is a heap
-        elif len(self._deadlines) > 2 * self._count + STALE_DEADLINES:
-            self._unswept, self._deadlines = self._deadlines, []
+        self.deadlines.add(key, now + batch.invisible_ms / 1000)
+        self.deadlines.sweep(self._count)
 
     def _count_messages(self, reader: tuple[str, str], amount: int) -> None:
         self.shares.count(reader[0], amount)
@@ -398,7 +420,7 @@ class PopTable:
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches, self._messages = Partitions(), {}
-        self._deadlines, self._unswept = [], []
+        self.deadlines.clear()
         self.shares = KeyedShares()
         self._next.clear()
         self._opening.clear()

@@ -106,7 +106,8 @@ class ReplicatedTables:
         self.delay = self.add("delay", DelayProgress())
         self._is_checked = True
         leases = PopLeases(self.cleanup)
-        self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases))
+        self.pop_users = self.add("pop_users", PopUsers())  # it must be restored before the pops
+        self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases, self.pop_users.get))
         self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases))
         self.request_modes = self.add("request_modes", RequestModes())
         self.transactions = self.add("transactions", TransactionTable())
@@ -137,7 +138,6 @@ class ReplicatedTables:
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
         self.reset_ids = self.add("reset_ids", ResetIds())
         self.open_starts = self.add("open_starts", OpenStarts())
-        self.pop_users = self.add("pop_users", PopUsers())
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

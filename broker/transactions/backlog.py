@@ -16,7 +16,7 @@ from broker.steps import PART_ROWS, Pacer
 from quorate.access.control import AccessControl
 from quorate.access.model import Action, Kind, RuleIndex
 
-_TOPIC_ROWS: Final = 16
+_TOPIC_ROWS: Final = 128
 """Preparing a topic for a round costs about as much as this many transactions."""
 
 
@@ -34,13 +34,15 @@ class Backlog:
         """How many of a topic's transactions the round has taken, or 0 once it has taken all."""
 
     def add(self, transaction: int, topic: str) -> None:
-        self._by_topic.setdefault(topic, array("q")).append(transaction)
+        if topic not in self._by_topic:
+            self._by_topic[topic] = array("q")
+        self._by_topic[topic].append(transaction)
         self.end = transaction + 1
 
     async def begin_round(self, is_open: Callable[[int], bool], users_of: Callable[[str], str]) -> int:
         """Replace the current round, and return the size of the new one. Each topic continues where it has stopped."""
         by_users: defaultdict[str, list[Iterator[int]]] = defaultdict(list)
-        pacer, count = Pacer(4 * PART_ROWS), 0
+        pacer, count = Pacer(32 * PART_ROWS), 0
         for topic in list(self._by_topic):
             former, kept, taken = self._by_topic.pop(topic), array("q"), self._taken.pop(topic, 0)
             for part in batched(chain(former[taken:], former[:taken]), PART_ROWS, strict=False):

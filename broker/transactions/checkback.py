@@ -215,11 +215,12 @@ class CheckBackScheduler:
 
     async def _add_to_backlog(self, now: float) -> None:
         """Read the topics of the open transactions that have become old enough, for up to one scan interval."""
-        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(PART_CALLS)
+        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(4 * PART_ROWS)
         until = clock.monotonic() + self._scan_s
-        for transaction in self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s)):
-            backlog.add(transaction, await self._resolver.topic_of(transaction))
-            await pacer.add()
+        old_enough = self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s))
+        for part in batched(old_enough, PART_CALLS, strict=False):
+            for transaction, topic in zip(part, await self._resolver.topics_of(part, pacer), strict=True):
+                backlog.add(transaction, topic)
             if clock.monotonic() >= until:
                 return
 

@@ -69,7 +69,7 @@ def invisible_by_date(patch: Any) -> None:
         for batches in self._table.snapshot():
             for key, batch in batches.items():
                 if key.pop_ms + batch.invisible_ms <= wall_ms:
-                    self._table.reschedule(key, now)
+                    self._table.deadlines.add(key, now)
         await revive_due(self, now)
 
     patch.setattr(PopReviver, "revive_due", by_date)

@@ -21,12 +21,13 @@ from broker.pop import ack
 from broker.produce.reappend import STEP_PROPERTIES, properties_in
 from broker.remoting.incremental import BEGUN_MAX
 from broker.state.pop_batches import Batch, BatchKey, PopTable
-from broker.state.reader import STEP_BYTES
+from broker.state.reader import LARGE_RECORD_BYTES, STEP_BYTES
 from broker.stats import SEND_BACK_NUMS
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
 from broker.storage.key_index import Rows
 from broker.timers import service as timers
 from broker.transactions.resolve import Decision
+from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
@@ -55,6 +56,84 @@ async def test_abandoned_messages_are_redelivered_in_steps_and_users_take_turns(
         await wait_until(lambda: broker.state.queues.max_offset(pop_retry_topic(G, T, RETRY_V2), 0) == count)
 
 
+async def test_a_redelivery_does_not_wait_until_another_users_deadlines_are_examined(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        reviver, deadlines, had_more = rig.broker().reviver, rig.broker().state.tables.pop.deadlines, {}
+        await rig.ok("root", send(e=0))
+        await rig.ok("consumer", pop())
+        await add_pops(rig, range(2, 3 * PART_ROWS))
+        await rig.ok("other", send(U, e=0))
+        await rig.ok("other", pop(U, H, invisibleTime=2 * HOUR_MS))
+        now, copy_of = trio.current_time() + 86_400, reviver._redelivery_of
+
+        def noted(key, *rest):
+            had_more[key.group] = deadlines.has_due(now)
+            return copy_of(key, *rest)
+
+        with patch.object(reviver, "_redelivery_of", noted):
+            await reviver.revive_due(now)
+        assert had_more[H]
+
+
+async def test_every_member_knows_the_user_of_a_groups_first_deadline_also_after_a_restart(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("other", send(U, e=0))
+        await rig.ok("other", pop(U, H))
+        await rig.settle()
+        tables = rig.broker(rig.follower).state.tables
+        assert list(tables.pop.deadlines._heaps) == ["other"]
+        tables.pop_users.restore(None)
+        tables.restore(rig.broker().state.tables.snapshot())
+        assert list(tables.pop.deadlines._heaps) == ["other"]
+
+
+async def test_a_dead_letter_of_a_pop_is_read_without_walking_its_batch(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", send(e=0))
+        await rig.ok("consumer", pop())
+        broker, results = rig.broker(), []
+        ((key, _batch),) = broker.state.tables.pop.of_topic(G, T)
+        caller = Mock(principal=Principal("consumer", ""), peer_text="-")
+        with patch.object(broker.state.reader, "_begins_record", None):
+            broker.dead_letters.move(caller, ack.Receipt(key, key.start, False), results.append)
+            await wait_until(lambda: results)
+        assert results == [None] and broker.state.queues.max_offset(f"%DLQ%{G}", 0) == 1
+
+
+async def test_the_topics_of_open_transactions_are_read_together(tmp_path: Path) -> None:
+    async with secured(tmp_path, transaction_timeout_ms=HOUR_MS) as rig:
+        topics, broker = [T, U] * PART_CALLS, rig.broker()
+        for number, topic in enumerate(topics):
+            body = bytes(2 * LARGE_RECORD_BYTES) if number == 7 else b"\x02REAL_TOPIC\x01forged\x02"
+            await rig.ok("root", send(topic, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", body, f=4))
+        scheduler = broker.check_back_scheduler
+        with patch.object(scheduler._resolver, "topic_of", wraps=scheduler._resolver.topic_of) as one_by_one:
+            await scheduler._add_to_backlog(trio.current_time() + 86_400)
+        found = {each: topic for topic, own in scheduler._backlog._by_topic.items() for each in own}
+        assert len(found) > PART_CALLS and found == dict(enumerate(topics[: len(found)]))
+        assert one_by_one.call_count == 1
+
+
+async def test_retries_move_while_another_users_subscriptions_are_examined(tmp_path: Path) -> None:
+    def examine(groups):
+        yield from [None] * (64 * PART_CALLS if groups else 0)
+        events.extend(["examined"] * len(groups))
+
+    async def move(_queue):
+        events.append("moved")
+
+    async with secured(tmp_path) as rig:
+        mover, events = rig.broker().retry_migration, []
+        with patch.object(mover, "_unread_by_pull_consumers", examine), patch.object(mover, "_move", move):
+            await rig.ok("consumer", heartbeat("client", {G: [T, f"%RETRY%{G}"]}))
+            await rig.ok("root", create_topic(f"%RETRY%{H}"))
+            await rig.ask("other", pop(U, H))
+            await rig.ok("root", send(f"%RETRY%{H}", e=0))
+            events.clear()
+            await wait_until(lambda: "examined" in events)
+        assert events[0] == "moved"
+
+
 async def test_a_user_gets_many_cheap_redeliveries_for_a_costly_one_of_another(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("broker.pop.revive.COPIED_AT_ONCE_BYTES", 100_000)
     monkeypatch.setattr("broker.pop.revive._PROPERTY_BYTES", 1)
@@ -75,17 +154,21 @@ async def test_the_deadlines_of_finished_pops_are_removed_in_steps() -> None:
         for start in starts:
             table._add(BatchKey(G, T, 0, start, 0), Batch(start, 1), 0.0)
 
-    table = PopTable(Mock(), float, Mock())
+    table = PopTable(Mock(), float, Mock(), {}.get)
     add(*range(1_000))
     for start in range(1_000):
         table._close(BatchKey(G, T, 0, start, 0), int(start % 100 != 0))
     with lines_per_pass() as lines:
         add(*range(1_000, 1_005))
-        assert [key.start for key in table.take_due(10.0, 10)] == [0]
+        assert [key.start for key in table.deadlines.take_due(0.5, 10)] == [0]
     assert sum(lines) < 1_000
     add(*range(1_005, 1_200))
-    assert len(table._deadlines) + len(table._unswept) == 209
-    assert [key.start for key in table.take_due(10.0, 1_000)] == [*range(100, 1_000, 100), *range(1_000, 1_200)]
+    assert not table.deadlines._unswept and len(table.deadlines._heaps[None]) == 209
+    due = table.deadlines.take_due(10.0, 1_000)
+    assert [key.start for key in due] == [
+        *range(100, 1_000, 100),
+        *range(1_000, 1_200),
+    ]
 
 
 async def test_a_loop_over_large_cached_messages_lets_other_tasks_run(tmp_path: Path) -> None:

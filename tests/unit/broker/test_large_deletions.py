@@ -721,7 +721,7 @@ async def test_users_take_turns_to_move_their_retries_and_wide_topics_are_scanne
         return False
 
     with (
-        patch.object(mover, "_pops", Mock(groups_since=lambda _time: [("wide", ""), ("narrow", "")])),
+        patch.dict(rig.broker.pops.popped_at, dict.fromkeys(["wide", "narrow"], (rig.env.clock.monotonic(), ""))),
         patch.object(mover, "_move", side_effect=move) as moved,
         at_most_per_pass(PART_CALLS, mover, "_next_offset"),
         rig.env.clock.move_on_after(1.5 * migration.SCAN_INTERVAL_S),
@@ -927,7 +927,7 @@ async def test_the_search_for_retries_does_not_visit_a_deleted_group_for_each_of
         rig.create_topic(topic)
         rig.send(topic, b"m")
     with patch.object(mover, "_backlogs", wraps=mover._backlogs) as visited:
-        assert [each.queue[1] for each in mover._left() if each] == retries
+        assert [each.queue[1] for each in mover._left((await mover._groups_by_user())[""].deleted) if each] == retries
     assert visited.call_count <= LIMIT + len(retries)
 
 
