@@ -370,6 +370,19 @@ class AccessService:
         """Return whether a report may show the principal any part of a topic's messages. This logs nothing."""
         return not self.is_enforcing or self.allows(principal, self.topic_rights(READ, topic, group))
 
+    def candidates_to_read(self, principal: Principal | None) -> Iterator[str]:
+        """Yield at least each topic that the principal may read, without visiting those of other users."""
+        user, topics = self.control.user((principal or _NOBODY).user), self._state.topics
+        if user is None or user.is_super or not self.is_enforcing:
+            yield from self._state.queues.topics()
+            return
+        for resource in {rule.resource: None for rule in user.rules if rule.is_allowed and rule.actions & READ}:
+            if resource.kind in (Kind.TOPIC, None):
+                yield from topics.starting_with(resource.name) if resource.is_prefix else [resource.name]
+            if resource.kind in (Kind.GROUP, None):
+                yield (name := RETRY_TOPIC_PREFIX + resource.name)
+                yield from topics.starting_with(name if resource.is_prefix else f"{name}+")
+
     def may_receive_check_back(self, principal: Principal | None, half: Record) -> bool:
         """Return whether the principal may receive a transaction check-back, which reveals the half message `half`."""
         return self.may_send(principal, real_topic(half))

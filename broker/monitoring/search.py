@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -69,7 +70,7 @@ class Search:
     def __init__(self, state: BrokerState, access: AccessService, principal: Principal | None, query: Query) -> None:
         self._state = state
         self._may_read = partial(access.may_read, principal)
-        self._may_read_topic = partial(access.may_read_topic, principal)
+        self._candidates = partial(access.candidates_to_read, principal)
         self._query = query
         self._limit = max(1, min(query.limit, PAGE_MESSAGES_MAX))
         self._bytes = 0
@@ -104,11 +105,11 @@ class Search:
     # ---------------------------------------------------------------------------------------------------------- by key
 
     async def _find_key(self) -> None:
-        state, query = self._state, self._query
+        state, query, hashes = self._state, self._query, await self._hashes()
         deadline = state.env.clock.monotonic() + SCAN_S
         before = examined = LOG_END if query.cursor is None else query.cursor
         end_ms = LOG_END if state.tables.moves.committed else query.end_ms  # the index has the time of a move
-        for position, is_match in state.index.scan(await self._hashes(), before, query.begin_ms, end_ms):
+        for position, is_match in state.index.scan(hashes, before, query.begin_ms, end_ms):
             await trio.lowlevel.checkpoint()
             if not is_match:
                 # The keys of the message at `position` may continue in the next segment.
@@ -126,9 +127,8 @@ class Search:
         """Return the key's hash in each topic to search. The index has no entry for a key without its topic."""
         query, key = self._query, self._query.key.encode()
         hashes: set[int] = set()
-        for number, topic in enumerate([query.topic, *WAITING_TOPICS] if query.topic else self._state.queues.topics()):
-            if topic in WAITING_TOPICS or self._may_read_topic(topic):  # or other users' topics would slow the search
-                hashes.add(index_key(topic.encode(), key))
+        for number, topic in enumerate(chain([query.topic] if query.topic else self._candidates(), WAITING_TOPICS)):
+            hashes.add(index_key(topic.encode(), key))
             if number % _TOPICS_PER_STEP == 0:
                 await trio.lowlevel.checkpoint()
         return hashes

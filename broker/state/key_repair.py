@@ -76,7 +76,9 @@ async def _rows_of(segment: KeySegment, staging: Staging, log: Log) -> Rows | No
             staging.stage_keys(staged, record.topic, record.properties, record.physical_offset)
             rows.hashes.extend(staged.hashes)
             rows.positions.extend(staged.positions)
-            second = min(record.store_timestamp // 1000, LAST_SECOND)
+            # The times must ascend, but a moved message has kept its older one.
+            least = rows.seconds[-1] if rows.seconds else segment.first_second
+            second = max(least, min(record.store_timestamp // 1000, LAST_SECOND))
             rows.seconds.extend([second] * len(staged.hashes))
 
     start = max(segment.first_position, log.first_position)

@@ -15,8 +15,8 @@ from quorate.runtime.clock import next_tick
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
-FILTERS_AT_ONCE = 4
-"""Checkpoints wait for this work."""
+FILTER_PAUSE_S = 30.0
+"""Delay before a filter of the key index is built again after its file could not be written, as on a full disk."""
 
 
 class Maintenance:
@@ -38,6 +38,7 @@ class Maintenance:
             nursery.start_soon(self._log_offsets)
             nursery.start_soon(self._keep_files)
             nursery.start_soon(self._flush_busy_queues)
+            nursery.start_soon(self._add_key_filters)
             task_status.started()
 
     async def _flush_busy_queues(self) -> None:
@@ -93,9 +94,19 @@ class Maintenance:
         retained = state.raft.log_position, state.raft.count_retained(0, state.raft.log_position)
         if retained != self._keys_shrunk_for and await shrink_keys(state.index, state.raft, state.env.run_in_thread):
             self._keys_shrunk_for = retained
-        for _ in range(FILTERS_AT_ONCE):
-            if not await state.index.add_filter(state.env.run_in_thread):
-                break
+
+    async def _add_key_filters(self) -> None:
+        """This is a task of its own, because a filter takes seconds without the C extension."""
+        state, clock = self._state, self._state.env.clock
+        while True:
+            await clock.sleep_until(next_tick(clock, state.config.queue_flush_interval_ms / 1000))
+            try:
+                while await state.index.add_filter(state.env.ids.salt, state.env.run_in_thread):
+                    await trio.lowlevel.checkpoint()
+            except OSError as error:
+                if error.errno not in TRANSIENT_ERRNOS:
+                    raise
+                await clock.sleep(FILTER_PAUSE_S)
 
     async def _empty_trash(self) -> None:
         state = self._state

@@ -23,7 +23,6 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import closing, suppress
 from errno import EIO
-from hashlib import blake2b
 from heapq import merge
 from itertools import compress, groupby, islice
 from typing import Any, Final, NamedTuple
@@ -76,9 +75,12 @@ def index_key(topic: bytes, key: bytes) -> int:
 class KeyFilter(NamedTuple):
     """Describes a filter's file. It is never synced, because a damaged or missing one is only built again."""
 
-    name: str
-    """A digest of its segments' descriptions, so that another node's checkpoint cannot confuse two filters."""
+    seed: int
     blocks: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.seed:016x}.filter"
 
 
 @define(unsafe_hash=True)
@@ -309,7 +311,7 @@ class KeyIndex:
         """Return the log positions of the messages with this key that were stored from `begin_ms` to `end_ms`.
 
         The result is newest first, and is limited to `max_num` or 64 positions, whichever is less. Raises OSError if an
-        index file is unreadable. Each file blocks the event loop for about 0.3 ms, so use `scan` for a large index.
+        index file is unreadable. Each file blocks the event loop for about 0.5 ms, so use `scan` for a large index.
         """
         matches = self.scan({index_key(topic.encode(), key.encode())}, 1 << 63, begin_ms, end_ms)
         # The keys of a message may continue in the next segment.
@@ -340,13 +342,16 @@ class KeyIndex:
                 if has_read := key_filter is not None and key_filter not in candidates:
                     candidates[key_filter] = self._read_candidates(key_filter, hashes)
                 if key_filter is None or candidates[key_filter] >> segment.filter_bit & 1:
-                    rows, has_read = self._read(segment) or Rows(), True
-                    yield from ((position, True) for position in rows.find_any(hashes, before, begin_s, end_s))
+                    if (stored := self._read(segment)) is None:  # another segment may have its rows now
+                        yield from self.scan(hashes, min(before, segment.last_position + 1), begin_ms, end_ms)
+                        return
+                    has_read = True
+                    yield from ((position, True) for position in stored.find_any(hashes, before, begin_s, end_s))
                 if has_read:
                     yield segment.first_position, False
 
     def _read(self, segment: KeySegment) -> Rows | None:
-        """Return a segment's rows, or None if it has been trimmed. Raises KeysLost if its file is damaged or missing.
+        """Return a segment's rows, or None if it was trimmed or replaced. Raises KeysLost if it is unreadable.
 
         A damaged file is also deleted. If the node exits before repairing it, the next startup then notices the missing
         file and rebuilds the index.
@@ -357,7 +362,7 @@ class KeyIndex:
             if error.errno not in UNREADABLE:
                 raise
         if segment not in self._segments:
-            return None  # trimmed during this search
+            return None
         if segment not in self.lost:
             self.lost.append(segment)
             with suppress(OSError):  # the file is missing, or the disk rejects writes
@@ -403,15 +408,13 @@ class KeyIndex:
 
     # ------------------------------------------------------------------------------------------------------ filters
 
-    async def add_filter(self, run_in_thread: Callable[..., Awaitable[Any]]) -> bool:
+    async def add_filter(self, salt: Callable[[int], bytes], run_in_thread: Callable[..., Awaitable[Any]]) -> bool:
         """Build a filter if enough segments have none, and return whether it was built. Raises OSError."""
         unfiltered = (each for each in self._segments if each.filter is None and each not in self.lost)
         segments = list(islice(unfiltered, self._filter_segments))
         if len(segments) < self._filter_segments:
             return False
-        digest = blake2b(repr([(each.name, each.count, each.last_position) for each in segments]).encode())
-        blocks = key_filters.blocks_for(max(each.count for each in segments))
-        new = KeyFilter(f"{digest.hexdigest()[:32]}.filter", blocks)
+        new = KeyFilter(int.from_bytes(salt(8)), key_filters.blocks_for(max(each.count for each in segments)))
         if (unreadable := await run_in_thread(self._write_filter, new, segments)) is not None:
             self.rows_of(unreadable)  # has it repaired
             return False
@@ -425,22 +428,20 @@ class KeyIndex:
         words = key_filters.new_filter(new.blocks)
         for bit, segment in enumerate(segments):
             try:
-                key_filters.add_to_filter(words, _read_rows(self._files, segment).hashes, bit)
+                key_filters.add_to_filter(words, new.seed, _read_rows(self._files, segment).hashes, bit)
             except OSError:
                 return segment
-        data = key_filters.encode_filter(words)
+        data = key_filters.encode_filter(words, new.seed)
         with self._writing:
             self._files.make_dirs(self.folder)
-            if self._files.exists(path := f"{self.folder}/{new.name}"):
-                self._files.unlink(path)  # it is damaged
-            self._create(path, data)
+            self._create(f"{self.folder}/{new.name}", data)
         return None
 
     def _read_candidates(self, key_filter: KeyFilter, hashes: Set[int]) -> int:
         """Return the bits of the segments that may have one of `hashes`: all bits if the filter is gone or damaged."""
         try:
             with closing(self._files.open(f"{self.folder}/{key_filter.name}")) as file:
-                return key_filters.read_candidates(file, key_filter.blocks, hashes)
+                return key_filters.read_candidates(file, key_filter.seed, key_filter.blocks, hashes)
         except OSError as error:
             if error.errno not in UNREADABLE:
                 raise
@@ -547,7 +548,7 @@ class KeyIndex:
         sparse = {each for each in self._filters if 4 * used[each] < self._filter_segments}
         self._stop_using(sparse)
         self._filters -= sparse
-        dropped, self._dropped = sorted({*self._dropped, *(f"{self.folder}/{each.name}" for each in sparse)}), []
+        dropped, self._dropped = self._dropped + [f"{self.folder}/{each.name}" for each in sorted(sparse)], []
         return dropped
 
     def requeue_dropped(self, dropped: list[str]) -> None:

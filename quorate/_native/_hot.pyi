@@ -37,7 +37,7 @@ def stage_entries(
 def crc32(data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
     """Equivalent to `zlib.crc32`."""
 
-def add_to_filter(words: array[int], hashes: array[int], bit: int, /) -> None:
+def add_to_filter(words: array[int], seed: int, hashes: array[int], bit: int, /) -> None:
     """Equivalent to the function of this name in broker/storage/key_filters.py. Releases the GIL."""
 
 def cut_frames(data: bytes | bytearray | memoryview, limit: int) -> tuple[list[tuple[int, bytes, bytes]], int]:

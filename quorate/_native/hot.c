@@ -233,8 +233,9 @@ static PyObject *stage_entries(PyObject *Py_UNUSED(self), PyObject *args)
 static PyObject *add_to_filter(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Py_buffer words, hashes;
+    unsigned long long seed;
     unsigned char bit;
-    if (!PyArg_ParseTuple(args, "w*y*b", &words, &hashes, &bit))
+    if (!PyArg_ParseTuple(args, "w*Ky*b", &words, &seed, &hashes, &bit))
         return NULL;
     uint64_t blocks = (uint64_t)words.len / (8 * FILTER_BLOCK_WORDS);
     bool is_valid = blocks && bit < 64 && (uintptr_t)words.buf % 8 == 0;
@@ -242,7 +243,7 @@ static PyObject *add_to_filter(PyObject *Py_UNUSED(module), PyObject *args)
     for (Py_ssize_t at = 0; is_valid && at < hashes.len / 4; at++) {
         uint32_t hash;
         memcpy(&hash, (const char *)hashes.buf + 4 * at, 4);
-        uint64_t mixed = hash * FILTER_FACTOR;
+        uint64_t mixed = (hash ^ seed) * FILTER_FACTOR;
         mixed = (mixed ^ mixed >> 32) * FILTER_FACTOR;
         uint64_t *block = (uint64_t *)words.buf + ((mixed >> 48) * blocks >> 16) * FILTER_BLOCK_WORDS;
         for (int shift = 12; shift < 48; shift += 9)

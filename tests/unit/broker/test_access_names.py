@@ -14,6 +14,7 @@ import trio
 
 from broker.produce.retries import MESSAGE_GONE
 from broker.service import LOG_UNAVAILABLE
+from broker.state.topics import one_queue_topic
 from broker.storage.key_index import index_key
 from broker.storage.records import MAGIC_V1
 from broker.turns import Turns
@@ -21,6 +22,7 @@ from dledger.group import RaftGroup
 from dledger.store.verify import CHUNK_BYTES
 from dledger.transport.wire import MESSAGE_BYTES_MAX
 from quorate.access.config import AccessMode
+from quorate.access.control import Principal
 from quorate.remoting.codes import HALF_TOPIC, SCHEDULE_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
@@ -33,6 +35,7 @@ from tests.support.broker.processor_rig import position_of
 from tests.support.broker.secured import (
     HOUR_MS,
     NO_KEY,
+    USERS,
     G,
     H,
     Request,
@@ -50,6 +53,7 @@ from tests.support.broker.secured import (
     send,
     user,
 )
+from tests.support.broker.trims import log
 from tests.support.env import wait_until
 from tests.support.grpc.rig import grpc_rig, receive_request
 
@@ -356,6 +360,18 @@ async def test_a_search_in_all_topics_leaves_out_those_of_other_users(tmp_path: 
             response = await rig.ok("other", Request(Code.FIND_MESSAGES, {"key": "salary", "maxNum": 9}))
         assert [each.body for each in decode_stored_many(response.body)] == [b"other"]
         assert index_key(T.encode(), b"salary") not in scan.call_args.args[0]
+
+
+async def test_a_search_in_all_topics_includes_each_one_that_its_user_may_read(tmp_path: Path) -> None:
+    names = [T, f"{T}-2", U, f"%DLQ%{G}", *(f"%RETRY%{each}" for each in (G, H, f"{G}-2", f"{G}+{T}", f"{G}_{T}"))]
+    async with secured(tmp_path) as rig:
+        for name in names:
+            await log(rig.cluster.nodes[rig.leader], "topic_put", one_queue_topic(name))
+        access = rig.broker().access
+        for principal in (Principal(each.name, "") for each in USERS if not each.is_super):
+            readable = {name for name in names if access.may_read_topic(principal, name)}
+            assert readable <= set(access.candidates_to_read(principal)), principal
+        assert set(access.candidates_to_read(Principal("consumer", ""))) == {T, f"%RETRY%{G}", f"%RETRY%{G}+{T}"}
 
 
 async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:

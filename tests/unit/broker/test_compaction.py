@@ -31,6 +31,7 @@ from tests.support.broker.compaction import (
     send_among_garbage,
     working,
 )
+from tests.support.broker.moves import move
 from tests.support.broker.trims import (
     SEGMENT_BYTES,
     SHORT,
@@ -843,3 +844,21 @@ async def test_an_install_replaces_an_own_file_with_unnoticed_damage(tmp_path, m
         await after_scans(lambda: node.group._life.counters["installs"] and node.group.is_serving)
         assert node.group._life.counters["reopened"] > 1
         assert is_rewritten or stored_bodies(node) == bodies
+
+
+async def test_the_repair_of_index_rows_of_moved_messages_keeps_later_times_searchable(tmp_path):
+    async with small_cluster(tmp_path, index_segment_keys=16) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        index = node.state.index
+        await mq.admin.create_topic("moved", queues=1)
+        for number in range(8):
+            await mq.send("moved", "x", keys=str(number))
+        await trio.sleep(100)
+        begin_ms = node.state.env.clock.wall_ms() - 10_000
+        await mq.send("other", "x", keys="k")
+        await move(node, "moved")
+        await wait_until(lambda: len(index.segments_before(1 << 62)) == 2)
+        flip_byte(Path((segment := index.segments_before(1 << 62)[-1]).path), -1)
+        assert index.rows_of(segment) is None
+        await wait_until(lambda: not index.lost)
+        assert len(index.lookup("other", "k", 9, begin_ms, 1 << 62)) == 1

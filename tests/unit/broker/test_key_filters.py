@@ -16,7 +16,17 @@ from tests.support.broker.compaction import flip_byte
 KEYS = 8_192
 """The smallest segment size at which a filter covers 64 segments."""
 FALSE_MATCHES = 3
+SEEDS = random.Random()
 WANTED = index_key(b"T", b"wanted")
+
+
+@pytest.fixture(autouse=True)
+def same_seeds():
+    SEEDS.seed(0)
+
+
+def salt(nbytes):
+    return SEEDS.randbytes(nbytes)
 
 
 async def inline(function, *args):
@@ -32,7 +42,7 @@ async def filled(folder, segments, wanted_in, index=None, first=0):
             hashes[number % KEYS] = WANTED
         index.extend(hashes, [number] * KEYS, 1_000)
         await index.persist(inline)
-        await index.add_filter(inline)
+        await index.add_filter(salt, inline)
     return index
 
 
@@ -40,6 +50,11 @@ def search(index):
     """Return the positions of the wanted key, and the number of segments that were read."""
     with patch.object(key_index, "_read_rows", side_effect=key_index._read_rows) as reads:
         return index.lookup("T", "wanted", 64, 0, 1_000), reads.call_count
+
+
+def is_found_quickly(index, position):
+    found, reads = search(index)
+    return found == [position] and reads <= 1 + FALSE_MATCHES
 
 
 def filter_files(folder):
@@ -57,16 +72,16 @@ async def test_the_keys_of_others_add_almost_no_reads_to_a_search(tmp_path):
 @pytest.mark.parametrize("keys", [1, 33, 5_000])
 def test_a_filter_has_every_added_hash_and_is_the_same_without_the_extension(tmp_path, keys):
     hashes = array("I", [0, 2**32 - 1]) + array("I", random.Random(keys).randbytes(4 * keys))
-    blocks = key_filters.blocks_for(keys)
+    blocks, seed = key_filters.blocks_for(keys), 2**64 - keys
     words, in_python = key_filters.new_filter(blocks), key_filters.new_filter(blocks)
     for bit in 0, 63:
-        key_filters.add_to_filter(words, hashes, bit)
+        key_filters.add_to_filter(words, seed, hashes, bit)
         with patch.object(key_filters, "hot", None):
-            key_filters.add_to_filter(in_python, hashes, bit)
+            key_filters.add_to_filter(in_python, seed, hashes, bit)
     assert words == in_python
-    (tmp_path / "filter").write_bytes(key_filters.encode_filter(words))
+    (tmp_path / "filter").write_bytes(key_filters.encode_filter(words, seed))
     file = RealFiles().open(str(tmp_path / "filter"))
-    assert {key_filters.read_candidates(file, blocks, [each]) for each in hashes} == {1 | 1 << 63}
+    assert {key_filters.read_candidates(file, seed, blocks, [each]) for each in hashes} == {1 | 1 << 63}
     file.close()
 
 
@@ -84,8 +99,39 @@ async def test_a_damaged_filter_hides_nothing_and_is_built_again(tmp_path, damag
     index = await filled(tmp_path, 64, {5})
     damage(*filter_files(tmp_path))
     assert search(index) == ([5], 64)
-    assert await index.add_filter(inline)
-    assert search(index) == ([5], 1) and not index.collect_dropped()
+    assert await index.add_filter(salt, inline)
+    assert is_found_quickly(index, 5) and len(index.collect_dropped()) == 1
+
+
+async def test_the_file_of_another_filter_hides_nothing(tmp_path):
+    index = await filled(tmp_path, 128, {5, 70})
+    first, second = filter_files(tmp_path)
+    first.write_bytes(second.read_bytes())
+    assert search(index)[0] == [70, 5]
+
+
+async def test_keys_that_fill_a_block_of_one_filter_do_not_fill_it_in_another(tmp_path):
+    (known,) = (await filled(tmp_path / "own", 64, ()))._filters
+    block = key_filters._place_of(WANTED, *known)[0]
+    chosen = [each for each in range(100_000) if key_filters._place_of(each, *known)[0] == block]
+    index = KeyIndex(RealFiles(), str(tmp_path), segment_keys=KEYS)
+    for number in range(64):
+        index.extend((chosen * KEYS)[:KEYS], [number] * KEYS, 1_000)
+    await index.persist(inline)
+    assert await index.add_filter(salt, inline) and search(index) == ([], 0)
+
+
+@pytest.mark.parametrize("may_merge", [False, True])
+async def test_a_paused_search_finds_the_keys_of_a_segment_that_is_rewritten_meanwhile(tmp_path, may_merge):
+    index = await filled(tmp_path, 4, {0, 1, 3})
+    found = (at for at, is_match in index.scan({WANTED}, 1 << 62, 0, 1_000) if is_match)
+    assert next(found) == 3
+    for number, segment in enumerate(index.segments_before(2)):
+        (kept := key_index.Rows()).extend(index.rows_of(segment), number, number + 1)
+        await index.replace(segment, kept, inline, may_merge=may_merge)
+    for path in index.collect_dropped():
+        RealFiles().unlink(path)
+    assert list(found) == [1, 0]
 
 
 async def test_a_damaged_segment_is_reported_instead_of_filtered(tmp_path):
@@ -101,8 +147,8 @@ async def test_a_restart_keeps_the_filters_that_the_checkpoint_lists(tmp_path, i
     again = KeyIndex(RealFiles(), str(tmp_path), segment_keys=KEYS)
     assert again.restore({name: value for name, value in snapshot.items() if is_listed or name != "filters"})
     assert len(filter_files(tmp_path)) == is_listed
-    assert await again.add_filter(inline) is not is_listed
-    assert search(again) == ([5], 1)
+    assert await again.add_filter(salt, inline) is not is_listed
+    assert is_found_quickly(again, 5)
 
 
 async def test_the_checkpoint_of_a_node_with_other_filters_hides_nothing(tmp_path):
@@ -113,7 +159,7 @@ async def test_the_checkpoint_of_a_node_with_other_filters_hides_nothing(tmp_pat
         assert segment.filter_bit == segment.first_position - 1
     own = KeyIndex(RealFiles(), str(tmp_path / "own"), segment_keys=KEYS)
     assert own.restore(other.snapshot())
-    assert search(own)[0] == [5] and await own.add_filter(inline)
+    assert search(own)[0] == [5] and await own.add_filter(salt, inline)
 
 
 async def test_a_filter_is_deleted_with_most_of_its_segments(tmp_path):
@@ -123,5 +169,4 @@ async def test_a_filter_is_deleted_with_most_of_its_segments(tmp_path):
     assert old not in index.collect_dropped()
     index.trim(49)
     assert old in index.collect_dropped() and search(index) == ([60], 15)
-    found, reads = search(await filled(tmp_path, 49, (), index, first=64))
-    assert found == [60] and reads <= 1 + FALSE_MATCHES
+    assert is_found_quickly(await filled(tmp_path, 49, (), index, first=64), 60)
