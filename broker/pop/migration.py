@@ -118,6 +118,7 @@ class RetryMigration:
     async def run(self) -> None:
         """Periodically move the retries that no consumer reads where they are. Runs until cancelled."""
         clock = self._state.env.clock
+        self._scanning.clear()  # an exception may have ended the last run
         async with trio.open_nursery() as nursery:
             if self._state.config.access.mode is not AccessMode.OFF:
                 nursery.start_soon(self._adopt_v1_topics)
@@ -137,7 +138,9 @@ class RetryMigration:
         state, by_user, pacer = self._state, defaultdict[str, _Groups](_Groups), Pacer(8 * PART_ROWS)
         for group in list(self._clients.consumer_groups()):
             if retry_topic(group.name) in group.subscriptions and group.members:
-                by_user[user_of(next(iter(group.members.values())).principal)].connected.append(group)
+                # The user must stay the same while retries wait for a pop, although the members change.
+                user = state.tables.pop_users.get(group.name) or user_of(next(iter(group.members.values())).principal)
+                by_user[user].connected.append(group)
             await pacer.add()
         since = state.env.clock.monotonic() - POPPING_S
         for name, (at, user) in self._pops.popped_at.copy().items():

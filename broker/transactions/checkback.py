@@ -44,6 +44,9 @@ SHARE_OF_ROUND: Final = 0.5
 This keeps producers from being flooded.
 """
 PAUSE_MAX_S: Final = 0.1
+_READ_WEIGHT: Final = 16
+_WEIGHT_BYTES: Final = 2_048
+"""The cost of a read, in half messages whose topics are found together, and the bytes that cost as much as one."""
 UNLISTED_MAX: Final = 32_768
 """How many open transactions the leader leaves beyond the table's frontier."""
 ROWS_MAX: Final = 4_096
@@ -214,15 +217,24 @@ class CheckBackScheduler:
                 return
 
     async def _add_to_backlog(self, now: float) -> None:
-        """Read the topics of the open transactions that have become old enough, for up to one scan interval."""
+        """Read the topics of the open transactions that have become old enough, for up to one scan interval.
+
+        This takes no turns, so it must be several times as fast as a user can begin transactions.
+        """
         backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(4 * PART_ROWS)
         until = clock.monotonic() + self._scan_s
         old_enough = self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s))
-        for part in batched(old_enough, PART_CALLS, strict=False):
-            for transaction, topic in zip(part, await self._resolver.topics_of(part, pacer), strict=True):
-                backlog.add(transaction, topic)
-            if clock.monotonic() >= until:
-                return
+        rest: list[int] = []
+        while rest := [*rest, *islice(old_enough, PART_CALLS - len(rest))]:
+            topics, nbytes = self._resolver.cached_topics(rest)
+            for transaction, topic in zip(rest, topics, strict=False):
+                backlog.add(transaction, topic or await self._resolver.topic_of(transaction))
+                if topic is None:
+                    await pacer.add(_READ_WEIGHT)
+                if clock.monotonic() >= until:
+                    return
+            del rest[: len(topics)]
+            await pacer.add(_READ_WEIGHT + len(topics) + nbytes // _WEIGHT_BYTES)
 
     async def _begin_round(self, now: float) -> None:
         """Begin a round even if the last one is unfinished, because a large backlog can take many intervals."""

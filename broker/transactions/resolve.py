@@ -47,9 +47,6 @@ if TYPE_CHECKING:
 SYS_TRANSACTION_COMMITTED: Final = 8
 _BATCH_ENDS: Final = 1_024
 _SPAN_UNITS_MAX: Final = 8_192
-_READ_WEIGHT: Final = 16
-_WEIGHT_BYTES: Final = 2_048
-"""The cost of a read, in half messages whose topics are found together, and the bytes that cost as much as one."""
 _CALL_BYTES: Final = 128
 """This much of a half message, which may consist of properties, costs about as much as a small request."""
 _SMALL_BYTES: Final = 16 * 1024
@@ -171,20 +168,11 @@ class TransactionResolver:
         half = await self.read(transaction) if data is None else decode_record(data)
         return "" if half is None else real_topic(half)
 
-    async def topics_of(self, transactions: Sequence[int], pacer: Pacer) -> list[str]:
-        """Like `topic_of` for each transaction, and several times as fast as a user can begin them."""
-        topics: list[str] = []
-        while rest := transactions[len(topics) :]:
-            halves = self.read_cached(rest)
-            for transaction, data in zip(rest, halves, strict=False):
-                if data is None:
-                    topics.append(await self.topic_of(transaction))
-                    await pacer.add(_READ_WEIGHT)
-                else:
-                    name = find_property(data, b"REAL_TOPIC\x01", properties_start(data, 0))
-                    topics.append((name or b"").decode(errors="replace"))
-            await pacer.add(_READ_WEIGHT + len(halves) + sum(map(len, filter(None, halves))) // _WEIGHT_BYTES)
-        return topics
+    def cached_topics(self, transactions: Sequence[int]) -> tuple[list[str | None], int]:
+        """Return the topics of the half messages that `read_cached` returns, and the number of bytes read."""
+        halves = self.read_cached(transactions)
+        names = (data and find_property(data, b"REAL_TOPIC\x01", properties_start(data, 0)) for data in halves)
+        return [name.decode(errors="replace") if name else None for name in names], sum(map(len, filter(None, halves)))
 
     async def read_encoded(self, transaction: int) -> bytes | None:
         """Return a transaction's half message, or None if it cannot be read right now.

@@ -31,6 +31,7 @@ from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.pop_info import RETRY_V2, pop_retry_topic
+from quorate.runtime.boundaries import observe_contained
 from tests.support.broker.passes import at_most_per_pass, lines_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import HOUR_MS, G, H, Request, T, U, create_topic, heartbeat, pop, secured, send
 from tests.support.broker.trims import log
@@ -106,12 +107,11 @@ async def test_the_topics_of_open_transactions_are_read_together(tmp_path: Path)
         for number, topic in enumerate(topics):
             body = bytes(2 * LARGE_RECORD_BYTES) if number == 7 else b"\x02REAL_TOPIC\x01forged\x02"
             await rig.ok("root", send(topic, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", body, f=4))
-        scheduler = broker.check_back_scheduler
+        (scheduler := broker.check_back_scheduler)._scan(trio.current_time())
         with patch.object(scheduler._resolver, "topic_of", wraps=scheduler._resolver.topic_of) as one_by_one:
             await scheduler._add_to_backlog(trio.current_time() + 86_400)
         found = {each: topic for topic, own in scheduler._backlog._by_topic.items() for each in own}
-        assert len(found) > PART_CALLS and found == dict(enumerate(topics[: len(found)]))
-        assert one_by_one.call_count == 1
+        assert found == dict(enumerate(topics)) and one_by_one.call_count == 1
 
 
 async def test_retries_move_while_another_users_subscriptions_are_examined(tmp_path: Path) -> None:
@@ -132,6 +132,41 @@ async def test_retries_move_while_another_users_subscriptions_are_examined(tmp_p
             events.clear()
             await wait_until(lambda: "examined" in events)
         assert events[0] == "moved"
+
+
+async def test_retries_move_again_after_an_exception_in_a_scan(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        mover = rig.broker().retry_migration
+        await rig.ok("root", create_topic(f"%RETRY%{H}"))
+        await rig.ask("other", pop(U, H))
+        with observe_contained() as seen, patch.object(mover, "_backlogs", side_effect=RuntimeError):
+            await wait_until(lambda: seen)
+        await rig.ok("root", send(f"%RETRY%{H}", f"RETRY_TOPIC\x01{U}\x02", e=0))
+        await wait_until(lambda: rig.broker().pop_batcher.next_offset(H, f"%RETRY%{H}", 0))
+
+
+async def test_the_retries_of_a_group_stay_in_one_users_scan_when_its_members_change(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", send(e=0))
+        await rig.ok("consumer", pop())
+        await rig.ok("root", heartbeat("client", {G: [T, f"%RETRY%{G}"]}))
+        by_user = await rig.broker().retry_migration._groups_by_user()
+        assert [user for user, groups in by_user.items() if groups.connected] == ["consumer"]
+
+
+async def test_check_backs_wait_for_one_scan_interval_while_half_messages_are_read_from_disk(tmp_path: Path) -> None:
+    async def slowly(_transaction):
+        await trio.sleep(0.3)
+        return T
+
+    async with secured(tmp_path, transaction_timeout_ms=HOUR_MS) as rig:
+        scheduler = rig.broker().check_back_scheduler
+        for _ in range(8):
+            await rig.half()
+        scheduler._scan(trio.current_time())
+        with patch.multiple(scheduler._resolver, topic_of=slowly, read_cached=lambda rest: [None] * len(rest)):
+            await scheduler._add_to_backlog(trio.current_time() + 86_400)
+        assert scheduler._backlog.end == 4
 
 
 async def test_a_user_gets_many_cheap_redeliveries_for_a_costly_one_of_another(tmp_path: Path, monkeypatch) -> None:
