@@ -14,7 +14,7 @@ import trio
 
 from broker.service import Done, ErrorCode, Failure
 from broker.shares import Shares, user_of
-from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices
+from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices, give_way
 
 if TYPE_CHECKING:
     from quorate.access.control import Principal
@@ -85,7 +85,7 @@ class FairQueue:
             if not self._calls:
                 self._added = trio.Event()
             await self._added.wait()
-            until = self._monotonic() + self._slice_s
+            until = (began := self._monotonic()) + self._slice_s
             user = None
             while self._calls and self._monotonic() < until:
                 calls = self._calls[user := next(iter(self._calls))]
@@ -95,6 +95,7 @@ class FairQueue:
             if user in self._calls:
                 self._calls[user] = self._calls.pop(user)
             flush()
+            await give_way(self._monotonic() - began, self._monotonic)
 
 
 class Turns:

@@ -106,7 +106,7 @@ class ReplicatedTables:
         self.delay = self.add("delay", DelayProgress())
         self._is_checked = True
         leases = PopLeases(self.cleanup)
-        self.pop_users = self.add("pop_users", PopUsers())  # it must be restored before the pops
+        self.pop_users = PopUsers()
         self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases, self.pop_users.get))
         self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases))
         self.request_modes = self.add("request_modes", RequestModes())
@@ -138,6 +138,7 @@ class ReplicatedTables:
         self.interrupted_pops = self.add("interrupted_pops", self.pop_order.interrupted)
         self.reset_ids = self.add("reset_ids", ResetIds())
         self.open_starts = self.add("open_starts", OpenStarts())
+        self.add("pop_users", self.pop_users)
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""
@@ -314,7 +315,8 @@ class ReplicatedTables:
 
         Raises LookupError, TypeError, ValueError or MsgspecError if a table has an unexpected format.
         """
-        for name, table in self._tables.items():
+        # The deadlines of the pops need their users.
+        for name, table in ({"pop_users": self.pop_users} | self._tables).items():
             table.restore(snapshot.get(name))
 
     def clear(self) -> None:

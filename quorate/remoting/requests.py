@@ -10,7 +10,7 @@ from quorate.remoting.connection import Connection, Log
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, RefusedFrame
 from quorate.remoting.outbox import Backlog
-from quorate.remoting.time_slices import TimeSlices
+from quorate.remoting.time_slices import TimeSlices, give_way
 from quorate.runtime.env import Buffer, Clock
 
 AT_ONCE: Final = 1024
@@ -227,7 +227,8 @@ class Requests:
                 connection.is_scheduled = False
                 self._handler.on_read_done()
             connection.flush()
-            slices.spent += self._clock.monotonic() - began
+            slices.spent += (spent_s := self._clock.monotonic() - began)
+            await give_way(spent_s, self._clock.monotonic)
         if self._error is not None:
             self._log.warning("connection closed: bad bytes", peer=connection.peer_text, reason=str(self._error))
             connection.close(str(self._error))

@@ -111,7 +111,7 @@ async def serve(
         server.backlog = backlog or server.backlog
         server.closes_with_reset = closes_with_reset
         boundaries.start_soon(nursery, server.close_idle)
-        nursery.start_soon(server.slices.run)
+        nursery.start_soon(server.slices.run, env.clock.monotonic)
         for each in further:
             nursery.start_soon(server.accept_from, each, nursery)
         task_status.started(listener.address)

@@ -10,6 +10,7 @@ many connections gains a user nothing.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import trio
@@ -24,6 +25,21 @@ tasks."""
 WAKEUPS_PER_PASS: Final = 4
 USER_WAKEUPS_MAX: Final = 64
 """A quarter of a user's clients are resumed, up to this many. Those that find the time slice used up wait again."""
+SECONDS_PER_PASS: Final = 0.001
+"""Other tasks get one more pass of the event loop for each such time that clients have taken."""
+
+
+async def give_way(spent_s: float, monotonic: Callable[[], float]) -> None:
+    """After `spent_s` of work for clients, let other tasks run for up to as long.
+
+    A commit or a background scan needs many short passes, so one pass for each time slice would starve it.
+    """
+    spent_s = min(spent_s, SOFT_LIMIT_S)
+    until = monotonic() + spent_s
+    for _ in range(int(spent_s / SECONDS_PER_PASS)):
+        await trio.lowlevel.checkpoint()
+        if monotonic() >= until:
+            return
 
 
 class TimeSlices:
@@ -72,13 +88,14 @@ class TimeSlices:
         """Renew the time budget for client requests. Call this after all other tasks have had a chance to run."""
         self.spent = 0.0
 
-    async def run(self) -> None:
+    async def run(self, monotonic: Callable[[], float] = float) -> None:
         """Resume the tasks blocked in `wait`, a few of one user in each event loop iteration, until cancelled."""
         while True:
             await self._has_waiters.wait()
             self._has_waiters = trio.Event()
             while self._waiting:
                 await trio.lowlevel.checkpoint()
+                await give_way(self.spent, monotonic)
                 self.reset()
                 self._resumed = None
                 clients = self._waiting.pop(user := next(iter(self._waiting)))

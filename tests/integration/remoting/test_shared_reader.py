@@ -164,6 +164,16 @@ async def test_reading_keeps_up_with_other_tasks_that_take_whole_time_slices() -
     assert passes <= 4, "16 connections in each pass would take 20"
 
 
+async def test_other_tasks_get_many_passes_between_the_steps_of_one_connection() -> None:
+    handler, passes = Busy(SOFT_LIMIT_S / 2), 0
+    async with clients_of(handler, 1) as [stream]:
+        stream.send_nowait([REQUEST * (4 * AT_ONCE)])
+        while handler.requests < 4 * AT_ONCE:
+            passes += handler.reads > 0
+            await trio.lowlevel.checkpoint()
+    assert passes >= 4 * handler.reads
+
+
 async def test_thousands_of_requests_in_one_read_are_handled_in_steps() -> None:
     handler = Busy()
     async with clients_of(handler, 1) as [stream]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from quorate.remoting.time_slices import SOFT_LIMIT_S, WAKEUPS_PER_PASS, TimeSlices
@@ -45,3 +46,21 @@ def test_the_count_continues_while_clients_keep_the_loop_busy():
         slices.spent += 0.001
         now += 0.0011
     assert not slices.has_budget
+
+
+@pytest.mark.parametrize(("step_s", "expected"), [(0.0, range(20, 30)), (SOFT_LIMIT_S / 2, range(2, 10))])
+async def test_other_tasks_get_many_passes_after_a_time_slice_but_no_more_time(nursery, step_s, expected):
+    slices, steps = TimeSlices(), [0]
+
+    async def background():
+        while True:
+            steps[-1] += 1
+            await trio.lowlevel.checkpoint()
+
+    nursery.start_soon(slices.run, lambda: sum(steps) * step_s)
+    nursery.start_soon(background)
+    for _ in range(5):
+        slices.spent = SOFT_LIMIT_S
+        await slices.wait("user")
+        steps.append(0)
+    assert all(each in expected for each in steps[1:-1]), steps
