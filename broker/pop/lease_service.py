@@ -20,7 +20,6 @@ from collections.abc import Callable, Set
 from functools import partial
 from typing import Final
 
-import trio
 from attrs import evolve
 
 from broker.access.service import AccessService
@@ -35,7 +34,7 @@ from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of, offsets_of
 from broker.state.pop_leases import Lease, Receiver
-from broker.steps import PART_CALLS, PART_ROWS
+from broker.steps import PART_CALLS, PART_ROWS, Pacer, Steps
 from quorate.grpc.arrivals import IN_TIME_S, PING_AFTER_S
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
@@ -91,7 +90,10 @@ class LeaseService:
         self._leases = state.tables.pop_leases
         self._clock = state.env.clock
         self._gone: dict[str, bool] = {}
-        """The clients that have gone since the last scan of the leases, and whether each has shut down cleanly."""
+        """The clients that have gone since their leases were checked, and whether each has shut down cleanly."""
+        self._term = -1
+        self._inherited: set[Lease] = set()
+        """The leases that existed when this node began to lead in `_term`, and have not been checked since."""
 
     # ----------------------------------------------------------------------------------------------- lost responses
 
@@ -273,36 +275,52 @@ class LeaseService:
     # ------------------------------------------------------------------------------------------------- auto-renewal
 
     def client_gone(self, client_id: str, is_clean: bool) -> None:
-        """Release the client's auto-renewed messages at the next scan, even if this node has just become leader."""
+        """Release the client's auto-renewed messages within one interval, even if this node has just become leader."""
         self._gone[client_id] = is_clean
         self._state.changes.announce()
 
     async def run(self) -> None:
         """End the auto-renewed leases whose client has gone or never got the response. Runs until cancelled."""
-        state = self._state
-        term = -1
-        idle = IdleWait(state.changes, self._clock)
+        state, idle, pacer = self._state, IdleWait(self._state.changes, self._clock), Pacer(PART_CALLS)
         while True:
             if not self._gone and not (state.ready and self._leases.unowned()):
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, RELEASE_INTERVAL_S))
-            gone, self._gone = self._gone, {}
-            if is_new_leader := state.is_ready_leader and state.term != term:
-                term = state.term
-            now, calls = self._clock.monotonic(), 0
-            for lease in list(self._leases.unowned()) if gone or state.ready else ():
-                if calls >= PART_CALLS:
-                    await trio.lowlevel.checkpoint()
-                    now, calls = self._clock.monotonic(), 0
-                calls += 1
-                lease.is_returned |= lease.auto_renew and gone.get(lease.receiver.client_id, False)
-                if is_new_leader:
-                    lease.awaited_until = lease.confirm_by = lease.reachable_at = None
-                    lease.is_released = False
-                is_open = lease.auto_renew and not lease.is_released and lease in self._leases.unowned()
-                if is_open and state.is_ready_leader and state.term == term:
-                    self._check(lease, now, has_gone=lease.receiver.client_id in gone)
-                    calls += lease.count * lease.is_released
+            if state.is_ready_leader and state.term != self._term:
+                self._term, self._inherited = state.term, set(self._leases.unowned())
+            # A client that has gone takes its user's turn, so that it does not wait for the scan of all leases.
+            for client_id in list(self._gone):
+                await pacer.add()
+                leases = self._leases.of_client(client_id)
+                steps, turn = self._visit(leases, self._gone[client_id]), state.tables.turn_of
+                if not leases or state.steps.once(("gone", client_id), steps, turn(leases[0].receiver.group)):
+                    del self._gone[client_id]
+            if state.ready:
+                state.steps.once("leases", self._visit_all())
+
+    def _visit_all(self) -> Steps[None]:
+        term = self._term
+        yield from self._visit(list(self._leases.unowned()), None)
+        if term == self._term:
+            self._inherited = set()
+
+    def _visit(self, leases: list[Lease], is_clean: bool | None) -> Steps[None]:
+        """Check leases. `is_clean` is None unless their client has gone."""
+        state, calls, now = self._state, PART_CALLS, 0.0
+        for lease in leases:
+            if calls >= PART_CALLS:
+                yield None
+                now, calls = self._clock.monotonic(), 0
+            calls += 1
+            lease.is_returned |= lease.auto_renew and bool(is_clean)
+            if lease in self._inherited:
+                self._inherited.remove(lease)
+                lease.awaited_until = lease.confirm_by = lease.reachable_at = None
+                lease.is_released = False
+            is_open = lease.auto_renew and not lease.is_released and lease in self._leases.unowned()
+            if is_open and state.is_ready_leader and state.term == self._term:
+                self._check(lease, now, has_gone=is_clean is not None)
+                calls += lease.count * lease.is_released
 
     def _check(self, lease: Lease, now: float, *, has_gone: bool) -> None:
         """End the lease if it is due. A client that has crashed or fallen silent costs its messages an attempt."""

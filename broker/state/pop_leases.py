@@ -118,6 +118,8 @@ class PopLeases:
         self._newest = 0
         """The partition that takes new leases."""
         self._unowned: dict[Lease, None] = {}
+        self._by_client: dict[str, dict[Lease, None]] = {}
+        """The unowned leases by client id."""
         self._by_owner: dict[str, dict[Lease, None]] = {}
         self._attempts: dict[tuple[str, str], tuple[int, int]] = {}
         """By owner and attempt id, the number of ordered leases, and the highest serial that one of them has had."""
@@ -130,6 +132,10 @@ class PopLeases:
 
     def unowned(self) -> Collection[Lease]:
         return self._unowned.keys()
+
+    def of_client(self, client_id: str) -> list[Lease]:
+        """Return a client's unowned leases, oldest first."""
+        return list(self._by_client.get(client_id, ()))
 
     def owners(self) -> Collection[str]:
         """Return the tokens of the owners that have leases."""
@@ -171,6 +177,7 @@ class PopLeases:
             self._all.remove(lease.partition, lease)
             if lease.owner is None:
                 del self._unowned[lease]
+                _discard(self._by_client, lease.receiver.client_id, lease)
                 _discard(self._unconfirmed, lease.receiver, lease)
             else:
                 _discard(self._by_owner, lease.owner.token, lease)
@@ -234,6 +241,7 @@ class PopLeases:
         lease.partition = self._newest
         if lease.owner is None:
             self._unowned[lease] = None
+            self._by_client.setdefault(lease.receiver.client_id, {})[lease] = None
             self._unconfirmed.setdefault(lease.receiver, {})[lease] = None
         else:
             self._by_owner.setdefault(lease.owner.token, {})[lease] = None
@@ -277,6 +285,7 @@ class PopLeases:
         self._removed.clear()
         self._all = Partitions()
         self._unowned.clear()
+        self._by_client.clear()
         self._by_owner.clear()
         self._attempts.clear()
         self._unconfirmed.clear()

@@ -9,66 +9,82 @@ from __future__ import annotations
 from array import array
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from itertools import batched, chain, islice
-from typing import Final
+from functools import partial
+from itertools import islice
 
-from broker.steps import PART_ROWS, Pacer
+from broker.steps import PART_CALLS
 from quorate.access.control import AccessControl
 from quorate.access.model import Action, Kind, RuleIndex
 
-_TOPIC_ROWS: Final = 128
-"""Preparing a topic for a round costs about as much as this many transactions."""
+
+class _Rotation:
+    """A first-in, first-out queue of transactions that takes 8 bytes for each."""
+
+    __slots__ = ("added", "next")
+
+    def __init__(self) -> None:
+        self.added, self.next = array("q"), array("q")
+
+    def __len__(self) -> int:
+        return len(self.added) + len(self.next)
+
+    def take(self) -> int:
+        if not self.next:
+            self.added, self.next = array("q"), self.added
+            self.next.reverse()
+        return self.next.pop()
 
 
 class Backlog:
     """The open transactions that are old enough for a check-back, by topic. Only the leader keeps them."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_open: Callable[[int], bool], users_of: Callable[[str], str]) -> None:
+        self._is_open, self._users_of = is_open, users_of
         self.end = 0
         """The transactions from this id on have not been added yet."""
-        self.round: Iterator[int] = iter(())
-        """The transactions that remain of the current round."""
-        self._by_topic: OrderedDict[str, array[int]] = OrderedDict()
-        """The topic that has waited longest for its turn comes first."""
-        self._taken: dict[str, int] = {}
-        """How many of a topic's transactions the round has taken, or 0 once it has taken all."""
+        self.round: Iterator[int | None] = iter(())
+        """The transactions that remain of the current round. None stands for some that have ended."""
+        self._by_topic: dict[str, _Rotation] = {}
+        self._turns: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
+        """The topics by their users. The one that has waited longest for its turn comes first."""
 
     def add(self, transaction: int, topic: str) -> None:
         if topic not in self._by_topic:
-            self._by_topic[topic] = array("q")
-        self._by_topic[topic].append(transaction)
+            self._by_topic[topic] = _Rotation()
+            self._turns[self._users_of(topic)][topic] = None
+        self._by_topic[topic].added.append(transaction)
         self.end = transaction + 1
 
-    async def begin_round(self, is_open: Callable[[int], bool], users_of: Callable[[str], str]) -> int:
-        """Replace the current round, and return the size of the new one. Each topic continues where it has stopped."""
-        by_users: defaultdict[str, list[Iterator[int]]] = defaultdict(list)
-        pacer, count = Pacer(32 * PART_ROWS), 0
-        for topic in list(self._by_topic):
-            former, kept, taken = self._by_topic.pop(topic), array("q"), self._taken.pop(topic, 0)
-            for part in batched(chain(former[taken:], former[:taken]), PART_ROWS, strict=False):
-                kept.extend(filter(is_open, part))
-                await pacer.add(len(part) + _TOPIC_ROWS)
-            if kept:
-                self._by_topic[topic] = kept
-                by_users[users_of(topic)].append(self._take(topic, len(kept)))
-                count += len(kept)
-        self.round = in_turn(map(in_turn, by_users.values()))
-        return count
+    def begin_round(self) -> None:
+        """Replace the current round. Each topic continues where it has stopped, and is visited only in its turn."""
+        self._turns = defaultdict(OrderedDict, {users: topics for users, topics in self._turns.items() if topics})
+        turns = [map(partial(self._take, users), list(topics)) for users, topics in self._turns.items()]
+        self.round = in_turn(map(in_turn, turns))
 
-    def _take(self, topic: str, count: int) -> Iterator[int]:
-        for at in range(count):
-            self._taken[topic] = (at + 1) % count
-            self._by_topic.move_to_end(topic)
-            yield self._by_topic[topic][at]
+    def _take(self, users: str, topic: str) -> Iterator[int | None]:
+        rotation, left = self._by_topic[topic], len(self._by_topic[topic])
+        while left:
+            found = None
+            for _ in range(min(left, PART_CALLS)):
+                left -= 1
+                if self._is_open(transaction := rotation.take()):
+                    rotation.added.append(found := transaction)
+                    break
+            del self._turns[users][topic]
+            if rotation:
+                self._turns[users := self._users_of(topic)][topic] = None  # the rules may have changed
+            else:
+                del self._by_topic[topic]
+            yield found
 
 
-def in_turn(sources: Iterable[Iterator[int]]) -> Iterator[int]:
-    """Yield one transaction of each source at a time."""
-    waiting = deque(sources)
-    while waiting:
-        for transaction in islice(source := waiting.popleft(), 1):
+def in_turn[T](sources: Iterable[Iterator[T]]) -> Iterator[T]:
+    """Yield one item of each source at a time."""
+    new, waiting = iter(sources), deque[Iterator[T]]()
+    while (source := next(new, None)) or (source := waiting.popleft() if waiting else None):
+        for item in islice(source, 1):
             waiting.append(source)
-            yield transaction
+            yield item
 
 
 class Publishers:

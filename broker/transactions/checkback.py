@@ -137,7 +137,7 @@ class CheckBackScheduler:
         self._rounds = self._table.rounds
         self._next_s = 0.0
         self._scan_s = max(0.001, min(SCAN_S, self._interval_s / 4, self._timeout_s / 4))
-        self._backlog = Backlog()
+        self._backlog = self._new_backlog()
         self._read_bytes = Pacer(STEP_BYTES)
         self._pause_s = 0.0
         """What each transaction of the current round adds to the pause after its batch."""
@@ -145,9 +145,12 @@ class CheckBackScheduler:
         """The open transactions whose last allowed check-back was sent under this leader."""
         state.on_role.append(self._forget_leadership)
 
+    def _new_backlog(self) -> Backlog:
+        return Backlog(self._table.is_open, self._sender.publishers.of)
+
     def _forget_leadership(self, *_role: object) -> None:
         self._asked_last.clear()
-        self._backlog = Backlog()
+        self._backlog = self._new_backlog()
 
     async def run(self) -> None:
         """Track new half messages and, on the leader, send check-backs periodically. Runs until cancelled."""
@@ -162,7 +165,7 @@ class CheckBackScheduler:
             if self._state.is_ready_leader:
                 await self._add_to_backlog(now)
                 if now >= self._next_s:
-                    await self._begin_round(now)
+                    self._begin_round(now)
                 await self._check_all()
             await clock.sleep_until(tick)
 
@@ -171,7 +174,7 @@ class CheckBackScheduler:
         if not state.raft.is_serving or self._runs != state.runs:
             self._runs = state.runs
             self._ages.forget()
-            self._backlog = Backlog()
+            self._backlog = self._new_backlog()
             self._rounds = self._table.rounds
             if not state.raft.is_serving:
                 return
@@ -236,11 +239,12 @@ class CheckBackScheduler:
             del rest[: len(topics)]
             await pacer.add(_READ_WEIGHT + len(topics) + nbytes // _WEIGHT_BYTES)
 
-    async def _begin_round(self, now: float) -> None:
+    def _begin_round(self, now: float) -> None:
         """Begin a round even if the last one is unfinished, because a large backlog can take many intervals."""
         self._next_s = now + self._interval_s
         self._asked_last = set(filter(self._table.is_open, self._asked_last))
-        count = await self._backlog.begin_round(self._table.is_open, self._sender.publishers.of)
+        self._backlog.begin_round()
+        count = self._table.count_open(self._backlog.end)
         self._pause_s = min(PAUSE_MAX_S / STEP, self._interval_s * SHARE_OF_ROUND / max(1, count))
 
     async def _check_all(self) -> None:
@@ -248,11 +252,12 @@ class CheckBackScheduler:
         clock = self._state.env.clock
         until = clock.monotonic() + self._scan_s
         while self._state.is_ready_leader and (batch := list(islice(self._backlog.round, STEP))):
-            rest: Sequence[int] = batch
+            rest: Sequence[int] = [each for each in batch if each is not None]
+            pause_s = self._pause_s * len(rest)
             while rest:
                 rest = await self._check(rest)
             self._rounds = self._table.rounds
-            await clock.sleep(self._pause_s * len(batch))
+            await clock.sleep(pause_s)
             if clock.monotonic() >= until:
                 return
 

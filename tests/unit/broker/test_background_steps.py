@@ -2,7 +2,7 @@
 
 import sys
 from base64 import b64encode
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
@@ -26,6 +26,7 @@ from broker.stats import SEND_BACK_NUMS
 from broker.steps import PART_CALLS, PART_ROWS, by_weight
 from broker.storage.key_index import Rows
 from broker.timers import service as timers
+from broker.transactions.backlog import Backlog
 from broker.transactions.resolve import Decision
 from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode as Code
@@ -110,7 +111,7 @@ async def test_the_topics_of_open_transactions_are_read_together(tmp_path: Path)
         (scheduler := broker.check_back_scheduler)._scan(trio.current_time())
         with patch.object(scheduler._resolver, "topic_of", wraps=scheduler._resolver.topic_of) as one_by_one:
             await scheduler._add_to_backlog(trio.current_time() + 86_400)
-        found = {each: topic for topic, own in scheduler._backlog._by_topic.items() for each in own}
+        found = {each: topic for topic, own in scheduler._backlog._by_topic.items() for each in own.added}
         assert found == dict(enumerate(topics)) and one_by_one.call_count == 1
 
 
@@ -167,6 +168,45 @@ async def test_check_backs_wait_for_one_scan_interval_while_half_messages_are_re
         with patch.multiple(scheduler._resolver, topic_of=slowly, read_cached=lambda rest: [None] * len(rest)):
             await scheduler._add_to_backlog(trio.current_time() + 86_400)
         assert scheduler._backlog.end == 4
+
+
+def test_a_round_of_check_backs_visits_another_users_topics_only_in_their_turn() -> None:
+    backlog = Backlog(is_open := Mock(return_value=True), lambda topic: topic[0])
+    for transaction in range(1_000):
+        backlog.add(transaction, f"a{transaction}")
+    backlog.add(1_000, "b")
+    backlog.begin_round()
+    assert list(islice(backlog.round, 3)) == [0, 1_000, 1] and is_open.call_count == 3
+    backlog.begin_round()
+    assert list(backlog.round) == [2, 1_000, *range(3, 1_000), 0, 1]
+
+
+def test_a_round_of_check_backs_drops_ended_transactions_in_steps_and_follows_the_rules() -> None:
+    users = {"a": "first", "b": "first", "c": "first"}
+    backlog = Backlog(lambda transaction: transaction >= 3 * PART_CALLS, users.get)
+    for transaction, topic in enumerate("a" * 3 * PART_CALLS + "bbcc"):
+        backlog.add(transaction, topic)
+    users["c"] = "second"
+    backlog.begin_round()
+    assert [each and each % PART_CALLS for each in backlog.round] == [None, 0, 2, None, 1, 3, None]
+    backlog.begin_round()
+    assert {users: list(topics) for users, topics in backlog._turns.items()} == {"first": ["b"], "second": ["c"]}
+    assert sorted(backlog._by_topic) == ["b", "c"]
+
+
+async def test_a_departed_clients_messages_return_while_a_scan_of_all_leases_goes_on(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        broker, node = rig.broker(), rig.cluster.nodes[rig.leader]
+        await add_pops(rig, range(count := 16 * PART_CALLS))
+        for at in range(count):
+            receiver, rows = (G, T, 0, "last" if at == count - 1 else "other"), [[G, T, 0, at, 1, 1]]
+            broker.state.proposer.propose_op(("pop_lease", *receiver, False, True, "", "", rows), Mock())
+        await log(node, "pop_user", G, "consumer")
+        checked = []
+        with patch.object(broker.leases, "_check", lambda lease, _now, has_gone: checked.append(has_gone)):
+            broker.leases.client_gone("last", True)
+            await wait_until(lambda: any(checked))
+        assert checked.index(True) < count / 2
 
 
 async def test_a_user_gets_many_cheap_redeliveries_for_a_costly_one_of_another(tmp_path: Path, monkeypatch) -> None:

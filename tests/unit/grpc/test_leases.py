@@ -20,7 +20,7 @@ from quorate.grpc.clients import CLIENTS, CPP, DOTNET, GO, JAVA, PYTHON, RUST
 from quorate.grpc.http2 import Http2
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import send_ext
-from tests.support.broker.passes import at_most_per_pass
+from tests.support.broker.passes import at_most_per_pass, set_step_clock, slow_clock
 from tests.support.broker.secured import G, T
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcClient
@@ -306,6 +306,7 @@ async def test_many_leases_are_examined_in_steps(tmp_path: Path, monkeypatch: py
         for _ in range(5):
             await send_bodies(rig, b"m")
             assert len(await push_receive(client)) == 1
+        set_step_clock(rig.broker(), slow_clock().monotonic)
         with at_most_per_pass(2, LeaseService, "_check"):
             await trio.sleep(2)
 
