@@ -14,7 +14,7 @@ import trio
 
 from broker.service import Done, ErrorCode, Failure
 from broker.shares import Shares, user_of
-from quorate.remoting.time_slices import SOFT_LIMIT_S, TimeSlices, give_way
+from quorate.remoting.time_slices import SECONDS_PER_PASS, SOFT_LIMIT_S, TimeSlices, give_way
 
 if TYPE_CHECKING:
     from quorate.access.control import Principal
@@ -84,7 +84,7 @@ class FairQueue:
         while True:
             if not self._calls:
                 self._added = trio.Event()
-            await self._added.wait()
+                await self._added.wait()
             until = (began := self._monotonic()) + self._slice_s
             user = None
             while self._calls and self._monotonic() < until:
@@ -95,7 +95,7 @@ class FairQueue:
             if user in self._calls:
                 self._calls[user] = self._calls.pop(user)
             flush()
-            await give_way(self._monotonic() - began, self._monotonic)
+            await give_way(max(self._monotonic() - began, SECONDS_PER_PASS), self._monotonic)
 
 
 class Turns:

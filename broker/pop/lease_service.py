@@ -91,6 +91,8 @@ class LeaseService:
         self._clock = state.env.clock
         self._gone: dict[str, bool] = {}
         """The clients that have gone since their leases were checked, and whether each has shut down cleanly."""
+        self._departing: set[str] = set()
+        """The clients that have gone and whose leases are being checked."""
         self._term = -1
         self._inherited: set[Lease] = set()
         """The leases that existed when this node began to lead in `_term`, and have not been checked since."""
@@ -291,12 +293,20 @@ class LeaseService:
             # A client that has gone takes its user's turn, so that it does not wait for the scan of all leases.
             for client_id in list(self._gone):
                 await pacer.add()
-                leases = self._leases.of_client(client_id)
-                steps, turn = self._visit(leases, self._gone[client_id]), state.tables.turn_of
-                if not leases or state.steps.once(("gone", client_id), steps, turn(leases[0].receiver.group)):
-                    del self._gone[client_id]
+                if client_id not in self._departing:
+                    is_clean = self._gone.pop(client_id)
+                    if leases := self._leases.of_client(client_id):
+                        steps = self._visit_departed(client_id, leases, is_clean)
+                        state.steps.once(("gone", client_id), steps, state.tables.turn_of(leases[0].receiver.group))
             if state.ready:
                 state.steps.once("leases", self._visit_all())
+
+    def _visit_departed(self, client_id: str, leases: list[Lease], is_clean: bool) -> Steps[None]:
+        self._departing.add(client_id)
+        try:
+            yield from self._visit(leases, is_clean)
+        finally:
+            self._departing.remove(client_id)
 
     def _visit_all(self) -> Steps[None]:
         term = self._term
@@ -317,6 +327,8 @@ class LeaseService:
                 self._inherited.remove(lease)
                 lease.awaited_until = lease.confirm_by = lease.reachable_at = None
                 lease.is_released = False
+            if is_clean is None and ((client := lease.receiver.client_id) in self._gone or client in self._departing):
+                continue  # this would take a clean shutdown for a crash
             is_open = lease.auto_renew and not lease.is_released and lease in self._leases.unowned()
             if is_open and state.is_ready_leader and state.term == self._term:
                 self._check(lease, now, has_gone=is_clean is not None)

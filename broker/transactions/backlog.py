@@ -46,7 +46,7 @@ class Backlog:
         """The transactions that remain of the current round. None stands for some that have ended."""
         self._by_topic: dict[str, _Rotation] = {}
         self._turns: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
-        """The topics by their users. The one that has waited longest for its turn comes first."""
+        """The topics by their users. Of both, those that have waited longest for their turn come first."""
 
     def add(self, transaction: int, topic: str) -> None:
         if topic not in self._by_topic:
@@ -70,6 +70,7 @@ class Backlog:
                 if self._is_open(transaction := rotation.take()):
                     rotation.added.append(found := transaction)
                     break
+            self._turns[users] = self._turns.pop(users)
             del self._turns[users][topic]
             if rotation:
                 self._turns[users := self._users_of(topic)][topic] = None  # the rules may have changed

@@ -23,11 +23,12 @@ from broker.remoting.incremental import BEGUN_MAX
 from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import LARGE_RECORD_BYTES, STEP_BYTES
 from broker.stats import SEND_BACK_NUMS
-from broker.steps import PART_CALLS, PART_ROWS, by_weight
+from broker.steps import PART_CALLS, PART_ROWS, SLICE_S, by_weight
 from broker.storage.key_index import Rows
 from broker.timers import service as timers
 from broker.transactions.backlog import Backlog
 from broker.transactions.resolve import Decision
+from broker.turns import FairQueue
 from quorate.access.control import Principal
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.message_codec import encode_batch_item
@@ -178,7 +179,32 @@ def test_a_round_of_check_backs_visits_another_users_topics_only_in_their_turn()
     backlog.begin_round()
     assert list(islice(backlog.round, 3)) == [0, 1_000, 1] and is_open.call_count == 3
     backlog.begin_round()
-    assert list(backlog.round) == [2, 1_000, *range(3, 1_000), 0, 1]
+    assert list(backlog.round) == [1_000, *range(2, 1_000), 0, 1]
+
+
+def test_unfinished_rounds_of_check_backs_reach_every_user() -> None:
+    backlog, checked = Backlog(lambda _transaction: True, str), []
+    for transaction in range(5):
+        backlog.add(transaction, f"t{transaction}")
+    for _ in range(3):
+        backlog.begin_round()
+        checked += islice(backlog.round, 2)
+    assert checked == [0, 1, 2, 3, 4, 0]
+
+
+async def test_a_fair_queue_has_a_slice_in_each_pass_beside_a_task_that_takes_longer(nursery) -> None:
+    def work():
+        now[0] += SLICE_S
+
+    now, passes = [0.0], 0
+    queue = FairQueue(SimpleNamespace(monotonic=lambda: now[0]), SLICE_S / 2)
+    nursery.start_soon(queue.run, lambda: None)
+    for _ in range(40):
+        queue.add("user", work)
+    while "user" in queue:
+        now[0], passes = now[0] + 2 * SLICE_S, passes + 1
+        await trio.lowlevel.checkpoint()
+    assert passes < 70
 
 
 def test_a_round_of_check_backs_drops_ended_transactions_in_steps_and_follows_the_rules() -> None:

@@ -325,3 +325,20 @@ async def test_a_receive_examines_only_some_of_many_unconfirmed_leases(tmp_path:
         with patch.object(LeaseService, "_is_untouched", return_value=False) as examined:
             await push_receive(client)
         assert examined.call_count == 2
+
+
+async def test_a_clean_shutdown_costs_no_attempt_if_its_leases_take_several_steps(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("broker.pop.lease_service.PART_CALLS", 2)
+    async with grpc_rig(tmp_path) as rig:
+        client = await consumer(rig, "leaving")
+        assert await push_receive(client) == []
+        for _ in range(5):
+            await send_bodies(rig, b"m")
+            assert len(await push_receive(client)) == 1
+        await wait_until(lambda: all(lease.awaited_until for lease in leases_of(rig)))
+        await client.call("NotifyClientTermination", pb.NotifyClientTerminationRequest(group=pb.Resource(name=G)))
+        await wait_until(lambda: not leases_of(rig).unowned())
+        successor, attempts = await consumer(rig, "successor"), []
+        while len(attempts) < 5:
+            attempts += [each.system_properties.delivery_attempt for each in await push_receive(successor, 10)]
+        assert attempts == [1] * 5
