@@ -716,7 +716,7 @@ async def test_ended_transactions_leave_the_backlog_of_check_backs(tmp_path: Pat
         half, backlog = await rig.half(), rig.broker().check_back_scheduler._backlog
         await wait_until(lambda: backlog._by_topic, limit=1)
         await rig.ok("root", end_transaction(half))
-        await wait_until(lambda: not backlog._by_topic and not backlog._taken, limit=2)
+        await wait_until(lambda: not backlog._by_topic and not any(backlog._turns.values()), limit=2)
 
 
 async def test_a_grpc_send_has_a_limit_on_keys_and_properties(tmp_path: Path, monkeypatch) -> None:
