@@ -32,6 +32,11 @@ virtual_machine: VirtualMachine | None = None
 """Set by tests/unit/conftest.py while a unit test runs."""
 
 
+async def run_inline(function, *arguments):
+    """Replace `Env.run_in_thread` with a plain call."""
+    return function(*arguments)
+
+
 def seeded_env(seed: int) -> Env:
     """Return the real environment with random numbers that follow from the seed and the name of the stream."""
     env = real_env(lambda name: random.Random(f"{seed}/{name}"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from broker.storage.store_files import StoreFiles
 from quorate.runtime.faults.disk import FaultyFiles
 from tests.support.broker.queue_files import snapshot_of
 from tests.support.broker.state_kit import ManualClock, Node, make_env
+from tests.support.env import run_inline
 
 GREAT = 1 << 40
 
@@ -38,10 +38,6 @@ class _Disk(FaultyFiles):
 @pytest.fixture
 def disk(tmp_path: Path) -> _Disk:
     return _Disk(tmp_path)
-
-
-async def run_inline(function: Callable[..., Any], *arguments: Any) -> Any:
-    return function(*arguments)
 
 
 def test_units_wait_in_memory_and_are_readable(disk: _Disk, tmp_path: Path) -> None:

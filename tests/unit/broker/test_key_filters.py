@@ -12,6 +12,7 @@ from broker.storage import key_filters, key_index
 from broker.storage.key_index import KeyIndex, index_key
 from quorate.runtime.files import RealFiles
 from tests.support.broker.compaction import flip_byte
+from tests.support.env import run_inline
 
 KEYS = 8_192
 """The smallest segment size at which a filter covers 64 segments."""
@@ -29,10 +30,6 @@ def salt(nbytes):
     return SEEDS.randbytes(nbytes)
 
 
-async def inline(function, *args):
-    return function(*args)
-
-
 async def filled(folder, segments, wanted_in, index=None, first=0):
     """Each segment holds one message with random keys. Its position is the segment's number."""
     index, rng = index or KeyIndex(RealFiles(), str(folder), segment_keys=KEYS), random.Random(first)
@@ -41,8 +38,8 @@ async def filled(folder, segments, wanted_in, index=None, first=0):
         if number in wanted_in:
             hashes[number % KEYS] = WANTED
         index.extend(hashes, [number] * KEYS, 1_000)
-        await index.persist(inline)
-        await index.add_filter(salt, inline)
+        await index.persist(run_inline)
+        await index.add_filter(salt, run_inline)
     return index
 
 
@@ -99,7 +96,7 @@ async def test_a_damaged_filter_hides_nothing_and_is_built_again(tmp_path, damag
     index = await filled(tmp_path, 64, {5})
     damage(*filter_files(tmp_path))
     assert search(index) == ([5], 64)
-    assert await index.add_filter(salt, inline)
+    assert await index.add_filter(salt, run_inline)
     assert is_found_quickly(index, 5) and len(index.collect_dropped()) == 1
 
 
@@ -117,8 +114,8 @@ async def test_keys_that_fill_a_block_of_one_filter_do_not_fill_it_in_another(tm
     index = KeyIndex(RealFiles(), str(tmp_path), segment_keys=KEYS)
     for number in range(64):
         index.extend((chosen * KEYS)[:KEYS], [number] * KEYS, 1_000)
-    await index.persist(inline)
-    assert await index.add_filter(salt, inline) and search(index) == ([], 0)
+    await index.persist(run_inline)
+    assert await index.add_filter(salt, run_inline) and search(index) == ([], 0)
 
 
 @pytest.mark.parametrize("may_merge", [False, True])
@@ -128,7 +125,7 @@ async def test_a_paused_search_finds_the_keys_of_a_segment_that_is_rewritten_mea
     assert next(found) == 3
     for number, segment in enumerate(index.segments_before(2)):
         (kept := key_index.Rows()).extend(index.rows_of(segment), number, number + 1)
-        await index.replace(segment, kept, inline, may_merge=may_merge)
+        await index.replace(segment, kept, run_inline, may_merge=may_merge)
     for path in index.collect_dropped():
         RealFiles().unlink(path)
     assert list(found) == [1, 0]
@@ -147,7 +144,7 @@ async def test_a_restart_keeps_the_filters_that_the_checkpoint_lists(tmp_path, i
     again = KeyIndex(RealFiles(), str(tmp_path), segment_keys=KEYS)
     assert again.restore({name: value for name, value in snapshot.items() if is_listed or name != "filters"})
     assert len(filter_files(tmp_path)) == is_listed
-    assert await again.add_filter(salt, inline) is not is_listed
+    assert await again.add_filter(salt, run_inline) is not is_listed
     assert is_found_quickly(again, 5)
 
 
@@ -159,7 +156,7 @@ async def test_the_checkpoint_of_a_node_with_other_filters_hides_nothing(tmp_pat
         assert segment.filter_bit == segment.first_position - 1
     own = KeyIndex(RealFiles(), str(tmp_path / "own"), segment_keys=KEYS)
     assert own.restore(other.snapshot())
-    assert search(own)[0] == [5] and await own.add_filter(salt, inline)
+    assert search(own)[0] == [5] and await own.add_filter(salt, run_inline)
 
 
 async def test_a_filter_is_deleted_with_most_of_its_segments(tmp_path):

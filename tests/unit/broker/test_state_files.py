@@ -59,6 +59,7 @@ from tests.support.broker.state_kit import (
     tables_of,
 )
 from tests.support.dledger.crash_files import CrashFiles
+from tests.support.env import run_inline
 from tests.support.trees import TESTS
 
 VECTORS = TESTS / "vectors"
@@ -418,10 +419,6 @@ def test_an_entry_with_several_segments_of_keys_leaves_less_than_one_unsealed() 
     keys.extend(range(count), range(count), 1_000)
     assert [len(rows.hashes) for rows in (*keys._sealed, keys._active)] == [SEGMENT_KEYS_MAX] * 3 + [5]
     assert [each for rows in (*keys._sealed, keys._active) for each in rows.positions] == list(range(count))
-
-
-async def run_inline(function: Any, *args: Any) -> Any:
-    return function(*args)
 
 
 @pytest.mark.parametrize("sealed", ["memory", "sealed", "files"])

@@ -13,7 +13,7 @@ from dledger.store.incoming import IncomingLog, encode_manifest
 from dledger.store.manifest import Manifest, SegmentInfo
 from dledger.transport.wire import FetchKind, FetchStatus
 from quorate.runtime.logs import get_logger
-from tests.support.env import test_env
+from tests.support.env import run_inline, test_env
 
 MIB = 1 << 20
 SEGMENT = 128 * MIB
@@ -56,9 +56,6 @@ class DistantPeer:
 async def test_a_transfer_fills_the_link_with_a_short_queue(
     tmp_path, monkeypatch, autojump_clock, round_trip_s, bytes_per_second
 ):
-    async def run_inline(function, *arguments):
-        return function(*arguments)
-
     stored = []
     monkeypatch.setattr(IncomingLog, "put", lambda _, base, offset, data, crc: stored.append((offset, len(data))))
     env, peer = evolve(test_env(tmp_path), run_in_thread=run_inline), DistantPeer(round_trip_s, bytes_per_second)
