@@ -335,7 +335,7 @@ class BrokerContext:
     def _topics_deleted(self, names: set[str]) -> None:
         self.long_poll.wake_topics(names)
         self.stats.forget_topic(*names)
-        self.offset_history.forget_topic(*names)
+        self.state.tables.cleanup.free(self.offset_history.forget_topic(*names), 1)
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:

@@ -93,11 +93,11 @@ class OffsetHistory:
         seconds = min(BUCKET_S + now % BUCKET_S, now - max(self.since, consuming_since or self.since))
         return seconds if seconds >= SHORTEST_WINDOW_S else None
 
-    def forget_topic(self, *names: str) -> None:
+    def forget_topic(self, *names: str) -> list[dict[int, QueueHistory]]:
+        """Remove the histories of these topics, and return them, so that the caller can free them in steps."""
         gone = set(names)
-        for topics in filterfalse(gone.isdisjoint, self._groups.values()):
-            for topic in gone.intersection(topics):
-                del topics[topic]
+        readers = filterfalse(gone.isdisjoint, self._groups.values())
+        return [topics.pop(topic) for topics in readers for topic in gone.intersection(topics)]
 
     def forget_group(self, group: str) -> None:
         self._groups.pop(group, None)
