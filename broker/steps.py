@@ -161,6 +161,9 @@ class Stepper:
         self._advance(_Work(steps, lambda _result: self._unfinished.remove(name), principal=Principal(user, "")))
         return True
 
+    def is_unfinished(self, name: Hashable) -> bool:
+        return name in self._unfinished
+
     def _advance(self, work: _Work, value: object = None) -> None:
         caller = work.caller
         peer, latest = ("-", None) if caller is None else (caller.peer_text, caller.principal)

@@ -91,8 +91,6 @@ class LeaseService:
         self._clock = state.env.clock
         self._gone: dict[str, bool] = {}
         """The clients that have gone since their leases were checked, and whether each has shut down cleanly."""
-        self._departing: set[str] = set()
-        """The clients that have gone and whose leases are being checked."""
         self._term = -1
         self._inherited: set[Lease] = set()
         """The leases that existed when this node began to lead in `_term`, and have not been checked since."""
@@ -293,20 +291,16 @@ class LeaseService:
             # A client that has gone takes its user's turn, so that it does not wait for the scan of all leases.
             for client_id in list(self._gone):
                 await pacer.add()
-                if client_id not in self._departing:
+                if not state.steps.is_unfinished(name := ("gone", client_id)):
                     is_clean = self._gone.pop(client_id)
                     if leases := self._leases.of_client(client_id):
-                        steps = self._visit_departed(client_id, leases, is_clean)
-                        state.steps.once(("gone", client_id), steps, state.tables.turn_of(leases[0].receiver.group))
+                        user = state.tables.turn_of(leases[0].receiver.group)
+                        state.steps.once(name, self._visit(leases, is_clean), user)
             if state.ready:
                 state.steps.once("leases", self._visit_all())
 
-    def _visit_departed(self, client_id: str, leases: list[Lease], is_clean: bool) -> Steps[None]:
-        self._departing.add(client_id)
-        try:
-            yield from self._visit(leases, is_clean)
-        finally:
-            self._departing.remove(client_id)
+    def _is_departing(self, client_id: str) -> bool:
+        return client_id in self._gone or self._state.steps.is_unfinished(("gone", client_id))
 
     def _visit_all(self) -> Steps[None]:
         term = self._term
@@ -327,7 +321,7 @@ class LeaseService:
                 self._inherited.remove(lease)
                 lease.awaited_until = lease.confirm_by = lease.reachable_at = None
                 lease.is_released = False
-            if is_clean is None and ((client := lease.receiver.client_id) in self._gone or client in self._departing):
+            if is_clean is None and self._is_departing(lease.receiver.client_id):
                 continue  # this would take a clean shutdown for a crash
             is_open = lease.auto_renew and not lease.is_released and lease in self._leases.unowned()
             if is_open and state.is_ready_leader and state.term == self._term:

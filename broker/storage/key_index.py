@@ -82,6 +82,9 @@ class KeyFilter(NamedTuple):
     def name(self) -> str:
         return f"{self.seed:016x}.filter"
 
+    def path_in(self, folder: str) -> str:
+        return f"{folder}/{self.name}"
+
 
 @define(unsafe_hash=True)
 class KeySegment:
@@ -337,18 +340,20 @@ class KeyIndex:
                 yield rows.positions[0], False
         candidates: dict[KeyFilter, int] = {}
         for segment in segments:
-            if segment.last_second >= begin_s and segment.first_second <= end_s and segment.first_position < before:
-                key_filter = segment.filter if len(hashes) <= FILTERED_HASHES else None
-                if has_read := key_filter is not None and key_filter not in candidates:
+            if segment.last_second < begin_s or segment.first_second > end_s or segment.first_position >= before:
+                continue
+            if len(hashes) <= FILTERED_HASHES and (key_filter := segment.filter) is not None:
+                if is_new := key_filter not in candidates:
                     candidates[key_filter] = self._read_candidates(key_filter, hashes)
-                if key_filter is None or candidates[key_filter] >> segment.filter_bit & 1:
-                    if (stored := self._read(segment)) is None:  # another segment may have its rows now
-                        yield from self.scan(hashes, min(before, segment.last_position + 1), begin_ms, end_ms)
-                        return
-                    has_read = True
-                    yield from ((position, True) for position in stored.find_any(hashes, before, begin_s, end_s))
-                if has_read:
-                    yield segment.first_position, False
+                if not candidates[key_filter] >> segment.filter_bit & 1:
+                    if is_new:
+                        yield segment.first_position, False
+                    continue
+            if (stored := self._read(segment)) is None:  # another segment may have its rows now
+                yield from self.scan(hashes, min(before, segment.last_position + 1), begin_ms, end_ms)
+                return
+            yield from ((position, True) for position in stored.find_any(hashes, before, begin_s, end_s))
+            yield segment.first_position, False
 
     def _read(self, segment: KeySegment) -> Rows | None:
         """Return a segment's rows, or None if it was trimmed or replaced. Raises KeysLost if it is unreadable.
@@ -434,13 +439,13 @@ class KeyIndex:
         data = key_filters.encode_filter(words, new.seed)
         with self._writing:
             self._files.make_dirs(self.folder)
-            self._create(f"{self.folder}/{new.name}", data)
+            self._create(new.path_in(self.folder), data)
         return None
 
     def _read_candidates(self, key_filter: KeyFilter, hashes: Set[int]) -> int:
         """Return the bits of the segments that may have one of `hashes`: all bits if the filter is gone or damaged."""
         try:
-            with closing(self._files.open(f"{self.folder}/{key_filter.name}")) as file:
+            with closing(self._files.open(key_filter.path_in(self.folder))) as file:
                 return key_filters.read_candidates(file, key_filter.seed, key_filter.blocks, hashes)
         except OSError as error:
             if error.errno not in UNREADABLE:
@@ -548,7 +553,7 @@ class KeyIndex:
         sparse = {each for each in self._filters if 4 * used[each] < self._filter_segments}
         self._stop_using(sparse)
         self._filters -= sparse
-        dropped, self._dropped = self._dropped + [f"{self.folder}/{each.name}" for each in sorted(sparse)], []
+        dropped, self._dropped = self._dropped + [each.path_in(self.folder) for each in sorted(sparse)], []
         return dropped
 
     def requeue_dropped(self, dropped: list[str]) -> None:

@@ -10,7 +10,7 @@ from array import array
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 
 from broker.steps import PART_CALLS
 from quorate.access.control import AccessControl
@@ -62,6 +62,7 @@ class Backlog:
         self.round = in_turn(map(in_turn, turns))
 
     def _take(self, users: str, topic: str) -> Iterator[int | None]:
+        """Yield each transaction that a topic has now, and keep the open ones for the next round."""
         rotation, left = self._by_topic[topic], len(self._by_topic[topic])
         while left:
             found = None
@@ -70,19 +71,29 @@ class Backlog:
                 if self._is_open(transaction := rotation.take()):
                     rotation.added.append(found := transaction)
                     break
-            self._turns[users] = self._turns.pop(users)
-            del self._turns[users][topic]
-            if rotation:
-                self._turns[users := self._users_of(topic)][topic] = None  # the rules may have changed
-            else:
-                del self._by_topic[topic]
+            users = self._end_turn(users, topic)
             yield found
+
+    def _end_turn(self, users: str, topic: str) -> str:
+        """Move a topic and its users to the back. Return its present users, because the rules may have changed."""
+        self._turns[users] = self._turns.pop(users)
+        del self._turns[users][topic]
+        if self._by_topic[topic]:
+            self._turns[users := self._users_of(topic)][topic] = None
+        else:
+            del self._by_topic[topic]
+        return users
 
 
 def in_turn[T](sources: Iterable[Iterator[T]]) -> Iterator[T]:
     """Yield one item of each source at a time."""
-    new, waiting = iter(sources), deque[Iterator[T]]()
-    while (source := next(new, None)) or (source := waiting.popleft() if waiting else None):
+    waiting: deque[Iterator[T]] = deque()
+
+    def again() -> Iterator[Iterator[T]]:
+        while waiting:
+            yield waiting.popleft()
+
+    for source in chain(sources, again()):
         for item in islice(source, 1):
             waiting.append(source)
             yield item

@@ -518,7 +518,7 @@ async def test_many_cheap_connections_need_few_turns_beside_a_costly_one() -> No
         nursery.start_soon(serve, "costly", 100)
         for _ in range(400):
             nursery.start_soon(serve, "cheap", 1)
-        nursery.start_soon(slices.run)
+        nursery.start_soon(slices.run, trio.current_time)
         await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert served[:440].count("cheap") == 400

@@ -157,7 +157,7 @@ async def test_a_cancelled_receive_and_another_user_go_ahead_of_a_burst() -> Non
         resumed.append(name)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(shared.slices.run)
+        nursery.start_soon(shared.slices.run, trio.current_time)
         for wakeup in burst:
             nursery.start_soon(wait, "burst", wakeup, trio.CancelScope())
         nursery.start_soon(wait, "other", other, trio.CancelScope())

@@ -10,7 +10,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S, WAKEUPS_PER_PASS, TimeSli
 
 async def test_clients_over_budget_queue_and_a_few_resume_in_each_pass(nursery):
     slices = TimeSlices()
-    nursery.start_soon(slices.run)
+    nursery.start_soon(slices.run, trio.current_time)
     slices.begin(100.0)
     assert slices.has_budget
     slices.spent += SOFT_LIMIT_S
