@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
 _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 _BATCH_BYTES: Final = 1024 * 1024
+DUE_WINDOW: Final = 4_096
+"""How many due messages a service may copy before it awaits a commit. With one entry for each commit, a user's sends
+would slow all deliveries. More would make the log reject sends."""
 STEP_PROPERTIES: Final = 24_000
 """The properties of all messages that one step copies. Python may take over a microsecond for each."""
 _FEW_PROPERTIES_BYTES: Final = 400
@@ -93,9 +96,14 @@ def count_fitting(state: BrokerState, sizes: Iterable[int]) -> int:
     return bisect_right(totals, limit, min(1, len(totals)))
 
 
+def window_share(messages: int) -> int:
+    """Return what an entry takes of `DUE_WINDOW`. One with few messages may have large ones."""
+    return max(messages, DUE_WINDOW // 16)
+
+
 def properties_in(data: bytes, start: int = 0) -> int:
     """Estimate what copying a message costs, in properties. Spaces separate its keys, four of which cost as much."""
-    return data.count(2, start) + data.count(b" ", start) // 4
+    return data.count(2, start) + (find_property(data, b"KEYS\x01", start) or b"").count(b" ") // 4
 
 
 def count_in_step(records: Sequence[bytes | None]) -> int:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from errno import EIO
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +22,14 @@ from attrs import frozen
 
 from broker.delay_levels import DELAYS_MS, MAX_LEVEL
 from broker.errors import TRANSIENT_ERRNOS
-from broker.produce.reappend import NO_SPACE_PAUSE_S, count_fitting, count_in_step, release_due
+from broker.produce.reappend import (
+    DUE_WINDOW,
+    NO_SPACE_PAUSE_S,
+    count_fitting,
+    count_in_step,
+    release_due,
+    window_share,
+)
 from broker.service import Failure
 from broker.state.changes import IdleWait
 from broker.storage.records import UNIT, UNIT_BYTES
@@ -192,6 +200,10 @@ class DelayService:
         self._unread: int | None = None
         """Log position of a due message that must be read from disk."""
         self._read: tuple[int, bytes | None] = (-1, None)
+        self._uncommitted = 0
+        """What the uncommitted entries of all levels take of `DUE_WINDOW`."""
+        self._cut_short: set[int] = set()
+        """The levels whose last entry was full, so that the next one need not wait for its commit."""
         self._paused_until = dict.fromkeys(range(1, MAX_LEVEL + 1), 0.0)
         state.on_role.append(self._role_changed)
 
@@ -265,7 +277,8 @@ class DelayService:
         """
         state = self._state
         progress = state.delay
-        if progress.is_pending(level) or now < self._paused_until[level]:
+        may_follow = level in self._cut_short and self._uncommitted < DUE_WINDOW
+        if (progress.is_pending(level) and not may_follow) or now < self._paused_until[level]:
             return None
         # Skip any messages that retention has removed.
         offset = max(progress.next_offset(level), state.queues.min_offset(SCHEDULE_TOPIC, level - 1))
@@ -277,18 +290,23 @@ class DelayService:
             return None  # the queue is being rebuilt or descriptors ran out; the next scan retries
         if not units:
             return None
-        count, next_due = self._count_due(level, offset, units, now)
-        count, records = self._read_due(list(UNIT.iter_unpack(units[: count * UNIT_BYTES])))
+        due, next_due = self._count_due(level, offset, units, now)
+        count, records = self._read_due(list(UNIT.iter_unpack(units[: due * UNIT_BYTES])))
         if not count:
             return next_due
-        ops = [("delay", level, offset + count)]
+        ops, share = [("delay", level, offset + count)], window_share(count)
         try:
-            state.proposer.propose_drafts(release_due(state, records), ops, self._done)
+            state.proposer.propose_drafts(release_due(state, records), ops, partial(self._done, share))
         except DiskFull:
             self._paused_until[level] = now + NO_SPACE_PAUSE_S
             return None
         except NotLeader, Overloaded, TooLarge:
             return None
+        self._uncommitted += share
+        if count < due or count == _BATCH_UNITS:
+            self._cut_short.add(level)
+            return now
+        self._cut_short.discard(level)
         return next_due
 
     def _count_due(self, level: int, offset: int, units: bytes, now: float) -> tuple[int, float | None]:
@@ -329,7 +347,8 @@ class DelayService:
         del found[count_in_step(found) :]
         return len(found), list(filter(None, found))
 
-    def _done(self, failure: Failure | None) -> None:
+    def _done(self, share: int, failure: Failure | None) -> None:
+        self._uncommitted -= share
         if failure is None:
             self._wake.set()
 

@@ -30,6 +30,7 @@ from broker.cluster.group_clock import BROADCAST_S
 from broker.peer_versions import TIMER_CLOCK_SINCE
 from broker.produce.due_times import DueTimes
 from broker.produce.reappend import (
+    DUE_WINDOW,
     NO_SPACE_PAUSE_S,
     Reappend,
     as_sent,
@@ -38,6 +39,7 @@ from broker.produce.reappend import (
     is_cancelled,
     propose_reappends,
     release_due,
+    window_share,
 )
 from broker.retention.visible import sample
 from broker.service import Done, Failure
@@ -280,19 +282,22 @@ class TimerService:
     @property
     def _may_act(self) -> bool:
         """Whether this node still leads by the same clock, and no change of the timer table is uncommitted."""
+        return self._leads_as_before and not self._timers.is_pending
+
+    @property
+    def _leads_as_before(self) -> bool:
         state = self._state
         return (
             state.is_ready_leader
             and state.term == self._term
             and state.runs == self._runs
             and self._due_times.clock.corrections == self._corrections
-            and not self._timers.is_pending
         )
 
     async def _act(self) -> float:
         """Do the leader's next step of timer work. Return the monotonic time at which to call this again.
 
-        A step either delivers a batch of due messages, or copies waiting messages to the end of their queue.
+        A step either delivers batches of due messages, or copies waiting messages to the end of their queue.
         """
         now_s = self._state.env.clock.monotonic()
         now_ms = self._due_times.now_ms() - CLOCK_MARGIN_MS
@@ -305,13 +310,11 @@ class TimerService:
         self._drop_delivered()
         if now_s < self._act_at and not self._taken:
             return self._act_at
-        self._taken += self._wheel.take(self._complete_ms, _BATCH_UNITS - len(self._taken))
-        self._drop_delivered()
+        is_full = len(self._next_batch()) >= _BATCH_UNITS
         must_rotate = self._must_rotate()
-        is_full = len(self._taken) >= _BATCH_UNITS
         if self._taken and not (must_rotate and self._was_delivery):
             self._was_delivery = True
-            await self._deliver()
+            await self._deliver_due()
         elif must_rotate:
             self._was_delivery = False
             await self._reappend(now_ms)
@@ -385,27 +388,47 @@ class TimerService:
         """Return whether the message at log `position` was deleted to free disk space, or replaced by a newer copy."""
         return position < max(self._state.raft.first_position, self._timers.begin[1])
 
-    async def _deliver(self) -> None:
-        """Propose a log entry that copies the next due messages to their real topics."""
+    def _next_batch(self) -> list[Unit]:
+        """Take due messages from the wheel, and return those that follow the last proposed delivery."""
+
+        def undelivered() -> list[Unit]:
+            return self._taken[bisect_right(self._taken, self._timers.delivering, key=itemgetter(2, 0)) :]
+
+        self._taken += self._wheel.take(self._complete_ms, _BATCH_UNITS - len(undelivered()))
+        self._drop_delivered()
+        return undelivered()
+
+    async def _deliver_due(self) -> None:
+        """Propose entries for the messages that are due by `_complete_ms`, without waiting for their commits."""
+        room = DUE_WINDOW
+        while count := await self._deliver():
+            if (room := room - window_share(count)) <= 0 or not self._next_batch():
+                return
+            await trio.lowlevel.checkpoint()
+
+    async def _deliver(self) -> int:
+        """Propose a log entry that copies the next due messages to their real topics. Return their number."""
         state, timers = self._state, self._timers
-        units = self._taken[: count_fitting(state, map(itemgetter(1), self._taken))]
+        due, previous = self._next_batch(), timers.delivering
+        units = due[: count_fitting(state, map(itemgetter(1), due))]
         found = await self._read(units)
-        if not self._may_act:
-            return
+        if not self._leads_as_before or timers.delivering != previous:  # an uncommitted delivery may be discarded
+            return 0
         # If a record is corrupt or the log is unavailable, the message stays due, and so do all later ones.
         unreadable = (number for number, data in enumerate(found) if not data and not self._is_gone(units[number][0]))
         count = min(next(unreadable, len(units)), count_in_step(found))
         if not count:
-            return
+            return 0
         drafts = release_due(state, list(filter(None, found[:count])))
         if timers.has_recalls:
             drafts = [draft for draft in drafts if not timers.is_recalled(draft[0][0], _properties_of(draft[1]))]
         last = units[count - 1]
         ops: list[tuple[object, ...]] = [("timer_delivered", last[2], last[0])]
         # If that unit has been trimmed, a later delivery logs the start of the queue.
-        if self._begin >= timers.begin[0] + _BEGIN_UNITS and (before := self._units(self._begin - 1, 1)):
+        if self._begin >= timers.pending_begin + _BEGIN_UNITS and (before := self._units(self._begin - 1, 1)):
             ops.append(("timer_begin", self._begin, UNIT.unpack(before)[0] + 1))
         self._log(partial(state.proposer.propose_drafts, drafts), ops)
+        return 0 if timers.delivering == previous else count
 
     def _log(self, propose: Callable[[list[tuple[object, ...]], Done], None], ops: list[tuple[object, ...]]) -> None:
         """Call `propose(ops, done)`, which proposes a log entry with messages and the operations `ops`."""

@@ -10,7 +10,7 @@ from array import array
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 
 from broker.steps import PART_CALLS
 from quorate.access.control import AccessControl
@@ -38,12 +38,15 @@ class _Rotation:
 class Backlog:
     """The open transactions that are old enough for a check-back, by topic. Only the leader keeps them."""
 
-    def __init__(self, is_open: Callable[[int], bool], users_of: Callable[[str], str]) -> None:
-        self._is_open, self._users_of = is_open, users_of
+    def __init__(
+        self, is_open: Callable[[int], bool], users_of: Callable[[str], str], extra_turns: Callable[[int], int]
+    ) -> None:
+        """`extra_turns` returns how many further turns a transaction costs its users, because it is large."""
+        self._is_open, self._users_of, self._extra_turns = is_open, users_of, extra_turns
         self.end = 0
         """The transactions from this id on have not been added yet."""
         self.round: Iterator[int | None] = iter(())
-        """The transactions that remain of the current round. None stands for some that have ended."""
+        """The transactions that remain of the current round. None is a turn without one."""
         self._by_topic: dict[str, _Rotation] = {}
         self._turns: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
         """The topics by their users. Of both, those that have waited longest for their turn come first."""
@@ -59,7 +62,12 @@ class Backlog:
         """Replace the current round. Each topic continues where it has stopped, and is visited only in its turn."""
         self._turns = defaultdict(OrderedDict, {users: topics for users, topics in self._turns.items() if topics})
         turns = [map(partial(self._take, users), list(topics)) for users, topics in self._turns.items()]
-        self.round = in_turn(map(in_turn, turns))
+        self.round = in_turn(self._charged(in_turn(topics)) for topics in turns)
+
+    def _charged(self, transactions: Iterator[int | None]) -> Iterator[int | None]:
+        for each in transactions:
+            yield each
+            yield from repeat(None, 0 if each is None else self._extra_turns(each))
 
     def _take(self, users: str, topic: str) -> Iterator[int | None]:
         """Yield each transaction that a topic has now, and keep the open ones for the next round."""

@@ -10,7 +10,6 @@ An answer that is not in the log yet is lost with its leader. So a leader gives 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
 from itertools import batched, islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -140,13 +139,14 @@ class CheckBackScheduler:
         self._backlog = self._new_backlog()
         self._read_bytes = Pacer(STEP_BYTES)
         self._pause_s = 0.0
-        """What each transaction of the current round adds to the pause after its batch."""
+        """What each transaction of the current round adds to the time until the next batch."""
         self._asked_last: set[int] = set()
         """The open transactions whose last allowed check-back was sent under this leader."""
         state.on_role.append(self._forget_leadership)
 
     def _new_backlog(self) -> Backlog:
-        return Backlog(self._table.is_open, self._sender.publishers.of)
+        size_of = self._resolver.size_of
+        return Backlog(self._table.is_open, self._sender.publishers.of, lambda each: size_of(each) // STEP_BYTES)
 
     def _forget_leadership(self, *_role: object) -> None:
         self._asked_last.clear()
@@ -252,32 +252,26 @@ class CheckBackScheduler:
         clock = self._state.env.clock
         until = clock.monotonic() + self._scan_s
         while self._state.is_ready_leader and (batch := list(islice(self._backlog.round, STEP))):
-            rest: Sequence[int] = [each for each in batch if each is not None]
-            pause_s = self._pause_s * len(rest)
-            while rest:
-                rest = await self._check(rest)
+            transactions = [each for each in batch if each is not None]
+            next_at = clock.monotonic() + self._pause_s * len(transactions)
+            await self._check(transactions)
             self._rounds = self._table.rounds
-            await clock.sleep(pause_s)
+            await clock.sleep_until(next_at)
             if clock.monotonic() >= until:
                 return
 
-    async def _check(self, transactions: Sequence[int]) -> Sequence[int]:
-        """Send a check-back for each of `transactions` that is old enough.
-
-        Stops once the half messages that it has read reach a size limit, and returns the ids of the remaining
-        transactions.
-        """
+    async def _check(self, transactions: list[int]) -> None:
+        """Send a check-back for each of `transactions` that is old enough, and log their counts in one entry."""
         due: list[tuple[CheckBack, Record]] = []
-        rest: Sequence[int] = ()
-        nbytes = 0
-        for at, transaction in enumerate(transactions):
+        sent: list[CheckBack] = []
+        term, nbytes = self._state.term, 0
+        for transaction in transactions:
+            if nbytes > STEP_BYTES:
+                sent += await self._send(due)
+                due, nbytes = [], 0
             half = await self._half(transaction)
             if half is None:
                 continue
-            if nbytes and nbytes + half.size > STEP_BYTES:
-                rest = transactions[at:]
-                break
-            nbytes += half.size
             times = self._table.times_checked(transaction)
             with self._state.failures.item("check-back", transaction):
                 if not self._is_due(transaction, half):
@@ -286,10 +280,11 @@ class CheckBackScheduler:
                     await self._give_up(transaction)
                     continue
                 due.append(((transaction, min(times + 1, self._times_max)), half))
-        if self._state.is_ready_leader and (sent := await self._send(due)):
+                nbytes += half.size
+        sent += await self._send(due)
+        if sent and self._state.is_ready_leader and self._state.term == term:
             self._note_sent(sent)
             await self._is_logged(sent)
-        return rest
 
     async def _half(self, transaction: int) -> Record | None:
         """Return the half message of an open transaction.

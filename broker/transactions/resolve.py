@@ -117,6 +117,11 @@ class TransactionResolver:
         units = self._units(self._state.transactions.copy_of(transaction), 1)
         return UNIT.unpack(units)[0] if units else None
 
+    def size_of(self, transaction: int) -> int:
+        """Return the size of a transaction's half message, or 0 if it cannot be looked up right now."""
+        units = self._units(self._state.transactions.copy_of(transaction), 1)
+        return UNIT.unpack(units)[1] if units else 0
+
     def _units(self, offset: int, count: int) -> bytes:
         try:
             return self._state.queues.units(HALF_TOPIC, 0, offset, count)

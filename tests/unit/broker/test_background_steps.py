@@ -5,7 +5,7 @@ from base64 import b64encode
 from itertools import chain, islice
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 from weakref import WeakSet
 
 import pytest
@@ -172,7 +172,7 @@ async def test_check_backs_wait_for_one_scan_interval_while_half_messages_are_re
 
 
 def test_a_round_of_check_backs_visits_another_users_topics_only_in_their_turn() -> None:
-    backlog = Backlog(is_open := Mock(return_value=True), lambda topic: topic[0])
+    backlog = Backlog(is_open := Mock(return_value=True), lambda topic: topic[0], lambda _transaction: 0)
     for transaction in range(1_000):
         backlog.add(transaction, f"a{transaction}")
     backlog.add(1_000, "b")
@@ -182,8 +182,25 @@ def test_a_round_of_check_backs_visits_another_users_topics_only_in_their_turn()
     assert list(backlog.round) == [1_000, *range(2, 1_000), 0, 1]
 
 
+async def test_large_half_messages_take_more_turns_and_share_a_commit_with_other_check_backs(tmp_path: Path) -> None:
+    async with secured(tmp_path, transaction_timeout_ms=HOUR_MS) as rig:
+        scheduler, order = rig.broker().check_back_scheduler, []
+        for topic, nbytes in [(T, 600_000)] * 3 + [(U, 1)] * 6:
+            await rig.ok("root", send(topic, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", bytes(nbytes), f=4))
+        scheduler._scan(trio.current_time())
+        await scheduler._add_to_backlog(trio.current_time() + 86_400)
+        with (
+            patch.object(scheduler._sender, "send", lambda transaction, *_: order.append(transaction) or True),
+            patch.multiple(scheduler, _is_due=lambda *_: True, _is_logged=(is_logged := AsyncMock())),
+        ):
+            scheduler._begin_round(trio.current_time())
+            await scheduler._check_all()
+        assert order == [0, 3, 4, 5, 1, 6, 7, 8, 2]
+        is_logged.assert_awaited_once_with([(transaction, 1) for transaction in order])
+
+
 def test_unfinished_rounds_of_check_backs_reach_every_user() -> None:
-    backlog, checked = Backlog(lambda _transaction: True, str), []
+    backlog, checked = Backlog(lambda _transaction: True, str, lambda _transaction: 0), []
     for transaction in range(5):
         backlog.add(transaction, f"t{transaction}")
     for _ in range(3):
@@ -209,7 +226,7 @@ async def test_a_fair_queue_has_a_slice_in_each_pass_beside_a_task_that_takes_lo
 
 def test_a_round_of_check_backs_drops_ended_transactions_in_steps_and_follows_the_rules() -> None:
     users = {"a": "first", "b": "first", "c": "first"}
-    backlog = Backlog(lambda transaction: transaction >= 3 * PART_CALLS, users.get)
+    backlog = Backlog(lambda transaction: transaction >= 3 * PART_CALLS, users.get, lambda _transaction: 0)
     for transaction, topic in enumerate("a" * 3 * PART_CALLS + "bbcc"):
         backlog.add(transaction, topic)
     users["c"] = "second"
@@ -546,6 +563,7 @@ async def test_large_commits_that_wait_for_the_log_leave_room_for_a_small_one(tm
 
 def test_the_keys_of_copied_messages_count_towards_a_step() -> None:
     assert properties_in(b"KEYS\x01" + b"k " * 16_000 + b"\x02") > STEP_PROPERTIES // 8
+    assert properties_in(b"note\x01" + b"k " * 16_000 + b"\x02") == 1
 
 
 async def test_a_pop_examines_few_of_its_retries_for_other_members(tmp_path: Path, monkeypatch) -> None:

@@ -821,3 +821,21 @@ def test_a_wheel_gives_everything_back_in_order(is_urgent: bool) -> None:
             taken += few
     assert taken == sorted(units, key=lambda unit: (unit[2], unit[0]))
     assert not len(wheel)
+
+
+@pytest.mark.parametrize(("service", "delay"), [(TimerService, "TIMER_DELAY_SEC"), (DelayService, "DELAY")])
+@pytest.mark.parametrize(("count", "nbytes", "rounds"), [(20, 530_000, [16, 4]), (5_000, 8, [4_096, 904])])
+async def test_one_commit_delivers_a_window_of_due_messages(tmp_path, nursery, service, delay, count, nbytes, rounds):
+    node, sent = node_of(tmp_path, HostClock()), [b"%0*d" % (nbytes, number) for number in range(count)]
+    node.send_now("T", b"first")
+    for body in sent:
+        node.put("T", body, f"{delay}\x011\x02")
+    node.settle()
+    await nursery.start((service(node.state, node.due_times) if service is TimerService else service(node.state)).run)
+    delivered = [1]
+    for _ in rounds:
+        await trio.sleep(2)
+        node.group.commit()
+        delivered.append(node.state.queues.max_offset("T", 0))
+    assert [after - before for before, after in pairwise(delivered)] == rounds
+    assert bodies(node)[1:] == sent
