@@ -32,6 +32,7 @@ from broker.produce.reappend import (
 )
 from broker.service import Failure
 from broker.state.changes import IdleWait
+from broker.steps import SLICE_S
 from broker.storage.records import UNIT, UNIT_BYTES
 from broker.timers.wheel import Unit, runs_of
 from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
@@ -222,6 +223,8 @@ class DelayService:
             if self._state.is_ready_leader:
                 for level in range(1, MAX_LEVEL + 1):
                     due = self._deliver(level, now)
+                    while due == now and clock.monotonic() < now + SLICE_S:
+                        due = self._deliver(level, now)
                     while self._unread is not None:
                         unread, self._unread = self._unread, None
                         self._read = (unread, await self._state.reader.read_message_cold(unread))
@@ -273,7 +276,8 @@ class DelayService:
     def _deliver(self, level: int, now: float) -> float | None:
         """Propose a log entry that delivers the due messages of one delay level.
 
-        Returns the monotonic time at which the level's next message is due, or None if that is unknown.
+        Returns the monotonic time at which the level's next message is due, or None if that is unknown. That is
+        `now` if the entry was full.
         """
         state = self._state
         progress = state.delay
@@ -303,7 +307,8 @@ class DelayService:
         except NotLeader, Overloaded, TooLarge:
             return None
         self._uncommitted += share
-        if count < due or count == _BATCH_UNITS:
+        is_proposed = progress.next_offset(level) == offset + count  # an entry without messages may fail in `_done`
+        if is_proposed and (count < due or count == _BATCH_UNITS):
             self._cut_short.add(level)
             return now
         self._cut_short.discard(level)

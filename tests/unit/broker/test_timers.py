@@ -839,3 +839,20 @@ async def test_one_commit_delivers_a_window_of_due_messages(tmp_path, nursery, s
         delivered.append(node.state.queues.max_offset("T", 0))
     assert [after - before for before, after in pairwise(delivered)] == rounds
     assert bodies(node)[1:] == sent
+
+
+async def test_no_delivery_follows_one_that_was_discarded_while_its_messages_were_read(tmp_path, nursery) -> None:
+    async def read_and_discard(units):
+        if node.state.timers.is_pending and not discarded:
+            discarded.append(node.group.cut())
+        return await read(units)
+
+    node, sent, discarded = node_of(tmp_path, HostClock()), [bytes([number]) * 530_000 for number in range(3)], []
+    for body in sent:
+        node.send_now("T", body, "TIMER_DELAY_SEC\x011\x02")
+    service = TimerService(node.state, node.due_times)
+    read, service._read = service._read, read_and_discard
+    await nursery.start(service.run)
+    await trio.sleep(2)
+    node.group.commit()
+    assert discarded and bodies(node) == sent
