@@ -6,6 +6,7 @@ the value of the `yield`. Any state may change meanwhile. Work that fits into on
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import partial
@@ -30,6 +31,7 @@ PART_ROWS: Final = 1_024
 PART_CALLS: Final = 256
 """The same for items that each cost as much as a small request."""
 SLICE_S: Final = 0.01
+_PACED_SHARE: Final = 0.25
 PAUSED_ROWS_MAX: Final = 500_000
 """Bounds the memory of the requests that have paused."""
 
@@ -68,16 +70,22 @@ def lazy_parts[T](items: Iterable[T], weight: Callable[[T], int]) -> Iterator[li
 
 
 class Pacer:
-    """Like `by_weight`, for a coroutine: lets other tasks run whenever its work has added up to `size`."""
+    """Like `by_weight`, for a coroutine: lets other tasks run whenever its work has added up to `size`.
 
-    def __init__(self, size: int) -> None:
-        self._size, self._total = size, 0
+    After a long pause, it works for a part of that time, because a flood of requests leaves few passes of the loop.
+    """
+
+    def __init__(self, size: int, monotonic: Callable[[], float]) -> None:
+        self._size, self._monotonic = size, monotonic
+        self._total, self._until = 0, -math.inf
 
     async def add(self, weight: int = 1) -> None:
         self._total += weight
-        if self._total >= self._size:
+        if self._total >= self._size and (began := self._monotonic()) >= self._until:
             self._total = 0
             await trio.lowlevel.checkpoint()
+            now = self._monotonic()
+            self._until = now + min((now - began) * _PACED_SHARE, SLICE_S / 2)
 
 
 @define
@@ -110,6 +118,9 @@ class Stepper:
     def start_for[T](self, user: str, steps: Steps[T | Failure], done: Callback[T]) -> None:
         """Like `start`, for work that a user's request has left to do."""
         self._advance(_Work(steps, done, principal=Principal(user, ""), rows=PART_ROWS))
+
+    def pacer(self, size: int) -> Pacer:
+        return Pacer(size, self._monotonic)
 
     def one_step[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield the first items, until the caller has spent a time slice on them. A filter can make any item costly."""

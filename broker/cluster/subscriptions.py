@@ -33,7 +33,7 @@ from broker.peer_versions import GAINED_TOPICS_SINCE, LATEST_STARTS_SINCE, RAFT_
 from broker.service import Failure
 from broker.state.proposer import is_committed
 from broker.state.topics import has_hold, is_subscribable
-from broker.steps import PART_ROWS, Pacer
+from broker.steps import PART_ROWS
 from dledger.wake_up import WakeUp
 from quorate.remoting.attributes import HOLD_UNREAD, RESERVE_TIME, WORK_QUEUE
 from quorate.remoting.bodies import BrokerData, TopicConfig, decode_body
@@ -276,7 +276,7 @@ class SubscriptionExchange:
 
     async def _configs_of(self, topics: Iterable[str], left_out: Container[str] = ()) -> _Configs:
         configs: _Configs = {}
-        pacer = Pacer(_NAMES_PER_STEP)
+        pacer = self._state.steps.pacer(_NAMES_PER_STEP)
         for part in batched(list(topics), PART_ROWS, strict=False):
             configs |= {name: self._state.topics.get(name) for name in filterfalse(left_out.__contains__, part)}
             await pacer.add(len(part))
@@ -284,7 +284,7 @@ class SubscriptionExchange:
 
     async def _claimed_and_unheld(self) -> dict[str, None]:
         topics: dict[str, None] = {}
-        pacer = Pacer(_NAMES_PER_STEP)
+        pacer = self._state.steps.pacer(_NAMES_PER_STEP)
         for row in list(self._state.tables.claims.committed.values()):
             topics |= dict.fromkeys(self.lister.unheld(row))
             await pacer.add(1 + len(row))

@@ -20,7 +20,7 @@ from broker.cluster.topics import RouteOf
 from broker.consume.clients import ConsumerGroup
 from broker.consume.groups import GroupService
 from broker.service import Caller
-from broker.steps import PART_ROWS, Pacer
+from broker.steps import PART_ROWS
 from quorate.remoting.codes import GO_LANGUAGE, RETRY_TOPIC_PREFIX
 from quorate.remoting.errors import RemotingError
 
@@ -97,7 +97,7 @@ class LostPulls:
 
     async def _select_groups(self) -> None:
         """Find the groups of Go push consumers that can safely give up their queues, and queue their notifications."""
-        pacer = Pacer(4 * PART_ROWS)
+        pacer = self._state.steps.pacer(4 * PART_ROWS)
         is_local: dict[str, bool] = {}
         selected: list[tuple[ConsumerGroup, int]] = []
         for group in list(self._groups.clients.consumer_groups()):

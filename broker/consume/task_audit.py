@@ -87,7 +87,7 @@ class TaskAudit:
         self._state = state
         self._table = state.tables.task_readers
         self._examining = trio.Lock()
-        self._pacer = Pacer(COMPARISONS_AT_ONCE)
+        self._pacer = self._state.steps.pacer(COMPARISONS_AT_ONCE)
         self._is_whole = True
         self._corrections = 0
         self._moved: dict[str, set[int]] = {}

@@ -11,8 +11,6 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import trio
-
 from broker.access.service import WAITING_TOPICS, destination_topic
 from broker.errors import LogUnreadable
 from broker.produce.reappend import is_findable
@@ -74,6 +72,7 @@ class Search:
         self._query = query
         self._limit = max(1, min(query.limit, PAGE_MESSAGES_MAX))
         self._bytes = 0
+        self._pacer = state.steps.pacer(1)
         self.records: list[bytes] = []
         self.cursor: int | None = None
         """The log position at which the next page continues, exclusively, or None if this page is the last."""
@@ -110,7 +109,7 @@ class Search:
         before = examined = LOG_END if query.cursor is None else query.cursor
         end_ms = LOG_END if state.tables.moves.committed else query.end_ms  # the index has the time of a move
         for position, is_match in state.index.scan(hashes, before, query.begin_ms, end_ms):
-            await trio.lowlevel.checkpoint()
+            await self._pacer.add()
             if not is_match:
                 # The keys of the message at `position` may continue in the next segment.
                 if position + 1 < before and state.env.clock.monotonic() >= deadline:
@@ -130,7 +129,7 @@ class Search:
         for number, topic in enumerate(chain([query.topic] if query.topic else self._candidates(), WAITING_TOPICS)):
             hashes.add(index_key(topic.encode(), key))
             if number % _TOPICS_PER_STEP == 0:
-                await trio.lowlevel.checkpoint()
+                await self._pacer.add()
         return hashes
 
     def _matches(self, record: Record) -> bool:
@@ -174,9 +173,9 @@ class Search:
                 units = queues.units(query.topic, queue_id, start, stop - start)
                 positions += (unit[0] for unit in UNIT.iter_unpack(units))
             positions = sorted(positions, reverse=not query.is_forward)[:wanted]
-            await trio.lowlevel.checkpoint()
+            await self._pacer.add()
         for position in positions:
-            await trio.lowlevel.checkpoint()
+            await self._pacer.add()
             data = await self._state.reader.read_for_request(position)
             if data is None:
                 continue
@@ -195,7 +194,7 @@ class Search:
             units = UNIT.iter_unpack(queues.units(topic, queue_id, start, end - start))
             positions += (position for position, _size, tags_code in units if tags_code & 0xFFFFFFFF == code)
             end = start
-            await trio.lowlevel.checkpoint()
+            await self._pacer.add()
         return positions
 
     def _offset_at(self, queue_id: int, position: int) -> int:
@@ -231,7 +230,7 @@ class Search:
                     else:
                         older = position
                 low, high = (middle + 1, high) if position <= older else (low, middle)
-            await trio.lowlevel.checkpoint()
+            await self._pacer.add()
         if not log.is_intact(position for position in (older, newer) if 0 <= position < LOG_END):
             raise LogUnreadable  # only a corrupt time of one of these two can make the result wrong
         return newer

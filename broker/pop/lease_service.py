@@ -34,7 +34,7 @@ from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import BatchKey, bits_of, offsets_of
 from broker.state.pop_leases import Lease, Receiver
-from broker.steps import PART_CALLS, PART_ROWS, Pacer, Steps
+from broker.steps import PART_CALLS, PART_ROWS, Steps
 from quorate.grpc.arrivals import IN_TIME_S, PING_AFTER_S
 from quorate.grpc.clients import Traits
 from quorate.runtime.clock import next_tick
@@ -281,7 +281,8 @@ class LeaseService:
 
     async def run(self) -> None:
         """End the auto-renewed leases whose client has gone or never got the response. Runs until cancelled."""
-        state, idle, pacer = self._state, IdleWait(self._state.changes, self._clock), Pacer(PART_CALLS)
+        state = self._state
+        idle, pacer = IdleWait(state.changes, self._clock), state.steps.pacer(PART_CALLS)
         while True:
             if not self._gone and not (state.ready and self._leases.unowned()):
                 await idle.until_change()

@@ -32,7 +32,7 @@ from broker.state.origins import first_position
 from broker.state.pop_batches import QueueKey
 from broker.state.retry_topics import holds_pull_retries, pop_readers_of, retry_topics_of, split_names
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
-from broker.steps import PART_ROWS, Pacer, by_weight
+from broker.steps import PART_ROWS, by_weight
 from broker.storage.records import Record, decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.config import AccessMode
@@ -135,7 +135,8 @@ class RetryMigration:
 
     async def _groups_by_user(self) -> dict[str, _Groups]:
         """Each user has its own scan, because that takes seconds for one with very many subscriptions or queues."""
-        state, by_user, pacer = self._state, defaultdict[str, _Groups](_Groups), Pacer(8 * PART_ROWS)
+        state, by_user = self._state, defaultdict[str, _Groups](_Groups)
+        pacer = state.steps.pacer(8 * PART_ROWS)
         for group in list(self._clients.consumer_groups()):
             if retry_topic(group.name) in group.subscriptions and group.members:
                 # The user must stay the same while retries wait for a pop, although the members change.

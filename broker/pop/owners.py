@@ -25,7 +25,6 @@ from operator import attrgetter
 from typing import Final, Protocol
 
 import msgspec
-import trio
 
 from broker.access.service import AccessService
 from broker.cluster.health import BrokerHealth
@@ -309,7 +308,7 @@ class OwnerService:
     async def run(self) -> None:
         """Report and check the owners that have messages or locks. Runs until cancelled."""
         state = self._state
-        idle = IdleWait(state.changes, self._clock)
+        idle, pacer = IdleWait(state.changes, self._clock), state.steps.pacer(PART_ROWS)
         while True:
             if not self._leases.owners() and not self._locks.owned and not self._interrupted.rows:
                 await idle.until_change()
@@ -321,15 +320,13 @@ class OwnerService:
             self._presence.missing_since = {token: missing[token] for token in tokens if token in missing}
             if self._checked_for != (latest := (state.term, self._access.control.version)) and state.is_ready_leader:
                 self._checked_for, self._recheck_until = latest, now + RECHECK_S
-            term, rows = state.term, 0
+            term = state.term
             for token in tokens:
-                if rows >= PART_ROWS:
-                    rows = 0
-                    await trio.lowlevel.checkpoint()
-                    if not self._leads_in(term):
-                        break
-                rows += len(self._locks.owned.get(token, ())) + min(len(self._leases.of_owner(token)), PART_CALLS)
+                if not self._leads_in(term):
+                    break
+                rows = len(self._locks.owned.get(token, ())) + min(len(self._leases.of_owner(token)), PART_CALLS)
                 self._scan(token, self._clock.monotonic())
+                await pacer.add(rows)
 
     def _scan(self, token: str, now: float) -> None:
         """Release what an owner has lost. If it has very many locks, the next scans continue with the others."""

@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import trio
-
 from broker.access.service import READ
 from broker.jobs import TOO_MANY_READS
 from broker.monitoring.pending import PendingMessages
@@ -159,8 +157,9 @@ class QueryProcessor:
         topic, key, wanted, begin_ms, end_ms = what
         state, name, examined, nbytes = self._state, topic.encode(), LOG_END, 0
         records: list[bytes] = []
+        pacer = state.steps.pacer(1)
         for position, is_match in state.index.scan({index_key(name, key.encode())}, LOG_END, begin_ms, end_ms):
-            await trio.lowlevel.checkpoint()
+            await pacer.add()
             if is_match and position < examined:  # a message can have the same key twice
                 data, examined = await state.reader.read_for_request(position), position
                 if data is not None and decode_record(data).topic == name:

@@ -17,7 +17,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-import trio
 
 from broker.access.service import READ
 from broker.consume.lag import add_inherited, queue_lags
@@ -28,6 +27,7 @@ from broker.retention.visible import SAMPLES, queue_bytes
 from broker.shares import user_of
 from broker.state.topics import open_queues
 from broker.stats import GROUP_GET_NUMS, TOPIC_PUT_NUMS, TOPIC_PUT_SIZE
+from broker.steps import Stepper
 from broker.storage.queue_state import QueueState
 from broker.storage.records import STORE_TIMESTAMP_END, UNIT, UNIT_BYTES, store_timestamp_of
 from quorate._limits import TOPIC_CONSUMERS
@@ -63,17 +63,11 @@ TAIL_BYTES: Final = 1024 * 1024
 class _Work:
     """Counts the work of one request, and lets other tasks run at intervals."""
 
-    def __init__(self) -> None:
+    def __init__(self, steps: Stepper) -> None:
         self.lags_left: float = LAGS_MAX
         self.consumers_left = TOPIC_CONSUMERS
         self.inherited: dict[str, int] = {}
-        self._steps = 0
-
-    async def step(self, steps: int = 1) -> None:
-        self._steps += steps
-        if self._steps >= STEPS_AT_ONCE:
-            self._steps = 0
-            await trio.lowlevel.checkpoint()
+        self.step = steps.pacer(STEPS_AT_ONCE).add
 
 
 class TopicReportProcessor:
@@ -126,7 +120,7 @@ class TopicReportProcessor:
         return encode_response(request, ResponseCode.SUCCESS, body=msgspec.json.encode(reports))
 
     async def _reports(self, names: list[str]) -> list[TopicReport]:
-        work, reports = _Work(), []
+        work, reports = _Work(self._state.steps), []
         groups: dict[str, dict[str, None]] = {name: {} for name in names}
         for connected in list(self._broker.clients.consumer_groups()):
             for name in connected.subscriptions.keys() & groups.keys():
@@ -250,7 +244,7 @@ class TopicReportProcessor:
 
     async def _newest_positions(self, topic: str, count: int) -> list[int]:
         """Return the log positions of the topic's last `count` messages, newest first."""
-        work, last = _Work(), {}
+        work, last = _Work(self._state.steps), {}
         positions: list[int] = []
         for queue_id in self._queues.queues_of(topic):
             queue = self._queues.get(topic, queue_id)

@@ -9,7 +9,6 @@ import trio
 
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.topics import retry_topic
-from broker.steps import Pacer
 from broker.storage.key_index import KeysLost, index_key
 from broker.storage.records import Record, decode_record, find_property
 from quorate.remoting.attributes import RESERVE_TIME
@@ -77,7 +76,7 @@ class ResentLetters:
         """Return the floors that hide resent letters, in the queues whose oldest letter lies before `position`."""
         state, known = self._state, {}
         self.progress, self.copies = "done", {queue: row for queue, row in self.copies.items() if not queue.gone}
-        pacer = Pacer(STEPS_AT_ONCE)
+        pacer = self._state.steps.pacer(STEPS_AT_ONCE)
         for hold in [each for each in state.holds.found.values() if each.position < position]:
             await pacer.add()
             group, queue = state.holds.owner_of_letters(hold.topic), state.queues.get(hold.topic, hold.queue_id)

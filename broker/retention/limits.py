@@ -38,7 +38,7 @@ from broker.state.deletions import pop_retry_topics_of, purge_in_parts, unpurged
 from broker.state.floors import FLOORS_PER_ENTRY, floor_operation
 from broker.state.holds import STEPS_AT_ONCE
 from broker.state.topics import owner_of
-from broker.steps import Pacer, in_parts
+from broker.steps import in_parts
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT
 from broker.storage.store_times import search_with_pins
@@ -245,7 +245,7 @@ class TopicRetention:
         """Raise the floors of `topics` towards `wanted(topic)`, and return whether all of that was committed."""
         hider, is_whole = self._hider, True
         found: list[Operation] = []
-        pacer, offsets = Pacer(STEPS_AT_ONCE), 0
+        pacer, offsets = self._state.steps.pacer(STEPS_AT_ONCE), 0
         for topic in topics:
             await pacer.add()
             floors = await hider.unneeded(topic, await wanted(topic) or {})
@@ -350,7 +350,7 @@ class TopicRetention:
         """Return the first offset of each queue that was stored at or after `time_ms`, or None if that is unknown."""
         state = self._state
         floors: dict[QueueState, int] = {}
-        pacer = Pacer(_SEARCHED_AT_ONCE)
+        pacer = self._state.steps.pacer(_SEARCHED_AT_ONCE)
 
         def search(queue: QueueState, known: dict[int, int]) -> None:
             floors[queue] = search_with_pins(state.queues, topic, queue.queue_id, time_ms, known)
@@ -442,7 +442,7 @@ class TopicRetention:
         limits: dict[QueueState, int] = {}
         assumed: dict[QueueState, int] = {}
         staying: list[tuple[int, int]] = []
-        pacer = Pacer(STEPS_AT_ONCE)
+        pacer = self._state.steps.pacer(STEPS_AT_ONCE)
         for topic in sorted(topics, key=lambda each: not each.startswith(DLQ_TOPIC_PREFIX)):
             await pacer.add()
             reachable, pinned = await hider.reachable(topic, end, assumed)
@@ -537,7 +537,7 @@ class TopicRetention:
     async def needed_bytes(self) -> int:
         async def measure() -> int:
             nbytes = sum(await self.live_bytes([0, end]))
-            pacer = Pacer(STEPS_AT_ONCE)
+            pacer = self._state.steps.pacer(STEPS_AT_ONCE)
             for topic in queues.topics():
                 await pacer.add()
                 floors, pinned = await self._hider.reachable(topic, end)

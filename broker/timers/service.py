@@ -44,7 +44,6 @@ from broker.produce.reappend import (
 from broker.retention.visible import sample
 from broker.service import Done, Failure
 from broker.state.changes import IdleWait
-from broker.steps import SLICE_S
 from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, UNIT_BYTES, decode_record, properties_start
 from broker.timers.wheel import NEVER_MS, TimerWheel, Unit
@@ -401,14 +400,11 @@ class TimerService:
 
     async def _deliver_due(self) -> None:
         """Propose entries for the messages that are due by `_complete_ms`, without waiting for their commits."""
-        monotonic = self._state.env.clock.monotonic
-        room, until = DUE_WINDOW, monotonic() + SLICE_S
+        room, pacer = DUE_WINDOW, self._state.steps.pacer(1)
         while count := await self._deliver():
             if (room := room - window_share(count)) <= 0 or not self._next_batch():
                 return
-            if monotonic() >= until:  # a flood of requests leaves few passes of the event loop
-                await trio.lowlevel.checkpoint()
-                until = monotonic() + SLICE_S
+            await pacer.add()
 
     async def _deliver(self) -> int:
         """Propose a log entry that copies the next due messages to their real topics. Return their number."""

@@ -10,11 +10,16 @@ from array import array
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import partial
-from itertools import chain, islice, repeat
+from heapq import heappop, heappush
+from itertools import chain, islice
+from typing import Final
 
 from broker.steps import PART_CALLS
 from quorate.access.control import AccessControl
 from quorate.access.model import Action, Kind, RuleIndex
+
+_TURN_S: Final = 0.0001
+"""The least time that a turn counts for."""
 
 
 class _Rotation:
@@ -38,15 +43,14 @@ class _Rotation:
 class Backlog:
     """The open transactions that are old enough for a check-back, by topic. Only the leader keeps them."""
 
-    def __init__(
-        self, is_open: Callable[[int], bool], users_of: Callable[[str], str], extra_turns: Callable[[int], int]
-    ) -> None:
-        """`extra_turns` returns how many further turns a transaction costs its users, because it is large."""
-        self._is_open, self._users_of, self._extra_turns = is_open, users_of, extra_turns
+    def __init__(self, is_open: Callable[[int], bool], users_of: Callable[[str], str]) -> None:
+        self._is_open, self._users_of = is_open, users_of
+        self.spent_s = 0.0
+        """How long the last item of `round` has taken. The caller sets this before it takes the next one."""
         self.end = 0
         """The transactions from this id on have not been added yet."""
         self.round: Iterator[int | None] = iter(())
-        """The transactions that remain of the current round. None is a turn without one."""
+        """The transactions that remain of the current round. None stands for some that have ended."""
         self._by_topic: dict[str, _Rotation] = {}
         self._turns: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
         """The topics by their users. Of both, those that have waited longest for their turn come first."""
@@ -62,12 +66,17 @@ class Backlog:
         """Replace the current round. Each topic continues where it has stopped, and is visited only in its turn."""
         self._turns = defaultdict(OrderedDict, {users: topics for users, topics in self._turns.items() if topics})
         turns = [map(partial(self._take, users), list(topics)) for users, topics in self._turns.items()]
-        self.round = in_turn(self._charged(in_turn(topics)) for topics in turns)
+        self.round = self._by_time(map(in_turn, turns))
 
-    def _charged(self, transactions: Iterator[int | None]) -> Iterator[int | None]:
-        for each in transactions:
-            yield each
-            yield from repeat(None, 0 if each is None else self._extra_turns(each))
+    def _by_time(self, sources: Iterable[Iterator[int | None]]) -> Iterator[int | None]:
+        """Yield the next item of the users whose items have taken the least time in this round."""
+        heap = [(0.0, number, source) for number, source in enumerate(sources)]
+        while heap:
+            total_s, number, source = heappop(heap)
+            for item in islice(source, 1):
+                self.spent_s = 0.0
+                yield item
+                heappush(heap, (total_s + max(self.spent_s, _TURN_S), number, source))
 
     def _take(self, users: str, topic: str) -> Iterator[int | None]:
         """Yield each transaction that a topic has now, and keep the open ones for the next round."""

@@ -11,16 +11,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from itertools import batched, islice
-from operator import length_hint
 from typing import TYPE_CHECKING, Final, NamedTuple
-
-import trio
 
 from broker.access.service import real_topic
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
-from broker.steps import PART_CALLS, PART_ROWS, Pacer
+from broker.steps import PART_CALLS, PART_ROWS, SLICE_S
 from broker.storage.records import Record, find_property, int_or_zero
 from broker.transactions.backlog import Backlog
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
@@ -137,7 +134,7 @@ class CheckBackScheduler:
         self._next_s = 0.0
         self._scan_s = max(0.001, min(SCAN_S, self._interval_s / 4, self._timeout_s / 4))
         self._backlog = self._new_backlog()
-        self._read_bytes = Pacer(STEP_BYTES)
+        self._pacer = self._state.steps.pacer(STEP_BYTES)
         self._pause_s = 0.0
         """What each transaction of the current round adds to the time until the next batch."""
         self._asked_last: set[int] = set()
@@ -145,8 +142,7 @@ class CheckBackScheduler:
         state.on_role.append(self._forget_leadership)
 
     def _new_backlog(self) -> Backlog:
-        size_of = self._resolver.size_of
-        return Backlog(self._table.is_open, self._sender.publishers.of, lambda each: size_of(each) // STEP_BYTES)
+        return Backlog(self._table.is_open, self._sender.publishers.of)
 
     def _forget_leadership(self, *_role: object) -> None:
         self._asked_last.clear()
@@ -203,7 +199,7 @@ class CheckBackScheduler:
 
     async def _reset_answered(self) -> None:
         """Reset the check-back counts of the transactions whose decision is postponed, for the next leader."""
-        pacer, answered = Pacer(16 * PART_ROWS), list[int]()
+        pacer, answered = self._state.steps.pacer(16 * PART_ROWS), list[int]()
         for part in batched(list(self._resolver.postponed), REPORTED_AT_ONCE, strict=False):
             answered += filter(self._table.times_checked, part)
             if len(answered) >= REPORTED_AT_ONCE:
@@ -224,7 +220,7 @@ class CheckBackScheduler:
 
         This takes no turns, so it must be several times as fast as a user can begin transactions.
         """
-        backlog, clock, pacer = self._backlog, self._state.env.clock, Pacer(4 * PART_ROWS)
+        backlog, clock, pacer = self._backlog, self._state.env.clock, self._state.steps.pacer(4 * PART_ROWS)
         until = clock.monotonic() + self._scan_s
         old_enough = self._table.open_between(backlog.end, self._ages.end_before(now, self._timeout_s))
         rest: list[int] = []
@@ -250,41 +246,51 @@ class CheckBackScheduler:
     async def _check_all(self) -> None:
         """Continue the round for up to one scan interval, in batches with pauses between them."""
         clock = self._state.env.clock
-        until = clock.monotonic() + self._scan_s
-        while self._state.is_ready_leader and (batch := list(islice(self._backlog.round, STEP))):
-            transactions = [each for each in batch if each is not None]
-            next_at = clock.monotonic() + self._pause_s * len(transactions)
-            await self._check(transactions)
-            self._rounds = self._table.rounds
+        until, has_checked = clock.monotonic() + self._scan_s, False
+        while clock.monotonic() < until and (next_at := await self._check_batch(until)) is not None:
+            has_checked = True
             await clock.sleep_until(next_at)
-            if clock.monotonic() >= until:
-                return
+        if has_checked:  # the next round needs the counts, but a commit after each batch would be slow under load
+            await is_committed(self._state.proposer.after_in_flight)
+            self._rounds = self._table.rounds
 
-    async def _check(self, transactions: list[int]) -> None:
-        """Send a check-back for each of `transactions` that is old enough, and log their counts in one entry."""
-        due: list[tuple[CheckBack, Record]] = []
+    async def _check_batch(self, until: float) -> float | None:
+        """Send check-backs, and log their counts together. Return when the next batch may begin, or None at the end."""
+        state, backlog, monotonic = self._state, self._backlog, self._state.env.clock.monotonic
+        term, next_at, taken = state.term, monotonic(), 0
         sent: list[CheckBack] = []
-        term, nbytes = self._state.term, 0
-        for transaction in transactions:
-            if nbytes > STEP_BYTES:
-                sent += await self._send(due)
-                due, nbytes = [], 0
-            half = await self._half(transaction)
-            if half is None:
-                continue
-            times = self._table.times_checked(transaction)
-            with self._state.failures.item("check-back", transaction):
-                if not self._is_due(transaction, half):
-                    continue
-                if times >= self._times_max and transaction in self._asked_last:
-                    await self._give_up(transaction)
-                    continue
-                due.append(((transaction, min(times + 1, self._times_max)), half))
-                nbytes += half.size
-        sent += await self._send(due)
-        if sent and self._state.is_ready_leader and self._state.term == term:
-            self._note_sent(sent)
-            await self._is_logged(sent)
+        elsewhere: list[CheckBack] = []
+        for transaction in islice(backlog.round, STEP if state.is_ready_leader else 0):
+            began, taken = monotonic(), taken + 1
+            if transaction is not None:
+                half = await self._half(transaction)
+                if not state.is_ready_leader or state.term != term:
+                    return None
+                with state.failures.item("check-back", transaction):
+                    if half is not None and (check := await self._next_check(transaction, half)) is not None:
+                        (sent if self._sender.send(*check, half) else elsewhere).append(check)
+                next_at += self._pause_s
+            backlog.spent_s = max(spent_s := monotonic() - began, self._pause_s)
+            await self._pacer.add(int(spent_s / SLICE_S * STEP_BYTES))
+            if monotonic() >= until:
+                break
+        if state.is_ready_leader and state.term == term:
+            if elsewhere:
+                self._sender.relay(elsewhere)
+            if sent:
+                self._note_sent(sent)
+                state.proposer.propose_op(("half_checked", sent), ignore_result)
+        return next_at if taken else None
+
+    async def _next_check(self, transaction: int, half: Record) -> CheckBack | None:
+        """Return a transaction's check-back if one is due. If it has had all of them, give it up instead."""
+        if not self._table.is_open(transaction) or not self._is_due(transaction, half):
+            return None
+        times = self._table.times_checked(transaction)
+        if times >= self._times_max and transaction in self._asked_last:
+            await self._give_up(transaction)
+            return None
+        return transaction, min(times + 1, self._times_max)
 
     async def _half(self, transaction: int) -> Record | None:
         """Return the half message of an open transaction.
@@ -294,7 +300,8 @@ class CheckBackScheduler:
         if self._resolver.is_ending(transaction) or not self._table.is_open(transaction):
             return None
         half = await self._resolver.read(transaction)
-        await self._read_bytes.add(0 if half is None else half.size)
+        if half is not None:  # the gRPC front may expand a compressed one to megabytes
+            await self._pacer.add(STEP_BYTES if half.sys_flag & SYSFLAG_COMPRESSED else half.size)
         if half is None and self._resolver.is_lost(transaction):
             self._state.log.warning("a half message was removed to free the disk", transaction=transaction)
             self._resolver.settle(transaction, b"", Decision.ROLL_BACK, ignore_result)
@@ -327,24 +334,3 @@ class CheckBackScheduler:
     async def _is_logged(self, checks: list[CheckBack]) -> bool:
         """Log (transaction id, check-back count) pairs, and return whether they were committed."""
         return await is_committed(lambda done: self._state.proposer.propose_op(("half_checked", checks), done))
-
-    async def _send(self, due: list[tuple[CheckBack, Record]]) -> list[CheckBack]:
-        """Send the check-backs in `due` to producers connected to this node, and return the ones that were sent.
-
-        The other nodes are asked to send the rest.
-        """
-        sent: list[CheckBack] = []
-        elsewhere: list[CheckBack] = []
-        rest = iter(due)
-        while length_hint(rest):
-            for check, half in self._state.steps.one_step(rest):  # each may try all members of its producer group
-                if half.sys_flag & SYSFLAG_COMPRESSED:  # the gRPC front may expand it to megabytes
-                    await trio.lowlevel.checkpoint()
-                if self._state.is_ready_leader and self._table.is_open(check[0]):
-                    with self._state.failures.item("check-back", check[0]):
-                        (sent if self._sender.send(*check, half) else elsewhere).append(check)
-            if length_hint(rest):
-                await trio.lowlevel.checkpoint()
-        if elsewhere:
-            self._sender.relay(elsewhere)
-        return sent

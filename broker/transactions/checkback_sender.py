@@ -19,7 +19,7 @@ from broker.consume.clients import Session
 from broker.peer_messages import CHECK_BACKS, CHECK_BACKS_SENT
 from broker.service import Caller
 from broker.shares import RecentRows
-from broker.steps import PART_ROWS, Pacer
+from broker.steps import PART_ROWS
 from broker.storage.records import Record, find_property
 from broker.transactions.backlog import Publishers
 
@@ -127,7 +127,7 @@ class CheckBackSender:
         return list(reported.items())
 
     async def _queue_relayed(self) -> None:
-        pacer = Pacer(PART_ROWS)
+        pacer = self._state.steps.pacer(PART_ROWS)
         for _ in range(len(self._relayed)):
             transaction, times = self._relayed.popleft()
             self._queued.put(self.publishers.of(await self._resolver.topic_of(transaction)), transaction, times)

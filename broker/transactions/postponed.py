@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from broker.peer_versions import POSTPONED_DECISIONS_SINCE
 from broker.service import BUSY, Failure
-from broker.steps import PART_ROWS, Pacer
+from broker.steps import PART_ROWS
 from broker.transactions.backlog import in_turn
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class PostponedDecisions:
     async def in_order(self, users_of: Callable[[str], str]) -> Iterator[int]:
         """Return the rollbacks, which need no space, and then the commits. Those take turns as check-backs do."""
         by_users: defaultdict[str, list[Iterator[int]]] = defaultdict(list)
-        pacer = Pacer(PART_ROWS)
+        pacer = self._state.steps.pacer(PART_ROWS)
         for topic in list(self._by_topic):
             await pacer.add()
             if topic is not None:

@@ -23,7 +23,7 @@ from broker.service import BUSY, TOO_LARGE, TOPIC_DELETED, Done, Failure, failur
 from broker.shares import Reserve
 from broker.state.reader import LARGE_RECORD_BYTES
 from broker.state.topics import HALF_TOPIC
-from broker.steps import PART_CALLS, Pacer
+from broker.steps import PART_CALLS
 from broker.storage.records import (
     SYS_TRANSACTION_MASK,
     UNIT,
@@ -116,11 +116,6 @@ class TransactionResolver:
         """
         units = self._units(self._state.transactions.copy_of(transaction), 1)
         return UNIT.unpack(units)[0] if units else None
-
-    def size_of(self, transaction: int) -> int:
-        """Return the size of a transaction's half message, or 0 if it cannot be looked up right now."""
-        units = self._units(self._state.transactions.copy_of(transaction), 1)
-        return UNIT.unpack(units)[1] if units else 0
 
     def _units(self, offset: int, count: int) -> bytes:
         try:
@@ -245,7 +240,7 @@ class TransactionResolver:
     async def settle_postponed(self, users_of: Callable[[str], str], seconds: float) -> None:
         """Propose the postponed decisions again, until one is rejected or the time is up. `users_of` takes a topic."""
         self._postponed.log()
-        rejections, unreadable, pacer = self._rejections, set(), Pacer(PART_CALLS)
+        rejections, unreadable, pacer = self._rejections, set(), self._state.steps.pacer(PART_CALLS)
         transactions, monotonic = await self._postponed.in_order(users_of), self._state.env.clock.monotonic
         until = monotonic() + seconds
         for transaction in transactions:

@@ -5,7 +5,7 @@ from base64 import b64encode
 from itertools import chain, islice
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import ANY, Mock, patch
 from weakref import WeakSet
 
 import pytest
@@ -23,7 +23,7 @@ from broker.remoting.incremental import BEGUN_MAX
 from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import LARGE_RECORD_BYTES, STEP_BYTES
 from broker.stats import SEND_BACK_NUMS
-from broker.steps import PART_CALLS, PART_ROWS, SLICE_S, by_weight
+from broker.steps import PART_CALLS, PART_ROWS, SLICE_S, Pacer, by_weight
 from broker.storage.key_index import Rows
 from broker.timers import service as timers
 from broker.transactions.backlog import Backlog
@@ -172,7 +172,7 @@ async def test_check_backs_wait_for_one_scan_interval_while_half_messages_are_re
 
 
 def test_a_round_of_check_backs_visits_another_users_topics_only_in_their_turn() -> None:
-    backlog = Backlog(is_open := Mock(return_value=True), lambda topic: topic[0], lambda _transaction: 0)
+    backlog = Backlog(is_open := Mock(return_value=True), lambda topic: topic[0])
     for transaction in range(1_000):
         backlog.add(transaction, f"a{transaction}")
     backlog.add(1_000, "b")
@@ -182,25 +182,32 @@ def test_a_round_of_check_backs_visits_another_users_topics_only_in_their_turn()
     assert list(backlog.round) == [1_000, *range(2, 1_000), 0, 1]
 
 
-async def test_large_half_messages_take_more_turns_and_share_a_commit_with_other_check_backs(tmp_path: Path) -> None:
+async def test_users_get_equal_time_for_check_backs_whose_counts_share_a_commit(tmp_path: Path) -> None:
+    async def read(transaction):
+        await trio.sleep(2.9 * scheduler._pause_s * (transaction < 3))
+        return await read_half(transaction)
+
     async with secured(tmp_path, transaction_timeout_ms=HOUR_MS) as rig:
         scheduler, order = rig.broker().check_back_scheduler, []
+        read_half = scheduler._resolver.read
         for topic, nbytes in [(T, 600_000)] * 3 + [(U, 1)] * 6:
             await rig.ok("root", send(topic, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", bytes(nbytes), f=4))
         scheduler._scan(trio.current_time())
         await scheduler._add_to_backlog(trio.current_time() + 86_400)
         with (
+            patch.object(scheduler._resolver, "read", read),
             patch.object(scheduler._sender, "send", lambda transaction, *_: order.append(transaction) or True),
-            patch.multiple(scheduler, _is_due=lambda *_: True, _is_logged=(is_logged := AsyncMock())),
+            patch.object(scheduler, "_is_due", lambda *_: True),
+            patch.object(scheduler._state.proposer, "propose_op") as propose,
         ):
             scheduler._begin_round(trio.current_time())
             await scheduler._check_all()
         assert order == [0, 3, 4, 5, 1, 6, 7, 8, 2]
-        is_logged.assert_awaited_once_with([(transaction, 1) for transaction in order])
+        propose.assert_called_once_with(("half_checked", [(transaction, 1) for transaction in order]), ANY)
 
 
 def test_unfinished_rounds_of_check_backs_reach_every_user() -> None:
-    backlog, checked = Backlog(lambda _transaction: True, str, lambda _transaction: 0), []
+    backlog, checked = Backlog(lambda _transaction: True, str), []
     for transaction in range(5):
         backlog.add(transaction, f"t{transaction}")
     for _ in range(3):
@@ -226,7 +233,7 @@ async def test_a_fair_queue_has_a_slice_in_each_pass_beside_a_task_that_takes_lo
 
 def test_a_round_of_check_backs_drops_ended_transactions_in_steps_and_follows_the_rules() -> None:
     users = {"a": "first", "b": "first", "c": "first"}
-    backlog = Backlog(lambda transaction: transaction >= 3 * PART_CALLS, users.get, lambda _transaction: 0)
+    backlog = Backlog(lambda transaction: transaction >= 3 * PART_CALLS, users.get)
     for transaction, topic in enumerate("a" * 3 * PART_CALLS + "bbcc"):
         backlog.add(transaction, topic)
     users["c"] = "second"
@@ -543,6 +550,21 @@ async def test_a_groups_waiting_polls_are_woken_and_ended_in_steps(tmp_path: Pat
             assert not any(waits.count((G, T, queue_id)) for queue_id in range(3 * PART_ROWS))
             await wait_until(lambda: len(ended) == 3 * PART_ROWS)
         await wait_until(lambda: not waits._by_key)
+
+
+@pytest.mark.parametrize(("pass_s", "steps"), [(0.0, 1), (0.014, 4), (1.0, 6)])
+async def test_a_paced_task_works_for_a_bounded_part_of_the_time_that_it_has_waited(pass_s, steps) -> None:
+    async def busy_pass():
+        now[0] += pass_s
+        done.append(0)
+
+    now, done = [0.0], [0]
+    pacer = Pacer(1, lambda: now[0])
+    with patch.object(trio.lowlevel, "checkpoint", busy_pass):
+        for _ in range(30):
+            now[0], done[-1] = now[0] + 0.0009, done[-1] + 1
+            await pacer.add()
+    assert set(done[1:-1]) == {steps}
 
 
 def test_heavy_items_shorten_a_step() -> None:

@@ -661,16 +661,16 @@ async def test_check_backs_keep_their_interval_beside_a_backlog(
     tmp_path: Path, monkeypatch, topics: int, who: str, own_topic: str
 ) -> None:
     monkeypatch.setattr("broker.transactions.checkback.STEP", 2)
-    interval_s, backlog, send_check_backs = 2, 64, CheckBackScheduler._send
+    interval_s, backlog, send_check_backs = 2, 64, CheckBackScheduler._next_check
 
     async def send_slowly(*arguments):
-        await trio.sleep(interval_s / 8)  # the backlog takes four intervals
+        await trio.sleep(interval_s / 16)  # the backlog takes four intervals
         return await send_check_backs(*arguments)
 
     def asked() -> list[int]:
         return [int(request.ext["tranStateTableOffset"]) for _via, request in rig.pushed]
 
-    monkeypatch.setattr(CheckBackScheduler, "_send", send_slowly)
+    monkeypatch.setattr(CheckBackScheduler, "_next_check", send_slowly)
     async with secured(tmp_path, transaction_check_interval_ms=interval_s * 1000, transaction_timeout_ms=100) as rig:
         names = [f"{T}-{number}" for number in range(topics)]
         for name in [*names, own_topic]:
