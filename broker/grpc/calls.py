@@ -103,6 +103,9 @@ class StreamRpc(WaitingRpc):
         self.call.finish(stream_error(code), text)
         self._flush_later(self.call.connection)
 
+    def is_half_full(self) -> bool:
+        return self.call.connection.connection.is_half_full(self.call.connection.http2.blocked_bytes())
+
     def write(self, message: pb.TelemetryCommand) -> None:
         self.call.write(message.SerializeToString())
         self._flush_later(self.call.connection)

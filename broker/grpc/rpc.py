@@ -230,6 +230,10 @@ class Rpc(ABC):
         """Return the form in which the call is passed to another node at the monotonic time `now`."""
         return RelayedCall(self.method, self.sender, self.body, self.deadline - now, self.is_final, self.via + via)
 
+    def is_half_full(self) -> bool:
+        """Return whether further calls of `write` may soon close the connection, as far as this node knows."""
+        return False
+
     def write(self, message: pb.TelemetryCommand) -> None:
         """Send one message without ending the call. Only a Telemetry stream supports this."""
         raise TypeError(f"{self.method} is not a stream")

@@ -187,7 +187,7 @@ class SessionHandlers:
         topic = real_topic(half)
         for rpc, (report, _nbytes, namespace) in reversed(self._streams.get(client_id, {}).items()):
             # The front ends a stream as soon as its user may no longer send to one of these topics.
-            if rpc.is_closed or topic not in report.topics:
+            if rpc.is_closed or topic not in report.topics or rpc.is_half_full():
                 continue
             position = half.prepared_offset or half.physical_offset
             command = pb.RecoverOrphanedTransactionCommand(

@@ -96,9 +96,9 @@ def count_fitting(state: BrokerState, sizes: Iterable[int]) -> int:
     return bisect_right(totals, limit, min(1, len(totals)))
 
 
-def window_share(messages: int) -> int:
-    """Return what an entry takes of `DUE_WINDOW`. One with few messages may have large ones."""
-    return max(messages, DUE_WINDOW // 16)
+def window_share(records: Sequence[bytes]) -> int:
+    """Return what an entry takes of `DUE_WINDOW`: one for each message or KiB, but at least a sixteenth."""
+    return max(len(records), sum(map(len, records)) // 1024, DUE_WINDOW // 16)
 
 
 def properties_in(data: bytes, start: int = 0) -> int:

@@ -102,10 +102,12 @@ class TransactionProcessor:
 def push_check_back(producer: Caller, broker_name: str, transaction: int, times: int, half: Record) -> bool:
     """Ask a producer for a transaction's outcome with CHECK_TRANSACTION_STATE.
 
-    Returns False if the producer's connection is closed. `times` is the number of check-backs so far, including this
-    one. The request contains the half message with its original topic restored. It also contains the offsets that the
-    producer must send back in END_TRANSACTION.
+    Returns False if the producer's connection is closed, or so far behind that more could close it. `times` is the
+    number of check-backs so far, including this one. The request contains the half message with its original topic
+    restored. It also contains the offsets that the producer must send back in END_TRANSACTION.
     """
+    if (connection := cast(Connection, producer)).is_half_full():
+        return False
     pairs = properties_dict(half.properties)
     unique = pairs[b"UNIQ_KEY"].decode()
     pairs[b"TRANSACTION_CHECK_TIMES"] = b"%d" % times
@@ -137,7 +139,7 @@ def push_check_back(producer: Caller, broker_name: str, transaction: int, times:
     )
     command = Command(code=RequestCode.CHECK_TRANSACTION_STATE, opaque=0, ext=ext, body=body)
     try:
-        cast(Connection, producer).send_oneway(command)
+        connection.send_oneway(command)
     except ConnectionLost:
         return False
     return True

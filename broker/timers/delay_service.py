@@ -5,8 +5,8 @@ place of a tag hash. That time comes from the leader's wall clock, and `DelayTim
 clock.
 
 To deliver messages, the leader appends copies of them to their real topics. The same log entry records how far the
-level's queue has been delivered, so a crash neither duplicates nor loses a delivery. Each level has at most one such
-entry uncommitted at a time.
+level's queue has been delivered, so a crash neither duplicates nor loses a delivery. A level's next entry waits for the
+commit of this one, unless this one is full and `DUE_WINDOW` has room.
 """
 
 from __future__ import annotations
@@ -298,7 +298,7 @@ class DelayService:
         count, records = self._read_due(list(UNIT.iter_unpack(units[: due * UNIT_BYTES])))
         if not count:
             return next_due
-        ops, share = [("delay", level, offset + count)], window_share(count)
+        ops, share = [("delay", level, offset + count)], window_share(records)
         try:
             state.proposer.propose_drafts(release_due(state, records), ops, partial(self._done, share))
         except DiskFull:
@@ -356,6 +356,8 @@ class DelayService:
         self._uncommitted -= share
         if failure is None:
             self._wake.set()
+        else:  # the entry may still be uncommitted
+            self._cut_short.clear()
 
     def _message(self, physical_offset: int) -> bytes | memoryview | None:
         read_at, data = self._read

@@ -401,13 +401,13 @@ class TimerService:
     async def _deliver_due(self) -> None:
         """Propose entries for the messages that are due by `_complete_ms`, without waiting for their commits."""
         room, pacer = DUE_WINDOW, self._state.steps.pacer(1)
-        while count := await self._deliver():
-            if (room := room - window_share(count)) <= 0 or not self._next_batch():
+        while share := await self._deliver():
+            if (room := room - share) <= 0 or not self._next_batch():
                 return
             await pacer.add()
 
     async def _deliver(self) -> int:
-        """Propose a log entry that copies the next due messages to their real topics. Return their number."""
+        """Propose an entry that copies the next due messages to their real topics. Return its `window_share`, or 0."""
         state, timers = self._state, self._timers
         due, previous = self._next_batch(), timers.delivering
         units = due[: count_fitting(state, map(itemgetter(1), due))]
@@ -419,7 +419,7 @@ class TimerService:
         count = min(next(unreadable, len(units)), count_in_step(found))
         if not count:
             return 0
-        drafts = release_due(state, list(filter(None, found[:count])))
+        drafts = release_due(state, records := list(filter(None, found[:count])))
         if timers.has_recalls:
             drafts = [draft for draft in drafts if not timers.is_recalled(draft[0][0], _properties_of(draft[1]))]
         last = units[count - 1]
@@ -428,7 +428,7 @@ class TimerService:
         if self._begin >= timers.pending_begin + _BEGIN_UNITS and (before := self._units(self._begin - 1, 1)):
             ops.append(("timer_begin", self._begin, UNIT.unpack(before)[0] + 1))
         self._log(partial(state.proposer.propose_drafts, drafts), ops)
-        return 0 if timers.delivering == previous else count
+        return 0 if timers.delivering == previous else window_share(records)
 
     def _log(self, propose: Callable[[list[tuple[object, ...]], Done], None], ops: list[tuple[object, ...]]) -> None:
         """Call `propose(ops, done)`, which proposes a log entry with messages and the operations `ops`."""

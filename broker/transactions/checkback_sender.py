@@ -36,7 +36,7 @@ CheckBack = tuple[int, int]
 """One check-back, as (transaction id, number of check-backs for that transaction including this one)."""
 _CHECK_BACK: Final = struct.Struct("<QI")
 PushCheckBack = Callable[[Caller, str, int, int, Record], bool]
-"""A function that sends a check-back in the producer's wire protocol, and returns False if the connection is closed.
+"""A function that sends a check-back in the producer's wire protocol, and returns False if it cannot be sent.
 
 Its arguments are the producer, the broker name, the transaction id, the check-back count and the half message.
 """

@@ -464,6 +464,10 @@ class Connection:
         """Whether so many bytes are unsent that the server must stop reading this peer's requests (backpressure)."""
         return self.outbox_bytes > min(self._limits.outbox_bytes, self._backlog.share)
 
+    def is_half_full(self, blocked_bytes: int = 0) -> bool:
+        """Return whether the unsent bytes, with those that wait elsewhere, are half of what closes the connection."""
+        return 2 * (self.outbox_bytes + blocked_bytes) > self._limits.outbox_close_bytes
+
     async def wait_writable(self) -> None:
         """Wait until the send buffer has drained below its backpressure limit, or the connection has closed.
         Cancel-safe."""

@@ -197,6 +197,9 @@ class RigConnection(MemoryConnection):
     def pause(self, _seconds: float) -> None:
         self.pauses += 1
 
+    def is_half_full(self) -> bool:
+        return False
+
     def send_oneway(self, command: Command) -> None:
         self.pushed.append(command)
 

@@ -206,6 +206,17 @@ async def test_users_get_equal_time_for_check_backs_whose_counts_share_a_commit(
         propose.assert_called_once_with(("half_checked", [(transaction, 1) for transaction in order]), ANY)
 
 
+async def test_check_backs_that_would_disconnect_their_producer_wait_and_do_not_count(tmp_path: Path) -> None:
+    settings = {"transaction_check_interval_ms": 10_000, "transaction_timeout_ms": 4_000}
+    async with secured(tmp_path, group={"segment_bytes": 64 << 20}, **settings) as rig:
+        for _ in range(40):
+            await rig.ok("root", send(T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", bytes(2_000_000), f=4))
+        await rig.ok("root", heartbeat("client", {}, "PG"))
+        times_checked = rig.broker().state.transactions.times_checked
+        await wait_until(lambda: 0 < sum(map(times_checked, range(40))) == len(rig.pushed), limit=20)
+        assert 16 <= len(rig.pushed) < 40 and rig.broker().clients.producer_group_names()
+
+
 def test_unfinished_rounds_of_check_backs_reach_every_user() -> None:
     backlog, checked = Backlog(lambda _transaction: True, str), []
     for transaction in range(5):

@@ -824,7 +824,7 @@ def test_a_wheel_gives_everything_back_in_order(is_urgent: bool) -> None:
 
 
 @pytest.mark.parametrize(("service", "delay"), [(TimerService, "TIMER_DELAY_SEC"), (DelayService, "DELAY")])
-@pytest.mark.parametrize(("count", "nbytes", "rounds"), [(20, 530_000, [16, 4]), (5_000, 8, [4_096, 904])])
+@pytest.mark.parametrize(("count", "nbytes", "rounds"), [(12, 530_000, [8, 4]), (5_000, 8, [4_096, 904])])
 async def test_one_commit_delivers_a_window_of_due_messages(tmp_path, nursery, service, delay, count, nbytes, rounds):
     node, sent = node_of(tmp_path, HostClock()), [b"%0*d" % (nbytes, number) for number in range(count)]
     node.send_now("T", b"first")
@@ -856,3 +856,14 @@ async def test_no_delivery_follows_one_that_was_discarded_while_its_messages_wer
     await trio.sleep(2)
     node.group.commit()
     assert discarded and bodies(node) == sent
+
+
+async def test_no_further_window_of_delayed_messages_follows_one_whose_commit_is_overdue(tmp_path, nursery) -> None:
+    node = node_of(tmp_path, HostClock())
+    for _ in range(20):
+        node.send_now("T", bytes(530_000), "DELAY\x011\x02")
+    await nursery.start(DelayService(node.state).run)
+    for _ in range(2):
+        await trio.sleep(2.5)
+        assert node.state.delay.next_offset(1) == 8
+        node.group.orphan_all()
