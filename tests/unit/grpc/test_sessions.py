@@ -14,7 +14,7 @@ from quorate._limits import FILTER_CHARS, HEARTBEAT_SUBSCRIPTIONS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import CLIENTS
-from quorate.grpc.http2 import GrpcCode
+from quorate.grpc.http2 import GrpcCode, Http2
 from quorate.grpc.settings import consumer_settings
 from quorate.remoting.bodies import (
     ConsumerConnection,
@@ -150,6 +150,20 @@ async def test_a_check_back_waits_for_a_stream_and_travels_through_a_follower(tm
         command = (await stream.receive()).recover_orphaned_transaction_command
         assert (command.transaction_id, command.message.topic.name) == (sent.entries[0].transaction_id, T)
         await wait_until(lambda: table.times_checked(0) == 1)
+
+
+async def test_a_check_back_waits_while_its_stream_has_too_many_unsent_bytes(tmp_path: Path, monkeypatch) -> None:
+    async with grpc_rig(tmp_path, 1, **QUICK_CHECKS) as rig:
+        stream = open_telemetry(await rig.client(rig.leader))
+        await stream.receive()
+        table = rig.broker().state.transactions
+        with monkeypatch.context() as patch:
+            patch.setattr(Http2, "blocked_bytes", lambda *_: 33 << 20)
+            await rig.ok("SendMessage", send_request(message_type=pb.MessageType.TRANSACTION))
+            patch.setattr(rig.broker().check_backs, "relay", (relayed := []).extend)
+            await wait_until(lambda: relayed)
+            assert (table.is_open(0), table.times_checked(0)) == (True, 0)
+        assert (await stream.receive()).HasField("recover_orphaned_transaction_command")
 
 
 async def test_a_client_id_is_reserved_for_its_user_on_every_member(tmp_path: Path) -> None:
