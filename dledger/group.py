@@ -249,6 +249,10 @@ class RaftGroup:
         """
         return self._batch.reserve(record_bytes, is_copy)
 
+    def reserve_in_small_entry(self, record_bytes: int, is_copy: bool = False) -> int:
+        """Like `reserve`, for a record that will be read without its neighbours, since `is_intact` verifies those."""
+        return self._batch.reserve_in_small_entry(record_bytes, is_copy)
+
     @property
     def is_overloaded(self) -> bool:
         """Whether records are rejected as backpressure, unless they use the reserve."""

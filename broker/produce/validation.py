@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING
 
 from broker.peer_versions import TRANSACTIONS_SINCE
 from broker.produce.destinations import HALF, is_half
 from broker.produce.due_times import timer_property
-from broker.produce.policy import SendPolicy
+from broker.produce.policy import SendPolicy, priority_queue
 from broker.produce.request import IncomingSend
 from broker.service import ErrorCode, Failure
 from broker.shares import Reserve, user_of
@@ -20,6 +21,7 @@ from quorate.remoting.names import validate_topic
 if TYPE_CHECKING:
     from broker.produce.due_times import DueTimes
     from broker.state.machine import BrokerState
+    from quorate.remoting.bodies import TopicConfig
 
 
 class SendValidator:
@@ -30,6 +32,7 @@ class SendValidator:
         self._due_times = due_times
         self._config = state.config
         self._reserve = Reserve()
+        self._unplaced = count()
 
     def validate_topic(self, name: str) -> Failure | None:
         """Check that this node is the leader and accepts writes, and that the topic name is valid.
@@ -89,7 +92,16 @@ class SendValidator:
                 "batch messages cannot be transactional, delayed or sent to a retry topic",
             )
         nbytes = len(request.body) + len(request.properties)
-        return self._due_times.validate(pairs, user, nbytes, (request.topic, request.queue_id))
+        return self._due_times.validate(pairs, user, nbytes, self._charged_queue(send, config))
+
+    def _charged_queue(self, send: IncomingSend, config: TopicConfig) -> tuple[str, int] | None:
+        """Return the queue that `user_due_per_second` counts. Random queues are counted as if they took turns."""
+        if not self._config.user_due_per_second:
+            return None
+        request = send.request
+        if (queue_id := priority_queue(config, (request.properties,))) is None and (queue_id := request.queue_id) < 0:
+            queue_id = next(self._unplaced) % config.write_queue_nums
+        return request.topic, queue_id
 
     def validate_half(self, user: str = "") -> Failure | None:
         """Return a failure if the broker cannot accept a new transaction now, else None."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import cbor2
 import trio
@@ -16,6 +16,7 @@ from broker.state.staging import Draft, PendingEntries, Staged, Staging
 from broker.state.table import PENDING_CHANGE
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
+from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.message_codec import record_size
 from quorate.runtime.boundaries import mark_fail_stop
 
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
     from dledger.group import RaftGroup
     from quorate.runtime.env import Clock
+
+_DELAYED_TOPICS: Final = (SCHEDULE_TOPIC.encode(), TIMER_TOPIC.encode())
+"""All users' later messages wait while one of these is read, which verifies its whole entry."""
 
 
 class Proposer:
@@ -116,7 +120,8 @@ class Proposer:
             born_v6=len(born_host) != 8,
             store_v6=len(self._staging.store_host) != 8,
         )
-        physical = self._raft.reserve(size, is_copy)
+        reserve = self._raft.reserve_in_small_entry if topic in _DELAYED_TOPICS else self._raft.reserve
+        physical = reserve(size, is_copy)
         staged = self.open_staged(physical)
         record, queue_offset = self._staging.make_record(
             staged,

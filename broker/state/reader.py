@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.errors import LogUnreadable
-from broker.steps import PART_CALLS
+from broker.steps import PART_CALLS, SLICE_S
 from broker.storage.records import (
     HEAD_BYTES,
     MAGIC_V1,
@@ -36,6 +36,7 @@ STEP_BYTES: Final = 1024 * 1024
 LARGE_RECORD_BYTES: Final = 128 * 1024
 _WALKED_BYTES: Final = 64 * 1024
 _SIZE: Final = struct.Struct(">I")
+_VERIFIED_AT_ONCE: Final = 16
 _SHARED_READ_MIN: Final = 4
 _SPAN_SHARE: Final = 3
 """Several records are read with one system call if they fill at least 1 / `_SPAN_SHARE` of the range that they span."""
@@ -113,11 +114,20 @@ class MessageReader:
     def read_cached(self, units: Sequence[tuple[int, int, int]]) -> list[bytes | None]:
         """Return the record of each ConsumeQueue entry in `units`, or None for one that is not in the page cache.
 
-        Records that lie close together take one system call.
+        Records that lie close together take one system call. The result ends early once verifying has taken a time
+        slice, because each record may lie in a large entry of its own.
         """
-        found = self._read_cached(units)
-        positions = list(compress(map(itemgetter(0), units), found))
-        return found if not positions or self._raft.is_intact(positions) else [None] * len(units)
+        found, until = self._read_cached(units), self._monotonic() + SLICE_S
+
+        def positions() -> Iterator[int]:
+            for start in range(0, len(units), _VERIFIED_AT_ONCE):
+                if start and self._monotonic() >= until:
+                    del found[start:]
+                    return
+                part = slice(start, start + _VERIFIED_AT_ONCE)
+                yield from compress(map(itemgetter(0), units[part]), found[part])
+
+        return found if self._raft.is_intact(positions()) else [None] * len(units)
 
     def _read_cached(self, units: Sequence[tuple[int, int, int]]) -> list[bytes | None]:
         read = self._raft.read_cached

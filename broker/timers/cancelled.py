@@ -78,7 +78,7 @@ class CancelledMessages:
         """Return how many messages at the start of `units` are cancelled or delivered, up to an entry's worth."""
         state, count, leadership = self._state, 0, (self._state.term, self._state.runs)
         units = units[: count_fitting(state, map(itemgetter(1), units))]
-        for (position, _size, due_ms), cached in zip(units, state.reader.read_cached(units), strict=True):
+        for (position, _size, due_ms), cached in zip(units, state.reader.read_cached(units), strict=False):
             if (due_ms, position) > delivered and not await self._is_cancelled(position, cached):
                 break
             count += 1

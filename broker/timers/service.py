@@ -365,11 +365,12 @@ class TimerService:
         """Read timer messages from the log. Return each one's record, or None if it is unreadable or no longer needed.
 
         `units` holds each message's (log position, size, due time). Other tasks run only if a disk read is needed.
+        The result may end early.
         """
         raft = self._state.raft
         found = self._state.reader.read_cached(units)
         if units and self._is_gone(min(units)[0]):
-            found = [None if self._is_gone(unit[0]) else data for unit, data in zip(units, found, strict=True)]
+            found = [None if self._is_gone(unit[0]) else data for unit, data in zip(units, found, strict=False)]
         cold = [number for number, data in enumerate(found) if data is None and not self._is_gone(units[number][0])]
         if cold:
 
@@ -495,8 +496,10 @@ class TimerService:
         found = await self._read(waiting)
         if not self._may_act or self._timers.begin[0] > begin:  # cancelled messages may have been skipped meanwhile
             return
+        if len(found) < len(waiting):
+            del units[units.index(waiting[len(found)]) :]
         messages: list[Reappend] = []
-        for (position, _size, _due_ms), data in zip(waiting, found, strict=True):
+        for (position, _size, _due_ms), data in zip(waiting, found, strict=False):
             if data is not None:
                 record = decode_record(data)
                 if not is_cancelled(self._state, record):  # a copy would escape the fence of its deleted topic

@@ -18,6 +18,7 @@ BATCH_BYTES_MAX = 1536 * 1024
 """The size limit of a batch. It is large enough for the sends of several connections to share one entry."""
 _OLDER_ENTRY_BYTES_MAX = BODY_BYTES_MAX - OLDER_BYTES_LESS
 BATCH_RECORDS_MAX = 2048
+SMALL_BATCH_BYTES = 64 * 1024
 
 
 class Capacity(NamedTuple):
@@ -178,6 +179,14 @@ class OpenBatch:
         self._reserved = record_bytes
         self._schedule_iteration()
         return self._end
+
+    def reserve_in_small_entry(self, record_bytes: int, is_copy: bool) -> int:
+        """Like `reserve`, in a batch that ends at `SMALL_BATCH_BYTES`, unless the record alone is larger."""
+        if self._end + record_bytes > self._position + SMALL_BATCH_BYTES:
+            self.seal()
+        position = self.reserve(record_bytes, is_copy)
+        self._limit = min(self._limit, max(self._position + SMALL_BATCH_BYTES, position + record_bytes))
+        return position
 
     def _begin(self, record_bytes: int, is_copy: bool = False) -> None:
         """Choose the log position of a new batch, so that a first record of `record_bytes` fits."""

@@ -127,6 +127,8 @@ class MemoryGroup:
         self._begin(record_bytes)
         return self._batch_end
 
+    reserve_in_small_entry = reserve
+
     def _begin(self, record_bytes: int) -> None:
         self._check(record_bytes)
         self._batch_position = len(self._log)

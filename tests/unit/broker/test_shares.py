@@ -628,8 +628,23 @@ async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_
         assert not await accepted(rig, lambda _n: send(T, f"TIMER_DELIVER_MS\x01{(now_s + 60) * 1_000 + 490}\x02"))
         spread = f"TIMER_DELIVER_MS\x01{(now_s + 64) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda n: send(f"new{n}", spread, c="TBW102")) == 1 + LIMIT // 5
+        await rig.ok(
+            "root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "writeQueueNums": 64})
+        )
+        anywhere = f"TIMER_DELIVER_MS\x01{(now_s + 66) * 1_000 + 500}\x02"
+        assert await accepted(rig, lambda _n: send(T, anywhere, e=-1)) == 1 + LIMIT // 5
         for delay in ("DELAY\x011\x02", "TIMER_DELAY_MS\x01500\x02"):
             assert "remove the delay" in (await rig.ask("root", send(T, f"TRAN_MSG\x01true\x02{delay}", f=4))).remark
+
+
+@pytest.mark.parametrize("delay", ["TIMER_DELAY_SEC\x019\x02", "DELAY\x013\x02"])
+async def test_a_delayed_message_is_stored_in_a_small_entry(tmp_path: Path, delay: str) -> None:
+    async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
+        state = rig.broker().state
+        with patch.object(state.raft, "reserve_in_small_entry", wraps=state.raft.reserve_in_small_entry) as reserve:
+            await rig.ok("root", send(T))
+            await rig.ok("root", send(T, delay))
+        assert reserve.call_count == 1
 
 
 async def test_delay_levels_count_and_further_retries_take_the_next_level(tmp_path: Path) -> None:

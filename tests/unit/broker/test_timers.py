@@ -29,6 +29,7 @@ from quorate.remoting.message import Message, properties_to_string, string_to_pr
 from quorate.remoting.message_codec import encode_batch
 from tests.support.broker.clocks import HOUR_MS, HostClock, node_of, seconds_until
 from tests.support.broker.node_rig import cluster_of
+from tests.support.broker.passes import slow_clock
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection, position_of
 from tests.support.broker.state_kit import START_MS, Node, copy_entries, frame_of, make_node, send_fields
 from tests.support.broker.trims import SEGMENT_BYTES
@@ -867,3 +868,21 @@ async def test_no_further_window_of_delayed_messages_follows_one_whose_commit_is
         await trio.sleep(2.5)
         assert node.state.delay.next_offset(1) == 8
         node.group.orphan_all()
+
+
+@pytest.mark.parametrize("case", ["timers", "rotated timers", "levels"])
+async def test_messages_whose_entries_take_long_to_verify_are_delivered_in_steps(tmp_path, nursery, case) -> None:
+    node, sent, verified = node_of(tmp_path, HostClock()), [b"%d" % number for number in range(100)], []
+    for number, body in enumerate(sent):
+        node.send_now(
+            "T", body, "DELAY\x012\x02" if case == "levels" else f"TIMER_DELAY_MS\x01{5_000 + number // 50}\x02"
+        )
+    node.state.reader._monotonic = slow_clock().monotonic
+    node.group.is_intact = lambda positions: verified.append(len(list(positions))) or True
+    service = DelayService(node.state) if case == "levels" else TimerService(node.state, node.due_times)
+    if case == "rotated timers":
+        service._must_rotate = lambda: service.rotate(100) or service._begin < 100
+    await nursery.start(service.run)
+    await wait_until(lambda: node.group.commit() or len(bodies(node)) >= 100, limit=10)
+    assert bodies(node) == sent and max(verified) == 32
+    assert node.state.queues.max_offset(TIMER_TOPIC, 0) == {"timers": 100, "rotated timers": 200, "levels": 0}[case]

@@ -73,3 +73,21 @@ def test_a_run_begins_a_batch_only_with_its_records() -> None:
     batch.add_packed(b"record", 1)
     assert turns == ["soon"]
     assert batch.packed_capacity(0)[:2] == (position + 6, room - 6)
+
+
+def test_a_small_entry_has_no_large_record_before_or_after_its_own(monkeypatch) -> None:
+    monkeypatch.setattr("dledger.driver.batch.SMALL_BATCH_BYTES", 1_000)
+    batch, _turns = a_batch()
+    for nbytes, is_small in [
+        (2_000, False),
+        (10, True),
+        (20, False),
+        (30, True),
+        (2_000, False),
+        (3_000, True),
+        (1, False),
+    ]:
+        (batch.reserve_in_small_entry if is_small else batch.reserve)(nbytes, False)
+        batch.add_record(bytes(nbytes))
+    batch.seal()
+    assert [len(each.entry.body) for each in batch.take_sealed()] == [2_000, 60, 2_000, 3_000, 1]
