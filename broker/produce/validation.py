@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING
 
 from broker.peer_versions import TRANSACTIONS_SINCE
@@ -32,7 +31,7 @@ class SendValidator:
         self._due_times = due_times
         self._config = state.config
         self._reserve = Reserve()
-        self._unplaced = count()
+        self._rng = state.env.rng("broker.due")
 
     def validate_topic(self, name: str) -> Failure | None:
         """Check that this node is the leader and accepts writes, and that the topic name is valid.
@@ -95,12 +94,12 @@ class SendValidator:
         return self._due_times.validate(pairs, user, nbytes, self._charged_queue(send, config))
 
     def _charged_queue(self, send: IncomingSend, config: TopicConfig) -> tuple[str, int] | None:
-        """Return the queue that `user_due_per_second` counts. Random queues are counted as if they took turns."""
+        """Return the queue that `user_due_per_second` counts. The broker's later random choice is imitated."""
         if not self._config.user_due_per_second:
             return None
         request = send.request
         if (queue_id := priority_queue(config, (request.properties,))) is None and (queue_id := request.queue_id) < 0:
-            queue_id = next(self._unplaced) % config.write_queue_nums
+            queue_id = self._rng.randrange(config.write_queue_nums)
         return request.topic, queue_id
 
     def validate_half(self, user: str = "") -> Failure | None:

@@ -269,6 +269,7 @@ class CheckBackScheduler:
                 with state.failures.item("check-back", transaction):
                     if half is not None and (check := await self._next_check(transaction, half)) is not None:
                         (sent if self._sender.send(*check, half) else elsewhere).append(check)
+                        backlog.note_sent(half.size)
                 next_at += self._pause_s
             backlog.spent_s = max(spent_s := monotonic() - began, self._pause_s)
             await self._pacer.add(int(spent_s / SLICE_S * STEP_BYTES))

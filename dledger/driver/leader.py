@@ -359,7 +359,7 @@ class Leadership:
         limits on uncommitted data are lower while commits are slow.
         """
         applier, config = self._applier, self._config
-        nbytes, records = self._batch.log_end - applier.committed_position, applier.waiting_records
+        nbytes, records = self._batch.end_position - applier.committed_position, applier.waiting_records
         if nbytes > config.uncommitted_bytes_max:
             return Overloaded("too many bytes wait for their quorum")
         if records > config.waiting_records_max:

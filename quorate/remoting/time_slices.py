@@ -88,7 +88,7 @@ class TimeSlices:
         """Renew the time budget for client requests. Call this after all other tasks have had a chance to run."""
         self.spent = 0.0
 
-    async def run(self, monotonic: Callable[[], float]) -> None:
+    async def run(self, monotonic: Callable[[], float] = float) -> None:
         """Resume the tasks blocked in `wait`, a few of one user in each event loop iteration, until cancelled."""
         while True:
             await self._has_waiters.wait()

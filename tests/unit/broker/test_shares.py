@@ -629,7 +629,7 @@ async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_
         spread = f"TIMER_DELIVER_MS\x01{(now_s + 64) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda n: send(f"new{n}", spread, c="TBW102")) == 1 + LIMIT // 5
         await rig.ok(
-            "root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "writeQueueNums": 64})
+            "root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "writeQueueNums": 1_024})
         )
         anywhere = f"TIMER_DELIVER_MS\x01{(now_s + 66) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda _n: send(T, anywhere, e=-1)) == 1 + LIMIT // 5
@@ -645,6 +645,28 @@ async def test_a_delayed_message_is_stored_in_a_small_entry(tmp_path: Path, dela
             await rig.ok("root", send(T))
             await rig.ok("root", send(T, delay))
         assert reserve.call_count == 1
+
+
+async def test_a_send_that_ends_the_open_batch_of_a_full_log_gets_the_reserve(tmp_path: Path, monkeypatch) -> None:
+    async with secured(tmp_path, group={"uncommitted_bytes_max": 8 << 20, "segment_bytes": 64 << 20}) as rig:
+        await rig.ok("other", send(U))
+        raft = rig.broker().raft
+
+        async def add(who: str, request: Request) -> list[Command]:
+            end, response = raft._batch.end_position, rig.in_background(who, request)
+            await wait_until(lambda: response or raft._batch.end_position > end)
+            return response
+
+        with monkeypatch.context() as held:
+            held.setattr(Applier, "apply", lambda *_, **__: False)
+            for _ in range(4):
+                await add("producer", send(T, body=bytes((2 << 20) - 10_000)))
+            held.setattr(Leadership, "is_collecting", lambda _: True)
+            await add("producer", send(T, body=bytes(100_000)))
+            delayed = await add("other", send(U, "DELAY\x013\x02"))
+        raft.schedule_iteration()
+        await wait_until(lambda: delayed)
+        assert delayed[0].code == ResponseCode.SUCCESS
 
 
 async def test_delay_levels_count_and_further_retries_take_the_next_level(tmp_path: Path) -> None:
