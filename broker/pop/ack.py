@@ -93,7 +93,7 @@ class AckService:
         If any of the `offsets` is invalid, return the failure instead, without acknowledging a message or calling
         `done`. `may_wait` means that the client does not await the response.
 
-        The acknowledgement is proposed even if this node has no record of the pop, because a newer leader may have
+        An entry is proposed even if this node has no record of the pop, because a newer leader may have
         served that pop without this node's knowledge.
         """
         failure = self._validate_ack(caller, key, min(offsets))
@@ -222,12 +222,9 @@ class AckService:
             superseded = self._batcher.superseded(key)
             return bool(superseded and superseded & bits_of(key.start, offsets))
         window, finished_to = self._state.tables.pop_order.get(key[:3]), self._state.offsets.query(*key[:3]) or 0
-        deliveries = {} if window is None else {message.offset: message for message in window.messages}
         is_current = window is not None and window.pop_ms == key.pop_ms and key[:3] not in self._batcher.busy_queues
-        return not all(
-            offset < finished_to or (offset in deliveries and (is_current or deliveries[offset].is_acknowledged))
-            for offset in offsets
-        )
+        deliveries = (window and window.find(offset) for offset in offsets if offset >= finished_to)
+        return not all(each and (is_current or each.is_acknowledged) for each in deliveries)
 
     def _log(
         self, closed: Sequence[Closed], ordered: list[tuple[Any, ...]], queues: list[QueueKey], done: Done

@@ -208,6 +208,9 @@ class PopBatcher:
         (batch key, bitmap). `operations` holds ready-made log operations for ordered consumption and for leases, whose
         first two arguments are the group and the topic. With `may_wait`, the request starts no round of replication.
         """
+        # A client chooses the keys of unknown batches, so their hashes could collide. The commit still proves that no
+        # newer leader has served such a pop.
+        closed = [row for row in closed if self._is_known(row[0])]
         for key, batch, next_offset in opened:
             self._opening[key] = batch.bits.bit_count()
             if next_offset != NO_OFFSET:

@@ -17,10 +17,10 @@ the members' reports.
 from __future__ import annotations
 
 import math
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import count, islice
+from itertools import chain, count, islice
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -320,13 +320,35 @@ class OwnerService:
             self._presence.missing_since = {token: missing[token] for token in tokens if token in missing}
             if self._checked_for != (latest := (state.term, self._access.control.version)) and state.is_ready_leader:
                 self._checked_for, self._recheck_until = latest, now + RECHECK_S
-            term = state.term
+            term, absent = state.term, defaultdict[str, list[str]](list)
             for token in tokens:
                 if not self._leads_in(term):
                     break
-                rows = len(self._locks.owned.get(token, ())) + min(len(self._leases.of_owner(token)), PART_CALLS)
-                self._scan(token, self._clock.monotonic())
-                await pacer.add(rows)
+                if self._presence.is_present(token, now := self._clock.monotonic()):
+                    self._scan(token, now)
+                    await pacer.add(self._rows_of(token))
+                elif (first := self._first_use(token)) is not None:
+                    absent[first.user].append(token)
+                    await pacer.add()
+            for user, own in absent.items():  # their locks may take seconds to release
+                state.steps.once(("absent", user), self._scan_absent(own, term), user)
+
+    def _scan_absent(self, tokens: list[str], term: int) -> Steps[None]:
+        yield None
+        for token, pause in by_weight(tokens, self._rows_of, PART_ROWS):
+            yield from pause
+            if not self._leads_in(term):
+                return
+            self._scan(token, self._clock.monotonic())
+
+    def _rows_of(self, token: str) -> int:
+        return len(self._locks.owned.get(token, ())) + min(len(self._leases.of_owner(token)), PART_CALLS)
+
+    def _first_use(self, token: str) -> Owner | Holder | None:
+        """Return how an owner was named in its oldest pop, or else in a lock."""
+        popped = (lease.owner for lease in self._leases.of_owner(token))
+        interrupted = (owner for _key, owner in self._interrupted.of_owner(token))
+        return next(chain(popped, interrupted, self._locks.owned.get(token, {}).values()), None)
 
     def _scan(self, token: str, now: float) -> None:
         """Release what an owner has lost. If it has very many locks, the next scans continue with the others."""
@@ -371,15 +393,12 @@ class OwnerService:
         return bool(owner.user) and not (access.is_user(principal) and access.allows(principal, rights))
 
     def _check(self, token: str, missing_since: float, now: float) -> None:
-        leases = self._leases.of_owner(token)
-        interrupted = [owner for _key, owner in islice(self._interrupted.of_owner(token), 1)]
-        others: Iterable[Owner | Holder] = interrupted or self._locks.owned.get(token, {}).values()
-        first = next(iter(leases)).owner if leases else next(iter(others), None)
+        first = self._first_use(token)
         self._presence.missing_since[token] = missing_since
         if first is not None and now >= missing_since + max(REPORT_VALID_S, first.invisible_ms / 1000):
-            if leases:
+            if self._leases.of_owner(token):
                 self._state.steps.once(("expired", token), self._expire_leases(token), first.user)
-            if interrupted:
+            if token in self._interrupted.by_owner:
                 is_present = partial(self._presence.is_present, token)
                 ending = self._end_interrupted(token, lambda *_: not is_present(self._clock.monotonic()))
                 self._state.steps.once(("interrupted", token), ending, first.user)

@@ -21,6 +21,7 @@ from broker.consume.pending_resets import PendingResets
 from broker.consume.pop_waits import PopWaits
 from broker.consume.subscribers import limited_start
 from broker.errors import TRANSIENT_ERRNOS, LogUnreadable
+from broker.pop.ack import ORDERED_MAX
 from broker.pop.batcher import Opened, PopBatcher
 from broker.produce.policy import has_priorities
 from broker.sql92.filters import Filter
@@ -417,9 +418,12 @@ class OrderedSelector:
         return selection if selection is None else self.reconcile(selection, attempt_id)
 
     def _owed(self, queue: QueueKey) -> list[int]:
-        """Return the offsets of held messages that the group has received and not finished. No filter skips them."""
+        """Return the offsets of held messages that the group has received and not finished. No filter skips them.
+
+        That also applies to a full window of any topic, to which each new filter would otherwise add messages.
+        """
         state, window = self._state, self._order.get(queue)
-        if window is None or queue[1] not in state.holds:
+        if window is None or (queue[1] not in state.holds and len(window.messages) < ORDERED_MAX):
             return []
         if self._resets.get(*queue) is not None or state.offsets.has_unlogged(*queue):  # these discard the window
             return []

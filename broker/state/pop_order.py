@@ -6,8 +6,10 @@ the first unacknowledged message. If the invisible time expires first, the next 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import Any, Final
 
 from attrs import define, evolve
@@ -21,6 +23,7 @@ from broker.state.table import LazyRows, Operation, QueueRows, deletions
 
 _NEXT: Final = 3
 """In each item of a `pop` log operation (see `PopTable.operations`), the index of the group's next offset."""
+_OFFSET: Final = attrgetter("offset")
 
 
 @define(eq=False)
@@ -53,7 +56,8 @@ class Window:
         return BatchKey(*queue, self.messages[0].offset, self.pop_ms)
 
     def find(self, offset: int) -> Delivery | None:
-        return next((message for message in self.messages if message.offset == offset), None)
+        found = self.messages[min(bisect_left(self.messages, offset, key=_OFFSET), len(self.messages) - 1)]
+        return found if found.offset == offset else None
 
     @property
     def visible_at(self) -> float:
@@ -171,8 +175,9 @@ class PopOrder:
         window = self._windows.get(key)
         if window is None or window.pop_ms != pop_ms or (old := window.find(offset)) is None:
             return None
-        new = evolve(old)
-        self._windows[key] = Window(pop_ms, window.attempt_id, [new if one is old else one for one in window.messages])
+        messages = window.messages.copy()
+        messages[messages.index(old)] = new = evolve(old)
+        self._windows[key] = Window(pop_ms, window.attempt_id, messages)
         return new
 
     def _acknowledge(self, _term: int, group: str, topic: str, queue_id: int, pop_ms: int, offset: int) -> None:

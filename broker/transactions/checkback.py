@@ -17,7 +17,7 @@ from broker.access.service import real_topic
 from broker.service import ignore_result
 from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
-from broker.steps import PART_CALLS, PART_ROWS, SLICE_S
+from broker.steps import PART_CALLS, PART_ROWS
 from broker.storage.records import Record, find_property, int_or_zero
 from broker.transactions.backlog import Backlog
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
@@ -247,20 +247,20 @@ class CheckBackScheduler:
         """Continue the round for up to one scan interval, in batches with pauses between them."""
         clock = self._state.env.clock
         until, has_checked = clock.monotonic() + self._scan_s, False
-        while clock.monotonic() < until and (next_at := await self._check_batch(until)) is not None:
+        while clock.monotonic() < until and (next_at := await self._check_batch()) is not None:
             has_checked = True
             await clock.sleep_until(next_at)
         if has_checked:  # the next round needs the counts, but a commit after each batch would be slow under load
             await is_committed(self._state.proposer.after_in_flight)
             self._rounds = self._table.rounds
 
-    async def _check_batch(self, until: float) -> float | None:
+    async def _check_batch(self) -> float | None:
         """Send check-backs, and log their counts together. Return when the next batch may begin, or None at the end."""
         state, backlog, monotonic = self._state, self._backlog, self._state.env.clock.monotonic
         term, next_at, taken = state.term, monotonic(), 0
         sent: list[CheckBack] = []
         elsewhere: list[CheckBack] = []
-        for transaction in islice(backlog.round, STEP if state.is_ready_leader else 0):
+        for transaction in state.steps.one_step(islice(backlog.round, STEP if state.is_ready_leader else 0)):
             began, taken = monotonic(), taken + 1
             if transaction is not None:
                 half = await self._half(transaction)
@@ -271,10 +271,7 @@ class CheckBackScheduler:
                         (sent if self._sender.send(*check, half) else elsewhere).append(check)
                         backlog.note_sent(half.size)
                 next_at += self._pause_s
-            backlog.spent_s = max(spent_s := monotonic() - began, self._pause_s)
-            await self._pacer.add(int(spent_s / SLICE_S * STEP_BYTES))
-            if monotonic() >= until:
-                break
+            backlog.spent_s = max(monotonic() - began, self._pause_s)
         if state.is_ready_leader and state.term == term:
             if elsewhere:
                 self._sender.relay(elsewhere)

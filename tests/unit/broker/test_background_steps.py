@@ -5,7 +5,7 @@ from base64 import b64encode
 from itertools import chain, islice
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import ANY, Mock, patch
+from unittest.mock import Mock, patch
 from weakref import WeakSet
 
 import pytest
@@ -203,7 +203,8 @@ async def test_users_get_equal_time_for_check_backs_whose_counts_share_a_commit(
             scheduler._begin_round(trio.current_time())
             await scheduler._check_all()
         assert order == [0, 3, 4, 5, 1, 6, 7, 8, 2]
-        propose.assert_called_once_with(("half_checked", [(transaction, 1) for transaction in order]), ANY)
+        entries = [call.args[0][1] for call in propose.call_args_list]
+        assert len(entries) <= 2 and [*chain(*entries)] == [(transaction, 1) for transaction in order]
 
 
 @pytest.mark.parametrize(

@@ -308,6 +308,7 @@ async def test_the_locks_that_owners_have_abandoned_are_released_in_parts(tmp_pa
     monkeypatch.setattr(OwnerPresence, "is_present", lambda *_: is_present)
     async with secured(tmp_path) as rig:
         table, numbers = rig.broker().state.locks, count()
+        set_step_clock(rig.broker(), slow_clock().monotonic)
         for owner, size in enumerate([LOCKS_PER_ENTRY + 2 * PART_ROWS, PART_ROWS, PART_ROWS]):
             queues = [MessageQueue(T, "broker-a", next(numbers)) for _ in range(size)]
             table.lock(G, "c", queues, ignore_result, f"owner-{owner}", *fields)
@@ -316,6 +317,20 @@ async def test_the_locks_that_owners_have_abandoned_are_released_in_parts(tmp_pa
         monkeypatch.setattr(table, "_propose", lambda changes, done: propose([*filter(rows.note, changes)], done))
         with at_most_per_pass(LOCKS_PER_ENTRY + PART_ROWS, rows, "note"):
             await wait_until(lambda: not table.count, limit=OWNED_LOCK_S + 3, every=0.5)
+
+
+async def test_a_dead_owners_lock_does_not_wait_for_those_of_another_user(tmp_path: Path, monkeypatch) -> None:
+    async with secured(tmp_path) as rig:
+        table, numbers, marked = rig.broker().state.locks, count(), []
+        for owner, (user, size) in enumerate([("consumer", PART_ROWS)] * 4 + [("root", 1)]):
+            queues = [MessageQueue(T, "broker-a", next(numbers)) for _ in range(size)]
+            table.lock(G, "c", queues, ignore_result, f"owner-{owner}", 10**9, user, "10.0.0.9")
+        await wait_until(lambda: len(table.owned) == 5)
+        set_gone = table.set_gone
+        monkeypatch.setattr(table, "set_gone", lambda owner, *rest: marked.append(owner) or set_gone(owner, *rest))
+        monkeypatch.setattr(OwnerPresence, "is_present", lambda *_: False)
+        await wait_until(lambda: len(marked) >= 5)
+        assert marked[:2] == ["owner-0", "owner-4"]
 
 
 @pytest.mark.parametrize("kind", ["topic", "group"])

@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 import trio
+from attrs import evolve
 
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext
 
 ODD_VALUES = [
@@ -104,3 +105,15 @@ def odd_body(rng: random.Random) -> bytes:
         json.dumps({"topic": "T", "consumerGroup": "G", "mode": "NONE", member: value}).encode(),
     ]
     return rng.choice(choices)
+
+
+async def test_the_receipt_of_an_unknown_pop_awaits_a_commit_but_enters_no_table(tmp_path: Path) -> None:
+    client = PopClient(tmp_path)
+    client.rig.send("T", b"x")
+    ((_message, info),) = client.take()
+    client.settle()
+    connection = client.begin(RequestCode.ACK_MESSAGE, ack_ext(evolve(info, pop_ms=info.pop_ms + 1)))
+    assert len(client.rig.group.entries) > client.rig.group.commit_index and not connection.received()
+    assert not client.rig.state.tables.pop._closing
+    client.settle()
+    assert [each.code for each in connection.received()] == [ResponseCode.SUCCESS]

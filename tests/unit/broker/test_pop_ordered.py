@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.pop.ack import ORDERED_MAX
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext, popped
 from tests.support.broker.processor_rig import RigConnection
@@ -126,3 +127,11 @@ async def test_a_pop_that_overtakes_the_commit_of_a_reset_skips_no_acknowledged_
     reset = {"topic": "T", "group": "G", "timestamp": -2, "isForce": "true"}
     assert client.rig.tell(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset, conn=RigConnection()) == []
     assert client.bodies(order="true", pollTime=1_000) == ["0", "1", "2", "3", "4"]
+
+
+async def test_new_filters_do_not_widen_an_ordered_pop_without_a_limit(client: PopClient) -> None:
+    for number in range(2 * ORDERED_MAX):
+        client.rig.send("T", b"x", tag=f"t{number // 31}" if number else "first")
+    for tag in range(16):
+        assert client.take(order="true", attemptId="a", exp=f"first || t{tag}")
+    assert ORDERED_MAX <= len(client.rig.state.tables.pop_order.get(("G", "T", 0)).messages) < ORDERED_MAX + 32
