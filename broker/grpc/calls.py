@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from broker.grpc.rpc import Deliver, Dispatcher, Rpc
 from quorate.grpc import messages as pb
@@ -16,6 +16,10 @@ if TYPE_CHECKING:
     from broker.service import Caller, Flushable
     from quorate.access.control import Principal
     from quorate.grpc.server import Call
+
+_RELAYED_BYTES_PER_S: Final = 1024 * 1024
+_RELAYED_AHEAD_S: Final = 16.0
+"""A name server hides how far its client is behind. So the client is assumed to read at that rate, and may lag this."""
 
 
 class ClientRpc(Rpc):
@@ -153,7 +157,7 @@ class RelayedPoll(RelayedRpc):
 class RelayedStream(RelayedRpc):
     """A Telemetry stream that a name server holds. Its first message is the response, and `push` sends later ones."""
 
-    __slots__ = ("_has_responded", "_push")
+    __slots__ = ("_has_responded", "_monotonic", "_push", "_read_by")
 
     def __init__(
         self,
@@ -162,14 +166,20 @@ class RelayedStream(RelayedRpc):
         deadline: float,
         deliver: Deliver,
         push: Callable[[bytes], None],
+        monotonic: Callable[[], float],
     ) -> None:
         super().__init__(front, call, deadline, deliver)
         self._push = push
         self._has_responded = False
+        self._monotonic, self._read_by = monotonic, 0.0
+
+    def is_half_full(self) -> bool:
+        return self._read_by > self._monotonic() + _RELAYED_AHEAD_S
 
     def write(self, message: pb.TelemetryCommand) -> None:
         if self._has_responded:
-            self._push(message.SerializeToString())
+            self._push(data := message.SerializeToString())
+            self._read_by = max(self._read_by, self._monotonic()) + len(data) / _RELAYED_BYTES_PER_S
         else:
             self._respond([message.SerializeToString()])
 

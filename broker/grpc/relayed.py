@@ -55,7 +55,9 @@ class RelayedCalls:
         now = self._clock.monotonic()
         is_stream = call.method == TELEMETRY and call.sender.is_proxied
         if is_stream:
-            rpc: Rpc = RelayedStream(self._front, call, now + STREAM_S, source.respond, source.push)
+            rpc: Rpc = RelayedStream(
+                self._front, call, now + STREAM_S, source.respond, source.push, self._clock.monotonic
+            )
         elif call.call_id:
             rpc = RelayedPoll(self._front, call, now + timeout_s, source.respond, source.connection)
         else:

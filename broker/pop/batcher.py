@@ -210,7 +210,7 @@ class PopBatcher:
         """
         # A client chooses the keys of unknown batches, so their hashes could collide. The commit still proves that no
         # newer leader has served such a pop.
-        closed = [row for row in closed if self._is_known(row[0])]
+        closed = [row for row in closed if self._is_known(row[0]) or not self._state.is_ready_leader]
         for key, batch, next_offset in opened:
             self._opening[key] = batch.bits.bit_count()
             if next_offset != NO_OFFSET:

@@ -418,12 +418,9 @@ class OrderedSelector:
         return selection if selection is None else self.reconcile(selection, attempt_id)
 
     def _owed(self, queue: QueueKey) -> list[int]:
-        """Return the offsets of held messages that the group has received and not finished. No filter skips them.
-
-        That also applies to a full window of any topic, to which each new filter would otherwise add messages.
-        """
+        """Return the offsets of held messages that the group has received and not finished. No filter skips them."""
         state, window = self._state, self._order.get(queue)
-        if window is None or (queue[1] not in state.holds and len(window.messages) < ORDERED_MAX):
+        if window is None or queue[1] not in state.holds:
             return []
         if self._resets.get(*queue) is not None or state.offsets.has_unlogged(*queue):  # these discard the window
             return []
@@ -472,7 +469,11 @@ class OrderedSelector:
             offset: [offset, selection.times[offset], invisible_ms, False] for offset, *_place in selection.messages
         }
         is_again = window is not None and _is_of(window, attempt_id)
-        for message in window.messages if window is not None else ():
+        carried = window.messages if window is not None else []
+        if len(carried) > ORDERED_MAX and key[1] not in self._state.holds:
+            # Each new filter adds messages. Those that this one has not selected are filtered out, or come again later.
+            carried = [message for message in carried if message.offset in selection.times]
+        for message in carried:
             if message.offset > selection.start and message.offset not in rows:
                 untaken_ms = RELEASED_MS if is_again and message.invisible_ms > 0 else 0  # it never arrived
                 wait_ms = message.invisible_ms if message.is_acknowledged else min(untaken_ms, message.invisible_ms)

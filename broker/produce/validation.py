@@ -98,9 +98,9 @@ class SendValidator:
         if not self._config.user_due_per_second:
             return None
         request = send.request
-        if (queue_id := priority_queue(config, (request.properties,))) is None and (queue_id := request.queue_id) < 0:
-            queue_id = self._rng.randrange(config.write_queue_nums)
-        return request.topic, queue_id
+        by_priority = priority_queue(config, (request.properties,))
+        queue_id = request.queue_id if by_priority is None else by_priority
+        return request.topic, queue_id if queue_id >= 0 else self._rng.randrange(config.write_queue_nums)
 
     def validate_half(self, user: str = "") -> Failure | None:
         """Return a failure if the broker cannot accept a new transaction now, else None."""

@@ -20,21 +20,15 @@ from quorate.access.model import Action, Kind, RuleIndex
 
 _TURN_S: Final = 0.0001
 """The least time that a turn counts for."""
-ROUND_BYTES: Final = 32 * 1024 * 1024
-"""A topic gets no more in one round, because twice as much closes a producer's connection if it is unread.
-
-A small half message does not count, since the pauses between check-backs limit the rate of those.
-"""
-_SMALL_BYTES: Final = 4_096
 
 
 class _Rotation:
     """A first-in, first-out queue of transactions that takes 8 bytes for each."""
 
-    __slots__ = ("added", "next", "sent_bytes")
+    __slots__ = ("added", "next")
 
     def __init__(self) -> None:
-        self.added, self.next, self.sent_bytes = array("q"), array("q"), 0
+        self.added, self.next = array("q"), array("q")
 
     def __len__(self) -> int:
         return len(self.added) + len(self.next)
@@ -53,7 +47,6 @@ class Backlog:
         self._is_open, self._users_of = is_open, users_of
         self.spent_s = 0.0
         """How long the last item of `round` has taken. The caller sets this before it takes the next one."""
-        self._last = _Rotation()
         self.end = 0
         """The transactions from this id on have not been added yet."""
         self.round: Iterator[int | None] = iter(())
@@ -85,22 +78,17 @@ class Backlog:
                 yield item
                 heappush(heap, (total_s + max(self.spent_s, _TURN_S), number, source))
 
-    def note_sent(self, nbytes: int) -> None:
-        """Count the half message of the last item of `round` towards `ROUND_BYTES`."""
-        self._last.sent_bytes += max(0, nbytes - _SMALL_BYTES)
-
     def _take(self, users: str, topic: str) -> Iterator[int | None]:
         """Yield each transaction that a topic has now, and keep the open ones for the next round."""
         rotation, left = self._by_topic[topic], len(self._by_topic[topic])
-        rotation.sent_bytes = 0
-        while left and rotation.sent_bytes < ROUND_BYTES:
+        while left:
             found = None
             for _ in range(min(left, PART_CALLS)):
                 left -= 1
                 if self._is_open(transaction := rotation.take()):
                     rotation.added.append(found := transaction)
                     break
-            users, self._last = self._end_turn(users, topic), rotation
+            users = self._end_turn(users, topic)
             yield found
 
     def _end_turn(self, users: str, topic: str) -> str:

@@ -269,7 +269,6 @@ class CheckBackScheduler:
                 with state.failures.item("check-back", transaction):
                     if half is not None and (check := await self._next_check(transaction, half)) is not None:
                         (sent if self._sender.send(*check, half) else elsewhere).append(check)
-                        backlog.note_sent(half.size)
                 next_at += self._pause_s
             backlog.spent_s = max(monotonic() - began, self._pause_s)
         if state.is_ready_leader and state.term == term:

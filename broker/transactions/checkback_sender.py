@@ -46,6 +46,8 @@ RELAYED_MAX: Final = 10_000
 Beyond it, the oldest of the largest share are dropped. The leader requests them again in its next periodic check.
 """
 REPORTED_AT_ONCE: Final = 256
+SMALL_HALF_BYTES: Final = 4_096
+"""A larger half message is not sent to a producer that is far behind, because that could close its connection."""
 
 
 class CheckBackSender:

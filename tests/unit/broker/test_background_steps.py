@@ -26,7 +26,7 @@ from broker.stats import SEND_BACK_NUMS
 from broker.steps import PART_CALLS, PART_ROWS, SLICE_S, Pacer, by_weight
 from broker.storage.key_index import Rows
 from broker.timers import service as timers
-from broker.transactions.backlog import ROUND_BYTES, Backlog
+from broker.transactions.backlog import Backlog
 from broker.transactions.resolve import Decision
 from broker.turns import FairQueue
 from quorate.access.control import Principal
@@ -207,35 +207,15 @@ async def test_users_get_equal_time_for_check_backs_whose_counts_share_a_commit(
         assert len(entries) <= 2 and [*chain(*entries)] == [(transaction, 1) for transaction in order]
 
 
-@pytest.mark.parametrize(
-    "lifted",
-    [
-        ("broker.transactions.backlog.ROUND_BYTES", 1 << 40),
-        ("quorate.remoting.connection.Connection.is_half_full", lambda _: False),
-    ],
-)
-async def test_check_backs_that_would_disconnect_their_producer_wait_and_do_not_count(tmp_path, monkeypatch, lifted):
-    monkeypatch.setattr(*lifted)  # each of the two limits is enough
+async def test_check_backs_that_would_disconnect_their_producer_wait_and_do_not_count(tmp_path: Path) -> None:
     settings = {"transaction_check_interval_ms": 10_000, "transaction_timeout_ms": 4_000}
     async with secured(tmp_path, group={"segment_bytes": 64 << 20}, **settings) as rig:
-        for _ in range(40):
-            await rig.ok("root", send(T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", bytes(2_000_000), f=4))
+        for nbytes in [2_000_000] * 40 + [8]:
+            await rig.ok("root", send(T, "TRAN_MSG\x01true\x02PGROUP\x01PG\x02", bytes(nbytes), f=4))
         await rig.ok("root", heartbeat("client", {}, "PG"))
         times_checked = rig.broker().state.transactions.times_checked
-        await wait_until(lambda: 0 < sum(map(times_checked, range(40))) == len(rig.pushed), limit=20)
+        await wait_until(lambda: times_checked(40) and sum(map(times_checked, range(41))) == len(rig.pushed), limit=20)
         assert 16 <= len(rig.pushed) < 40 and rig.broker().clients.producer_group_names()
-
-
-def test_a_round_ends_for_a_topic_with_many_large_half_messages_and_the_next_continues() -> None:
-    backlog, rounds = Backlog(lambda _transaction: True, lambda _topic: ""), [[], []]
-    for transaction, topic in enumerate("aaaaabbbb"):
-        backlog.add(transaction, topic)
-    for asked in rounds:
-        backlog.begin_round()
-        for transaction in backlog.round:
-            asked.append(transaction)
-            backlog.note_sent(ROUND_BYTES * 2 // 5 if transaction < 5 else 4_096)
-    assert [sorted(asked) for asked in rounds] == [[0, 1, 2, 5, 6, 7, 8], [0, 3, 4, 5, 6, 7, 8]]
 
 
 def test_unfinished_rounds_of_check_backs_reach_every_user() -> None:

@@ -134,4 +134,18 @@ async def test_new_filters_do_not_widen_an_ordered_pop_without_a_limit(client: P
         client.rig.send("T", b"x", tag=f"t{number // 31}" if number else "first")
     for tag in range(16):
         assert client.take(order="true", attemptId="a", exp=f"first || t{tag}")
-    assert ORDERED_MAX <= len(client.rig.state.tables.pop_order.get(("G", "T", 0)).messages) < ORDERED_MAX + 32
+        assert len(client.rig.state.tables.pop_order.get(("G", "T", 0)).messages) <= ORDERED_MAX + 32
+
+
+@pytest.mark.parametrize("filters", [7, 8, 9])
+async def test_a_full_window_skips_no_message_of_the_next_filter(tmp_path: Path, filters: int) -> None:
+    client, received = PopClient(tmp_path), []
+    for number in range(640):
+        client.rig.send("T", b"%d" % number, tag=f"t{number % 10}")
+    for tag in range(filters):
+        assert client.take(order="true", exp=f"t{tag}", invisibleTime=0)
+    while taken := client.take(order="true", exp="t9"):
+        for message, info in taken:
+            received.append(int(message.body))
+            client.ack(info)
+    assert received == list(range(9, 640, 10))

@@ -13,7 +13,7 @@ from broker.grpc.sessions import LEADER_WAIT_S
 from quorate._limits import FILTER_CHARS, HEARTBEAT_SUBSCRIPTIONS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
-from quorate.grpc.clients import CLIENTS
+from quorate.grpc.clients import CLIENTS, RUST
 from quorate.grpc.http2 import GrpcCode, Http2
 from quorate.grpc.settings import consumer_settings
 from quorate.remoting.bodies import (
@@ -159,11 +159,26 @@ async def test_a_check_back_waits_while_its_stream_has_too_many_unsent_bytes(tmp
         table = rig.broker().state.transactions
         with monkeypatch.context() as patch:
             patch.setattr(Http2, "blocked_bytes", lambda *_: 33 << 20)
-            await rig.ok("SendMessage", send_request(message_type=pb.MessageType.TRANSACTION))
+            await rig.ok("SendMessage", send_request(body=bytes(5_000), message_type=pb.MessageType.TRANSACTION))
             patch.setattr(rig.broker().check_backs, "relay", (relayed := []).extend)
             await wait_until(lambda: relayed)
             assert (table.is_open(0), table.times_checked(0)) == (True, 0)
         assert (await stream.receive()).HasField("recover_orphaned_transaction_command")
+
+
+async def test_every_counted_check_back_of_large_messages_arrives_through_a_name_server(tmp_path: Path) -> None:
+    settings = {"transaction_check_interval_ms": 10_000, "transaction_timeout_ms": 4_000}
+    async with grpc_rig(tmp_path, 1, group={"segment_bytes": 64 << 20}, **settings) as rig:
+        for _ in range(40):
+            await rig.ok("SendMessage", send_request(body=bytes(2_000_000), message_type=pb.MessageType.TRANSACTION))
+        stream, received = open_telemetry(await rig.connect(NAME_SERVER, {"x-mq-language": RUST})), 0
+        times_checked = rig.broker().state.transactions.times_checked
+        while received < 8:
+            received += (await stream.receive()).HasField("recover_orphaned_transaction_command")
+        await wait_until(lambda: times_checked(0))
+        for _ in range(sum(map(times_checked, range(40))) - received):
+            assert (await stream.receive()).HasField("recover_orphaned_transaction_command")
+        assert not times_checked(39)
 
 
 async def test_a_client_id_is_reserved_for_its_user_on_every_member(tmp_path: Path) -> None:
