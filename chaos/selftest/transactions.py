@@ -58,6 +58,7 @@ def due_by_date(patch: Any) -> None:
 def deliveries_forgotten(patch: Any) -> None:
     """Injected bug: A new leader does not know which delayed messages were already delivered."""
     patch.setattr(TimerTable, "delivered", (0, -1))
+    patch.setattr(TimerTable, "delivering", (0, -1))
 
 
 def waiting_forgotten(patch: Any) -> None:

@@ -2,7 +2,6 @@
 
 from contextlib import asynccontextmanager, contextmanager
 from copy import deepcopy
-from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -175,7 +174,7 @@ async def test_interrupted_pops_count_towards_the_limit_and_end_in_steps(jobs, m
         assert order.shares.total == 2 * MANY
         table._remove(0, {"deleted"})
         assert (order.shares.total, len(table.by_owner["token"])) == (MANY, MANY)
-        monkeypatch.setattr(owners, "by_weight", partial(by_weight, size=4))
+        monkeypatch.setattr(owners, "by_weight", lambda items, weight, *_size: by_weight(items, weight, 4))
         set_step_clock(node.broker, slow_clock().monotonic)
         with at_most_per_pass(8, AckService, "end_ordered"):
             state.changes.announce()
