@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from broker.grpc.rpc import Deliver, Dispatcher, Rpc
+from broker.token_buckets import Rate
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
 from quorate.grpc.relay import RelayedCall, Sender
@@ -157,7 +158,7 @@ class RelayedPoll(RelayedRpc):
 class RelayedStream(RelayedRpc):
     """A Telemetry stream that a name server holds. Its first message is the response, and `push` sends later ones."""
 
-    __slots__ = ("_has_responded", "_monotonic", "_push", "_read_by")
+    __slots__ = ("_has_responded", "_monotonic", "_push", "_rate")
 
     def __init__(
         self,
@@ -171,15 +172,16 @@ class RelayedStream(RelayedRpc):
         super().__init__(front, call, deadline, deliver)
         self._push = push
         self._has_responded = False
-        self._monotonic, self._read_by = monotonic, 0.0
+        self._monotonic, self._rate = monotonic, Rate()
+        self._rate.per_second, self._rate.burst_s = _RELAYED_BYTES_PER_S, _RELAYED_AHEAD_S
 
     def is_half_full(self) -> bool:
-        return self._read_by > self._monotonic() + _RELAYED_AHEAD_S
+        return not self._rate.allowance(None, self._monotonic())
 
     def write(self, message: pb.TelemetryCommand) -> None:
         if self._has_responded:
             self._push(data := message.SerializeToString())
-            self._read_by = max(self._read_by, self._monotonic()) + len(data) / _RELAYED_BYTES_PER_S
+            self._rate.take(None, len(data), self._monotonic())
         else:
             self._respond([message.SerializeToString()])
 

@@ -471,7 +471,7 @@ class OrderedSelector:
         is_again = window is not None and _is_of(window, attempt_id)
         carried = window.messages if window is not None else []
         if len(carried) > ORDERED_MAX and key[1] not in self._state.holds:
-            # Each new filter adds messages. Those that this one has not selected are filtered out, or come again later.
+            # Each new filter adds messages. Those that it has not selected are filtered out, or redelivered later.
             carried = [message for message in carried if message.offset in selection.times]
         for message in carried:
             if message.offset > selection.start and message.offset not in rows:

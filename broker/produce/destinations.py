@@ -13,9 +13,11 @@ from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 if TYPE_CHECKING:
+    from random import Random
+
     from broker.produce.due_times import DueTimes
     from broker.produce.properties import PropertyCompleter
-    from broker.produce.request import IncomingSend
+    from broker.produce.request import IncomingSend, SendRequest
     from broker.state.machine import BrokerState
 
 HALF: Final = HALF_TOPIC.encode()
@@ -64,6 +66,13 @@ def committed(state: BrokerState, due_times: DueTimes, half: Record) -> Target |
     )
 
 
+def choose_queue(state: BrokerState, request: SendRequest, config: TopicConfig, rng: Random) -> int:
+    """Return the queue of a message's priority, or else the one that its producer chose, or else a random one."""
+    by_priority = priority_queue(config, (request.properties,))
+    queue_id = request.queue_id if by_priority is None else by_priority
+    return queue_id if queue_id >= 0 else state.topics.queue_to_write(request.topic, rng.randrange(1 << 31)) or 0
+
+
 class Destinations:
     """Chooses the topic and queue that store a single (non-batch) message."""
 
@@ -78,10 +87,7 @@ class Destinations:
         request = send.request
         topic = request.topic.encode()
         properties, unique, _rest = self._completer.complete(send.request.properties)
-        by_priority = priority_queue(config, (properties,))
-        queue_id = request.queue_id if by_priority is None else by_priority
-        if queue_id < 0:
-            queue_id = self._state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
+        queue_id = choose_queue(self._state, request, config, self._rng)
         if not are_ordinary(properties):
             pairs = {**send.pairs, b"UNIQ_KEY": unique}
             if is_half(send):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.delay_levels import MAX_LEVEL
@@ -115,6 +116,18 @@ def count_in_step(records: Sequence[bytes | None]) -> int:
             if total > STEP_PROPERTIES:
                 return max(1, number)
     return len(records)
+
+
+async def read_due(
+    state: BrokerState, units: Sequence[tuple[int, int, int]], is_gone: Callable[[int], bool]
+) -> list[bytes | None]:
+    """Return the records of the first `units`, as many as one entry may copy, with None for each that `is_gone`.
+
+    The result ends before a record that cannot be read now. That message stays due, and so do all later ones.
+    """
+    found = await state.reader.read_many(units[: count_fitting(state, map(itemgetter(1), units))], is_gone)
+    unreadable = (number for number, data in enumerate(found) if not data and not is_gone(units[number][0]))
+    return found[: min(next(unreadable, len(found)), count_in_step(found))]
 
 
 def as_sent(record: Record, topic: bytes, queue_id: int) -> Reappend:

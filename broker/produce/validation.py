@@ -6,9 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from broker.peer_versions import TRANSACTIONS_SINCE
-from broker.produce.destinations import HALF, is_half
+from broker.produce.destinations import HALF, choose_queue, is_half
 from broker.produce.due_times import timer_property
-from broker.produce.policy import SendPolicy, priority_queue
+from broker.produce.policy import SendPolicy
 from broker.produce.request import IncomingSend
 from broker.service import ErrorCode, Failure
 from broker.shares import Reserve, user_of
@@ -20,7 +20,6 @@ from quorate.remoting.names import validate_topic
 if TYPE_CHECKING:
     from broker.produce.due_times import DueTimes
     from broker.state.machine import BrokerState
-    from quorate.remoting.bodies import TopicConfig
 
 
 class SendValidator:
@@ -72,12 +71,12 @@ class SendValidator:
                 return Failure(ErrorCode.GROUP_NOT_FOUND, f"subscription group not exist, {group}: create it first")
         pairs, user = send.pairs, user_of(send.caller.principal)
         level = int_or_zero(pairs.get(b"DELAY"))
-        half = is_half(send)
+        half, is_counted = is_half(send), self._config.user_due_per_second and (level > 0 or timer_property(pairs))
         if half:
             failure = self.validate_half(user)
             if failure is not None:
                 return failure
-            if self._config.user_due_per_second and (level > 0 or timer_property(pairs)):
+            if is_counted:
                 # It would be due after its commit, which the quota cannot reject.
                 text = "a transactional message cannot be delayed while user_due_per_second is set: remove the delay"
                 return Failure(ErrorCode.INVALID_MESSAGE, text)
@@ -90,17 +89,8 @@ class SendValidator:
                 ErrorCode.INVALID_MESSAGE,
                 "batch messages cannot be transactional, delayed or sent to a retry topic",
             )
-        nbytes = len(request.body) + len(request.properties)
-        return self._due_times.validate(pairs, user, nbytes, self._charged_queue(send, config))
-
-    def _charged_queue(self, send: IncomingSend, config: TopicConfig) -> tuple[str, int] | None:
-        """Return the queue that `user_due_per_second` counts. The broker's later random choice is imitated."""
-        if not self._config.user_due_per_second:
-            return None
-        request = send.request
-        by_priority = priority_queue(config, (request.properties,))
-        queue_id = request.queue_id if by_priority is None else by_priority
-        return request.topic, queue_id if queue_id >= 0 else self._rng.randrange(config.write_queue_nums)
+        queue = (request.topic, choose_queue(self._state, request, config, self._rng)) if is_counted else None
+        return self._due_times.validate(pairs, user, len(request.body) + len(request.properties), queue)
 
     def validate_half(self, user: str = "") -> Failure | None:
         """Return a failure if the broker cannot accept a new transaction now, else None."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -37,6 +37,8 @@ LARGE_RECORD_BYTES: Final = 128 * 1024
 _WALKED_BYTES: Final = 64 * 1024
 _SIZE: Final = struct.Struct(">I")
 _VERIFIED_AT_ONCE: Final = 16
+_COLD_AT_ONCE: Final = 128
+_COLD_READERS: Final = 16
 _SHARED_READ_MIN: Final = 4
 _SPAN_SHARE: Final = 3
 """Several records are read with one system call if they fill at least 1 / `_SPAN_SHARE` of the range that they span."""
@@ -118,16 +120,39 @@ class MessageReader:
         slice, because each record may lie in a large entry of its own.
         """
         found, until = self._read_cached(units), self._monotonic() + SLICE_S
+        for start in range(0, len(units), _VERIFIED_AT_ONCE):
+            part = slice(start, start + _VERIFIED_AT_ONCE)
+            if not self._raft.is_intact(compress(map(itemgetter(0), units[part]), found[part])):
+                return [None] * len(units)
+            if self._monotonic() >= until:
+                return found[: part.stop]
+        return found
 
-        def positions() -> Iterator[int]:
-            for start in range(0, len(units), _VERIFIED_AT_ONCE):
-                if start and self._monotonic() >= until:
-                    del found[start:]
-                    return
-                part = slice(start, start + _VERIFIED_AT_ONCE)
-                yield from compress(map(itemgetter(0), units[part]), found[part])
+    async def read_many(
+        self, units: Sequence[tuple[int, int, int]], is_gone: Callable[[int], bool]
+    ) -> list[bytes | None]:
+        """Like `read_cached`, but also from the disk. None stands for a record that is unreadable or `is_gone`.
 
-        return found if self._raft.is_intact(positions()) else [None] * len(units)
+        Other tasks run only if the disk is needed. The result ends after `_COLD_AT_ONCE` such records.
+        """
+        raft, found = self._raft, self.read_cached(units)
+        if units and is_gone(min(units)[0]):
+            found = [None if is_gone(unit[0]) else data for unit, data in zip(units, found, strict=False)]
+        cold = [number for number, data in enumerate(found) if data is None and not is_gone(units[number][0])]
+        if len(cold) > _COLD_AT_ONCE:
+            del found[cold[_COLD_AT_ONCE] :], cold[_COLD_AT_ONCE:]
+
+        async def read() -> None:
+            while cold:
+                position, size, _code = units[number := cold.pop()]
+                data = await raft.read_cold(position, size)
+                found[number] = data if raft.is_intact([position]) else None
+
+        if cold:
+            async with trio.open_nursery() as nursery:
+                for _ in range(min(_COLD_READERS, len(cold))):
+                    nursery.start_soon(read)
+        return found
 
     def _read_cached(self, units: Sequence[tuple[int, int, int]]) -> list[bytes | None]:
         read = self._raft.read_cached

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections import deque
 from errno import EIO
 from functools import partial
-from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -22,19 +21,12 @@ from attrs import frozen
 
 from broker.delay_levels import DELAYS_MS, MAX_LEVEL
 from broker.errors import TRANSIENT_ERRNOS
-from broker.produce.reappend import (
-    DUE_WINDOW,
-    NO_SPACE_PAUSE_S,
-    count_fitting,
-    count_in_step,
-    release_due,
-    window_share,
-)
+from broker.produce.reappend import DUE_WINDOW, NO_SPACE_PAUSE_S, read_due, release_due, window_share
 from broker.service import Failure
 from broker.state.changes import IdleWait
 from broker.steps import SLICE_S
 from broker.storage.records import UNIT, UNIT_BYTES
-from broker.timers.wheel import Unit, runs_of
+from broker.timers.wheel import runs_of
 from dledger.errors import DiskFull, NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import SCHEDULE_TOPIC
 
@@ -198,9 +190,6 @@ class DelayService:
         self._led_term: int | None = None
         """The Raft term in which this node was the leader when it last scanned the delay queues, or None."""
         self._wake = trio.Event()
-        self._unread: int | None = None
-        """Log position of a due message that must be read from disk."""
-        self._read: tuple[int, bytes | None] = (-1, None)
         self._uncommitted = 0
         """What the uncommitted entries of all levels take of `DUE_WINDOW`."""
         self._cut_short: set[int] = set()
@@ -218,22 +207,15 @@ class DelayService:
         idle = IdleWait(self._state.changes, clock)
         task_status.started()
         while True:
-            now = self._scan()
+            now, self._wake = self._scan(), trio.Event()
             wake_at = now + self._poll_s
             if self._state.is_ready_leader:
                 for level in range(1, MAX_LEVEL + 1):
-                    due = self._deliver(level, now)
+                    due = await self._deliver(level, now)
                     while due == now and clock.monotonic() < now + SLICE_S:
-                        due = self._deliver(level, now)
-                    while self._unread is not None:
-                        unread, self._unread = self._unread, None
-                        self._read = (unread, await self._state.reader.read_message_cold(unread))
-                        if self._read[1] is None and not self._is_gone(unread):
-                            break  # the record is corrupt or the log is unavailable, so the message stays due
-                        due = self._deliver(level, now)
+                        due = await self._deliver(level, now)
                     if due is not None and due < wake_at:
                         wake_at = due
-            self._wake = trio.Event()
             if self._times.is_empty and self._state.raft.is_serving and await idle.until_change():
                 self._times.none_before(clock.monotonic() - self._poll_s)
                 continue
@@ -273,19 +255,28 @@ class DelayService:
         )
         return now
 
-    def _deliver(self, level: int, now: float) -> float | None:
+    def _next_offset(self, level: int, now: float) -> int | None:
+        """Return the offset from which this node may deliver a level's messages now, or None if it must wait."""
+        state = self._state
+        may_follow = level in self._cut_short and self._uncommitted < DUE_WINDOW
+        if (
+            not state.is_ready_leader
+            or (state.delay.is_pending(level) and not may_follow)
+            or now < self._paused_until[level]
+        ):
+            return None
+        # Skip any messages that retention has removed.
+        return max(state.delay.next_offset(level), state.queues.min_offset(SCHEDULE_TOPIC, level - 1))
+
+    async def _deliver(self, level: int, now: float) -> float | None:
         """Propose a log entry that delivers the due messages of one delay level.
 
         Returns the monotonic time at which the level's next message is due, or None if that is unknown. That is
         `now` if the entry was full.
         """
         state = self._state
-        progress = state.delay
-        may_follow = level in self._cut_short and self._uncommitted < DUE_WINDOW
-        if (progress.is_pending(level) and not may_follow) or now < self._paused_until[level]:
+        if (offset := self._next_offset(level, now)) is None:
             return None
-        # Skip any messages that retention has removed.
-        offset = max(progress.next_offset(level), state.queues.min_offset(SCHEDULE_TOPIC, level - 1))
         try:
             units = state.queues.units(SCHEDULE_TOPIC, level - 1, offset, _BATCH_UNITS)
         except OSError as error:
@@ -295,9 +286,10 @@ class DelayService:
         if not units:
             return None
         due, next_due = self._count_due(level, offset, units, now)
-        count, records = self._read_due(list(UNIT.iter_unpack(units[: due * UNIT_BYTES])))
-        if not count:
+        found = await read_due(state, list(UNIT.iter_unpack(units[: due * UNIT_BYTES])), self._is_gone)
+        if not found or self._next_offset(level, now) != offset:
             return next_due
+        count, records = len(found), list(filter(None, found))
         ops, share = [("delay", level, offset + count)], window_share(records)
         try:
             state.proposer.propose_drafts(release_due(state, records), ops, partial(self._done, share))
@@ -307,7 +299,7 @@ class DelayService:
         except NotLeader, Overloaded, TooLarge:
             return None
         self._uncommitted += share
-        is_proposed = progress.next_offset(level) == offset + count  # an entry without messages may fail in `_done`
+        is_proposed = state.delay.next_offset(level) == offset + count  # an entry without messages may fail in `_done`
         if is_proposed and (count < due or count == _BATCH_UNITS):
             self._cut_short.add(level)
             return now
@@ -332,36 +324,12 @@ class DelayService:
             start = end
         return start - offset, None
 
-    def _read_due(self, units: list[Unit]) -> tuple[int, list[bytes]]:
-        """Read as many due messages as fit into one log entry, stopping at one that must be read from disk.
-
-        Returns how many of `units` that covers, and the records of those that have not been deleted.
-        """
-        del units[count_fitting(self._state, map(itemgetter(1), units)) :]
-        found = self._state.reader.read_cached(units)
-        for number in [number for number, data in enumerate(found) if data is None]:
-            position = units[number][0]
-            data = self._message(position)
-            if data is not None:
-                found[number] = bytes(data)
-            elif not self._is_gone(position):
-                if not any(found[:number]):
-                    self._unread = position
-                del found[number:]
-                break
-        del found[count_in_step(found) :]
-        return len(found), list(filter(None, found))
-
     def _done(self, share: int, failure: Failure | None) -> None:
         self._uncommitted -= share
         if failure is None:
             self._wake.set()
         else:  # the entry may still be uncommitted
             self._cut_short.clear()
-
-    def _message(self, physical_offset: int) -> bytes | memoryview | None:
-        read_at, data = self._read
-        return data if read_at == physical_offset else self._state.reader.read_message(physical_offset)
 
     def _is_gone(self, physical_offset: int) -> bool:
         """Return whether the message was deleted to free disk space. Normal retention keeps undelivered messages."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -34,10 +34,9 @@ from broker.produce.reappend import (
     NO_SPACE_PAUSE_S,
     Reappend,
     as_sent,
-    count_fitting,
-    count_in_step,
     is_cancelled,
     propose_reappends,
+    read_due,
     release_due,
     window_share,
 )
@@ -66,7 +65,6 @@ _BATCH_UNITS: Final = 1_024
 _ROTATION_BYTES: Final = 256 * 1024
 _BATCH_INTERVAL_S: Final = 0.02
 """Messages that become due within this interval share one log entry."""
-_COLD_READERS: Final = 16
 _SOON_MS: Final = 2_000
 """A timer message that is due within this time is delivered from where it is, not copied by a rotation."""
 _RELOAD_AHEAD_MS: Final = 1_800_000
@@ -361,30 +359,6 @@ class TimerService:
         """
         del self._taken[: bisect_right(self._taken, self._timers.delivered, key=itemgetter(2, 0))]
 
-    async def _read(self, units: Sequence[Unit]) -> list[bytes | None]:
-        """Read timer messages from the log. Return each one's record, or None if it is unreadable or no longer needed.
-
-        `units` holds each message's (log position, size, due time). Other tasks run only if a disk read is needed.
-        The result may end early.
-        """
-        raft = self._state.raft
-        found = self._state.reader.read_cached(units)
-        if units and self._is_gone(min(units)[0]):
-            found = [None if self._is_gone(unit[0]) else data for unit, data in zip(units, found, strict=False)]
-        cold = [number for number, data in enumerate(found) if data is None and not self._is_gone(units[number][0])]
-        if cold:
-
-            async def read() -> None:
-                while cold:
-                    number = cold.pop()
-                    data = await raft.read_cold(*units[number][:2])
-                    found[number] = data if raft.is_intact(units[number][:1]) else None
-
-            async with trio.open_nursery() as nursery:
-                for _ in range(min(_COLD_READERS, len(cold))):
-                    nursery.start_soon(read)
-        return found
-
     def _is_gone(self, position: int) -> bool:
         """Return whether the message at log `position` was deleted to free disk space, or replaced by a newer copy."""
         return position < max(self._state.raft.first_position, self._timers.begin[1])
@@ -411,19 +385,14 @@ class TimerService:
         """Propose an entry that copies the next due messages to their real topics. Return its `window_share`, or 0."""
         state, timers = self._state, self._timers
         due, previous = self._next_batch(), timers.delivering
-        units = due[: count_fitting(state, map(itemgetter(1), due))]
-        found = await self._read(units)
-        if not self._leads_as_before or timers.delivering != previous:  # an uncommitted delivery may be discarded
+        found = await read_due(state, due, self._is_gone)
+        # An uncommitted delivery may have been discarded meanwhile.
+        if not found or not self._leads_as_before or timers.delivering != previous:
             return 0
-        # If a record is corrupt or the log is unavailable, the message stays due, and so do all later ones.
-        unreadable = (number for number, data in enumerate(found) if not data and not self._is_gone(units[number][0]))
-        count = min(next(unreadable, len(units)), count_in_step(found))
-        if not count:
-            return 0
-        drafts = release_due(state, records := list(filter(None, found[:count])))
+        drafts = release_due(state, records := list(filter(None, found)))
         if timers.has_recalls:
             drafts = [draft for draft in drafts if not timers.is_recalled(draft[0][0], _properties_of(draft[1]))]
-        last = units[count - 1]
+        last = due[len(found) - 1]
         ops: list[tuple[object, ...]] = [("timer_delivered", last[2], last[0])]
         # If that unit has been trimmed, a later delivery logs the start of the queue.
         if self._begin >= timers.pending_begin + _BEGIN_UNITS and (before := self._units(self._begin - 1, 1)):
@@ -493,7 +462,7 @@ class TimerService:
         if not units:
             return
         waiting = [unit for unit in units if (unit[2], unit[0]) > self._timers.delivered]
-        found = await self._read(waiting)
+        found = await self._state.reader.read_many(waiting, self._is_gone)
         if not self._may_act or self._timers.begin[0] > begin:  # cancelled messages may have been skipped meanwhile
             return
         if len(found) < len(waiting):

@@ -198,11 +198,11 @@ async def test_expired_and_resent_messages_count_as_dead_letters(tmp_path: Path)
 async def test_delays_and_transactions_show_their_number_and_age(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def deliver_nothing(_service: TimerService) -> None:
+    async def deliver_nothing(*_arguments) -> None:
         await trio.lowlevel.checkpoint()
 
     monkeypatch.setattr(TimerService, "_deliver", deliver_nothing)
-    monkeypatch.setattr(DelayService, "_deliver", lambda *_arguments: None)
+    monkeypatch.setattr(DelayService, "_deliver", deliver_nothing)
     async with cluster_of(1, tmp_path, metrics=("127.0.0.1", 0)) as (cluster, client):
         node = cluster.nodes[await cluster.leader()]
         half = "TRAN_MSG\x01true\x02PGROUP\x01PG"

@@ -628,13 +628,27 @@ async def test_each_user_has_a_quota_of_messages_that_are_due_in_one_second(tmp_
         assert not await accepted(rig, lambda _n: send(T, f"TIMER_DELIVER_MS\x01{(now_s + 60) * 1_000 + 490}\x02"))
         spread = f"TIMER_DELIVER_MS\x01{(now_s + 64) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda n: send(f"new{n}", spread, c="TBW102")) == 1 + LIMIT // 5
-        await rig.ok(
-            "root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, {**create_topic(T).ext, "writeQueueNums": 1_024})
-        )
+        wide = {**create_topic(T).ext, "readQueueNums": 1_024, "writeQueueNums": 1_024}
+        await rig.ok("root", Request(RequestCode.UPDATE_AND_CREATE_TOPIC, wide))
         anywhere = f"TIMER_DELIVER_MS\x01{(now_s + 66) * 1_000 + 500}\x02"
         assert await accepted(rig, lambda _n: send(T, anywhere, e=-1)) == 1 + LIMIT // 5
         for delay in ("DELAY\x011\x02", "TIMER_DELAY_MS\x01500\x02"):
             assert "remove the delay" in (await rig.ask("root", send(T, f"TRAN_MSG\x01true\x02{delay}", f=4))).remark
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "gap_s", "nbytes", "count"),
+    [(600, 1.1, 70_000, 3), (600, 1.1, 1, LIMIT), (29, 1.1, 70_000, LIMIT), (600, 0, 70_000, LIMIT)],
+    ids=["scattered", "adjacent", "still cached", "sent together"],
+)
+async def test_the_quota_counts_the_disk_reads_of_scattered_messages(tmp_path: Path, delay_s, gap_s, nbytes, count):
+    async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
+        timer = send(T, f"TIMER_DELIVER_MS\x01{rig.cluster.env.clock.wall_ms() + delay_s * 1_000}\x02")
+        for _ in range(count):
+            await rig.ok("root", timer)
+            await rig.ok("other", send(U, body=bytes(nbytes)))
+            await trio.sleep(gap_s)
+        assert "user_due_per_second" in (await rig.ask("root", timer)).remark
 
 
 @pytest.mark.parametrize("delay", ["TIMER_DELAY_SEC\x019\x02", "DELAY\x013\x02"])
@@ -824,7 +838,7 @@ async def test_messages_with_many_properties_are_copied_in_short_steps(tmp_path:
     async with secured(tmp_path) as rig, trio.open_nursery() as nursery:
         is_half, ask = "TRAN" in kind, partial(nursery.start_soon, rig.ok, "root")
         with monkeypatch.context() as paused:
-            paused.setattr(DelayService, "_deliver", lambda *_: None)
+            paused.setattr(DelayService, "_next_offset", lambda *_: None)
             pending = [rig.in_background("root", send(T, properties, f=4 * is_half)) for _ in range(LIMIT)]
             await wait_until(lambda: all(pending))
             await trio.sleep(2)  # all messages of the delay level become due

@@ -824,7 +824,21 @@ def test_a_wheel_gives_everything_back_in_order(is_urgent: bool) -> None:
     assert not len(wheel)
 
 
-@pytest.mark.parametrize(("service", "delay"), [(TimerService, "TIMER_DELAY_SEC"), (DelayService, "DELAY")])
+BOTH_SERVICES = pytest.mark.parametrize(
+    ("service", "delay"),
+    [
+        (lambda node: TimerService(node.state, node.due_times), "TIMER_DELAY_SEC"),
+        (lambda node: DelayService(node.state), "DELAY"),
+    ],
+    ids=["timers", "levels"],
+)
+
+
+def is_pending(node: Node) -> bool:
+    return node.state.timers.is_pending or node.state.delay.is_pending(1)
+
+
+@BOTH_SERVICES
 @pytest.mark.parametrize(("count", "nbytes", "rounds"), [(12, 530_000, [8, 4]), (5_000, 8, [4_096, 904])])
 async def test_one_commit_delivers_a_window_of_due_messages(tmp_path, nursery, service, delay, count, nbytes, rounds):
     node, sent = node_of(tmp_path, HostClock()), [b"%0*d" % (nbytes, number) for number in range(count)]
@@ -832,31 +846,47 @@ async def test_one_commit_delivers_a_window_of_due_messages(tmp_path, nursery, s
     for body in sent:
         node.put("T", body, f"{delay}\x011\x02")
     node.settle()
-    await nursery.start((service(node.state, node.due_times) if service is TimerService else service(node.state)).run)
+    await nursery.start(service(node).run)
     delivered = [1]
     for _ in rounds:
-        await trio.sleep(2)
+        await wait_until(lambda: is_pending(node), limit=10)
+        await trio.sleep(1)  # nothing further may be proposed
         node.group.commit()
         delivered.append(node.state.queues.max_offset("T", 0))
     assert [after - before for before, after in pairwise(delivered)] == rounds
     assert bodies(node)[1:] == sent
 
 
-async def test_no_delivery_follows_one_that_was_discarded_while_its_messages_were_read(tmp_path, nursery) -> None:
-    async def read_and_discard(units):
-        if node.state.timers.is_pending and not discarded:
+@BOTH_SERVICES
+async def test_one_entry_delivers_many_messages_from_the_disk(tmp_path, nursery, service, delay) -> None:
+    node, sent, counts = node_of(tmp_path, HostClock()), [b"%d" % number for number in range(300)], []
+    for body in sent:
+        node.send_now("T", body, f"{delay}\x011\x02")
+    node.group.read_cached = lambda *_: None
+    propose = node.state.proposer.propose_drafts
+    node.state.proposer.propose_drafts = lambda drafts, *rest: counts.append(len(drafts)) or propose(drafts, *rest)
+    await nursery.start(service(node).run)
+    await wait_until(lambda: node.group.commit() or len(bodies(node)) >= 300, limit=10)
+    assert bodies(node) == sent and counts == [128, 128, 44]
+
+
+@BOTH_SERVICES
+async def test_no_delivery_follows_one_that_was_discarded_while_its_messages_were_read(
+    tmp_path, nursery, service, delay
+) -> None:
+    async def read_and_discard(units, is_gone):
+        if units and is_pending(node) and not discarded:
             discarded.append(node.group.cut())
-        return await read(units)
+        return await read(units, is_gone)
 
     node, sent, discarded = node_of(tmp_path, HostClock()), [bytes([number]) * 530_000 for number in range(3)], []
     for body in sent:
-        node.send_now("T", body, "TIMER_DELAY_SEC\x011\x02")
-    service = TimerService(node.state, node.due_times)
-    read, service._read = service._read, read_and_discard
-    await nursery.start(service.run)
-    await trio.sleep(2)
+        node.send_now("T", body, f"{delay}\x011\x02")
+    read, node.state.reader.read_many = node.state.reader.read_many, read_and_discard
+    await nursery.start(service(node).run)
+    await wait_until(lambda: discarded and is_pending(node), limit=10)
     node.group.commit()
-    assert discarded and bodies(node) == sent
+    assert bodies(node) == sent
 
 
 async def test_no_further_window_of_delayed_messages_follows_one_whose_commit_is_overdue(tmp_path, nursery) -> None:
@@ -884,5 +914,5 @@ async def test_messages_whose_entries_take_long_to_verify_are_delivered_in_steps
         service._must_rotate = lambda: service.rotate(100) or service._begin < 100
     await nursery.start(service.run)
     await wait_until(lambda: node.group.commit() or len(bodies(node)) >= 100, limit=10)
-    assert bodies(node) == sent and max(verified) == 32
+    assert bodies(node) == sent and max(verified) == 16
     assert node.state.queues.max_offset(TIMER_TOPIC, 0) == {"timers": 100, "rotated timers": 200, "levels": 0}[case]
