@@ -7,10 +7,12 @@ from contextlib import suppress
 from typing import Any
 
 from broker import turns
+from broker.cluster import forward_server
 from broker.consume import subscription_queue
 from broker.monitoring.group_reports import GroupReporter
 from broker.pop.revive import PopReviver
 from broker.produce import reappend
+from broker.remoting import router
 from broker.state.locks import QueueLocks
 from chaos.selftest.injection import InjectedBug, reword
 from chaos.sim.full.plan import CARELESS
@@ -39,9 +41,10 @@ def report_shows_denied_keys(patch: Any) -> None:
 
 
 def bursts_served_at_once(patch: Any) -> None:
-    """Injected bug: Confirmed requests, forwarded requests and gRPC calls are all served in one pass."""
+    """Injected bug: A burst of requests is served in one pass, however it has arrived."""
     patch.setattr(reads, "SLICE_SECONDS", math.inf)
-    patch.setattr(turns, "SOFT_LIMIT_S", math.inf)
+    for module in (turns, router, forward_server):  # any of their time slices may divide the same burst
+        patch.setattr(module, "SOFT_LIMIT_S", math.inf)
 
 
 def empty_locks_scan(patch: Any) -> None:
@@ -59,7 +62,7 @@ INJECTED = (
     InjectedBug(delivery_count_overflows, 0, "failed to handle a task", CARELESS),
     InjectedBug(redeliveries_fail_together, 0, "deadlines: the redelivery", CARELESS),
     InjectedBug(report_shows_denied_keys, 0, "reads a denied topic", CARELESS),
-    InjectedBug(bursts_served_at_once, 21, "operations in one pass", CARELESS),
+    InjectedBug(bursts_served_at_once, 1, "operations in one pass", CARELESS),
     InjectedBug(empty_locks_scan, 87, "release_expired", CARELESS),
     InjectedBug(subscriptions_not_limited, 59, "uncommitted at once", CARELESS),
 )
