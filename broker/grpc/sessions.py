@@ -22,7 +22,7 @@ from broker.grpc.transactions import transaction_id
 from broker.service import NOT_LEADER, Failure
 from broker.shares import Shares, user_of
 from broker.storage.records import Record
-from broker.transactions.checkback_sender import SMALL_HALF_BYTES
+from broker.transactions.checkback_sender import may_be_large
 from quorate._limits import GRPC_CLIENT_TOPICS, GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
 from quorate.grpc.clients import traits_of
@@ -188,7 +188,7 @@ class SessionHandlers:
         topic = real_topic(half)
         for rpc, (report, _nbytes, namespace) in reversed(self._streams.get(client_id, {}).items()):
             # The front ends a stream as soon as its user may no longer send to one of these topics.
-            if rpc.is_closed or topic not in report.topics or (half.size > SMALL_HALF_BYTES and rpc.is_half_full()):
+            if rpc.is_closed or topic not in report.topics or (may_be_large(half) and rpc.is_half_full()):
                 continue
             position = half.prepared_offset or half.physical_offset
             command = pb.RecoverOrphanedTransactionCommand(

@@ -418,9 +418,12 @@ class OrderedSelector:
         return selection if selection is None else self.reconcile(selection, attempt_id)
 
     def _owed(self, queue: QueueKey) -> list[int]:
-        """Return the offsets of held messages that the group has received and not finished. No filter skips them."""
+        """Return the offsets of the messages that the group has received and must finish, whatever its filter.
+
+        Those are held messages, and those of a window to which new filters have added too many.
+        """
         state, window = self._state, self._order.get(queue)
-        if window is None or queue[1] not in state.holds:
+        if window is None or (queue[1] not in state.holds and len(window.messages) <= 2 * ORDERED_MAX):
             return []
         if self._resets.get(*queue) is not None or state.offsets.has_unlogged(*queue):  # these discard the window
             return []
@@ -470,9 +473,9 @@ class OrderedSelector:
         }
         is_again = window is not None and _is_of(window, attempt_id)
         carried = window.messages if window is not None else []
-        if len(carried) > ORDERED_MAX and key[1] not in self._state.holds:
-            # Each new filter adds messages. Those that it has not selected are filtered out, or redelivered later.
-            carried = [message for message in carried if message.offset in selection.times]
+        if ORDERED_MAX < len(carried) <= 2 * ORDERED_MAX and key[1] not in self._state.holds:
+            # Each new filter adds messages, so forget those that it has filtered out.
+            carried = [each for each in carried if each.is_acknowledged or each.offset >= selection.next_offset]
         for message in carried:
             if message.offset > selection.start and message.offset not in rows:
                 untaken_ms = RELEASED_MS if is_again and message.invisible_ms > 0 else 0  # it never arrived

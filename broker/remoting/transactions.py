@@ -10,7 +10,7 @@ from broker.remoting.responses import Client, respond_when_done
 from broker.service import Caller
 from broker.state.topics import HALF_TOPIC
 from broker.storage.records import Record, int_or_zero, join_properties, properties_dict
-from broker.transactions.checkback_sender import SMALL_HALF_BYTES
+from broker.transactions.checkback_sender import may_be_large
 from broker.transactions.resolve import Decision
 from quorate.remoting.codes import FLAG_ONEWAY, SERIALIZE_JSON, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -107,7 +107,7 @@ def push_check_back(producer: Caller, broker_name: str, transaction: int, times:
     number of check-backs so far, including this one. The request contains the half message with its original topic
     restored. It also contains the offsets that the producer must send back in END_TRANSACTION.
     """
-    if (connection := cast(Connection, producer)).is_half_full() and half.size > SMALL_HALF_BYTES:
+    if (connection := cast(Connection, producer)).is_half_full() and may_be_large(half):
         return False
     pairs = properties_dict(half.properties)
     unique = pairs[b"UNIQ_KEY"].decode()

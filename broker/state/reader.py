@@ -133,7 +133,8 @@ class MessageReader:
     ) -> list[bytes | None]:
         """Like `read_cached`, but also from the disk. None stands for a record that is unreadable or `is_gone`.
 
-        Other tasks run only if the disk is needed. The result ends after `_COLD_AT_ONCE` such records.
+        Other tasks run only if the disk is needed. The result ends after `_COLD_AT_ONCE` such records, and those after
+        an unreadable one may be None too.
         """
         raft, found = self._raft, self.read_cached(units)
         if units and is_gone(min(units)[0]):
@@ -144,9 +145,11 @@ class MessageReader:
 
         async def read() -> None:
             while cold:
-                position, size, _code = units[number := cold.pop()]
+                position, size, _code = units[number := cold.pop(0)]
                 data = await raft.read_cold(position, size)
                 found[number] = data if raft.is_intact([position]) else None
+                if found[number] is None and not is_gone(position):
+                    cold.clear()
 
         if cold:
             async with trio.open_nursery() as nursery:

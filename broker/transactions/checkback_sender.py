@@ -22,6 +22,7 @@ from broker.shares import RecentRows
 from broker.steps import PART_ROWS
 from broker.storage.records import Record, find_property
 from broker.transactions.backlog import Publishers
+from quorate.remoting.message import SYSFLAG_COMPRESSED
 
 if TYPE_CHECKING:
     from broker.access.service import AccessService
@@ -46,8 +47,12 @@ RELAYED_MAX: Final = 10_000
 Beyond it, the oldest of the largest share are dropped. The leader requests them again in its next periodic check.
 """
 REPORTED_AT_ONCE: Final = 256
-SMALL_HALF_BYTES: Final = 4_096
-"""A larger half message is not sent to a producer that is far behind, because that could close its connection."""
+_SMALL_HALF_BYTES: Final = 4_096
+
+
+def may_be_large(half: Record) -> bool:
+    """Return whether the check-back of a half message could close the connection of a producer that is far behind."""
+    return half.size > _SMALL_HALF_BYTES or bool(half.sys_flag & SYSFLAG_COMPRESSED)  # the gRPC front expands it
 
 
 class CheckBackSender:

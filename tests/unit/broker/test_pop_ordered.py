@@ -129,12 +129,31 @@ async def test_a_pop_that_overtakes_the_commit_of_a_reset_skips_no_acknowledged_
     assert client.bodies(order="true", pollTime=1_000) == ["0", "1", "2", "3", "4"]
 
 
-async def test_new_filters_do_not_widen_an_ordered_pop_without_a_limit(client: PopClient) -> None:
-    for number in range(2 * ORDERED_MAX):
+@pytest.mark.parametrize("acknowledges", [False, True])
+async def test_new_filters_do_not_widen_an_ordered_pop_without_a_limit(client: PopClient, acknowledges: bool) -> None:
+    for number in range(4 * ORDERED_MAX):
         client.rig.send("T", b"x", tag=f"t{number // 31}" if number else "first")
-    for tag in range(16):
-        assert client.take(order="true", attemptId="a", exp=f"first || t{tag}")
-        assert len(client.rig.state.tables.pop_order.get(("G", "T", 0)).messages) <= ORDERED_MAX + 32
+    for tag in reversed(range(32)):
+        taken = client.take(order="true", attemptId="a", exp=f"first || t{tag}")
+        assert taken
+        for _message, info in taken[1:] * acknowledges:
+            client.ack(info)
+        assert len(client.rig.state.tables.pop_order.get(("G", "T", 0)).messages) <= 2 * ORDERED_MAX + 32
+
+
+async def test_a_full_window_redelivers_no_acknowledged_message(tmp_path: Path) -> None:
+    client, received = PopClient(tmp_path), []
+    for number in range(640):
+        client.rig.send("T", b"%d" % number, tag=f"t{number % 10}")
+    for _message, info in client.take(order="true", exp="t0", invisibleTime=0)[1:]:
+        client.ack(info)
+    for tag in range(1, 10):
+        assert client.take(order="true", exp=f"t{tag}", invisibleTime=0)
+    while taken := client.take(order="true", exp="t0"):
+        for message, info in taken:
+            received.append(int(message.body))
+            client.ack(info)
+    assert received == list(range(320, 640, 10))
 
 
 @pytest.mark.parametrize("filters", [7, 8, 9])

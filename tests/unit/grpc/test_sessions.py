@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from quorate.remoting.bodies import (
     decode_body,
 )
 from quorate.remoting.codes import RequestCode
-from tests.support.broker.secured import G, H, T
+from tests.support.broker.secured import G, H, T, send
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
 from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, open_telemetry, send_request
@@ -166,11 +167,16 @@ async def test_a_check_back_waits_while_its_stream_has_too_many_unsent_bytes(tmp
         assert (await stream.receive()).HasField("recover_orphaned_transaction_command")
 
 
-async def test_every_counted_check_back_of_large_messages_arrives_through_a_name_server(tmp_path: Path) -> None:
-    settings = {"transaction_check_interval_ms": 10_000, "transaction_timeout_ms": 4_000}
+@pytest.mark.parametrize("is_compressed", [False, True])
+async def test_every_counted_check_back_of_large_messages_arrives_through_a_name_server(tmp_path, is_compressed):
+    body, settings = bytes(2_000_000), {"transaction_check_interval_ms": 10_000, "transaction_timeout_ms": 4_000}
     async with grpc_rig(tmp_path, 1, group={"segment_bytes": 64 << 20}, **settings) as rig:
         for _ in range(40):
-            await rig.ok("SendMessage", send_request(body=bytes(2_000_000), message_type=pb.MessageType.TRANSACTION))
+            if is_compressed:
+                request = send(T, f"TRAN_MSG\x01true\x02PGROUP\x01{T}\x02", zlib.compress(body), f=5)
+                await rig.admin(request.code, request.ext, request.body)
+            else:
+                await rig.ok("SendMessage", send_request(body=body, message_type=pb.MessageType.TRANSACTION))
         stream, received = open_telemetry(await rig.connect(NAME_SERVER, {"x-mq-language": RUST})), 0
         times_checked = rig.broker().state.transactions.times_checked
         while received < 8:
