@@ -11,19 +11,17 @@ from collections.abc import Hashable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
-from attrs import define
-
 from broker.cluster.group_clock import BROADCAST_ON_SEND_S, BROADCAST_S, GroupClock, is_time
 from broker.delay_levels import DELAYS_MS, MAX_LEVEL
 from broker.peer_messages import TIME
 from broker.peer_versions import RECALL_TOKENS_SINCE, TIMERS_SINCE
+from broker.produce.due_loads import DueLoads
 from broker.produce.target import Target, delayed
 from broker.service import ErrorCode, Failure
 from broker.shares import Reserve
 from broker.state.machine import BrokerState
 from broker.state.timers import RECALL_TOKEN, TOKEN_START, recall_id
 from broker.storage.records import decode_record, find_property, int_or_zero, join_properties, time_of
-from dledger.driver.batch import SMALL_BATCH_BYTES
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, TIMER_TOPIC
 from quorate.remoting.recall_handle import recall_handle
 from quorate.runtime.delay_levels import parse_levels
@@ -44,28 +42,12 @@ _RECALLS_PASSED_MAX: Final = 64
 _STORED_EXTRA_BYTES: Final = 256
 _RESERVE_PARTS: Final = 400_000
 """A message takes at least this part of the limit from the reserve, which bounds the memory for tracking it."""
-_HALF_SECOND_MS: Final = 500
-_FURTHER_QUEUE_LOAD: Final = 4
-_DISK_READ_LOAD: Final = 8
-_CACHED_MS: Final = 30_000
-"""A message with a shorter delay is assumed to be in the page cache when it is due."""
-_DUE_LOADS_MAX: Final = 20_000
 _OFFSET_RISE_MS: Final = 5
 _OFFSET_FALL_MS: Final = 20
 """Smallest decrease of the clock offset that `DueTimes.offset_ms` follows. Smaller ones are ignored as jitter.
 
 The offset is added to requested delivery times. Lowering it can make a later message due before an earlier one.
 """
-
-
-@define
-class _Load:
-    """What one user's messages that are due in the same half second cost to deliver, in small messages."""
-
-    first_sent_ms: int
-    last_part: int
-    """The part of the log that holds the latest of them. Each part may take a read from the disk."""
-    total: int = 0
 
 
 class DueTimes:
@@ -92,10 +74,7 @@ class DueTimes:
         self.is_full = False
         """True if undelivered timer messages take up all of `retention_bytes`. Set only on the leader."""
         self._reserve = Reserve()
-        self._due_loads: dict[tuple[int, str], _Load] = {}
-        """What this node has admitted, by (half second, user). Only the largest loads are kept."""
-        self._due_queues: set[Hashable] = set()
-        """The recent destinations that have counted towards a load."""
+        self._loads = DueLoads()
         loop.peer_messages.subscribe(self._receive_time, TIME)
 
     def now_ms(self) -> int:
@@ -208,34 +187,16 @@ class DueTimes:
     def _charge_second(
         self, pairs: dict[bytes, bytes], user: str, nbytes: int, queue: Hashable, delay_ms: int
     ) -> Failure | None:
-        """Apply `user_due_per_second`. Messages are delivered in order of due time, so a burst delays other users."""
         if not (limit := self._config.user_due_per_second):
             return None
-        now_ms = self._clock.wall_ms()
-        half, loads = (now_ms + delay_ms) // _HALF_SECOND_MS, self._due_loads
-        before, own, after = (loads[at, user].total if (at, user) in loads else 0 for at in (half - 1, half, half + 1))
-        if own + max(before, after) >= limit:
-            return Failure(
-                ErrorCode.OVERLOADED,
-                f"[QUOTA]this user's messages that are due in that second have reached user_due_per_second ({limit}): "
-                "spread their due times, or raise it",
-            )
-        if len(loads) >= _DUE_LOADS_MAX:
-            coming = [row for row in loads.items() if row[0][0] >= now_ms // _HALF_SECOND_MS]
-            self._due_loads = dict(sorted(coming, key=lambda row: row[1].total)[-_DUE_LOADS_MAX // 2 :])
-        if len(self._due_queues) >= _DUE_LOADS_MAX:
-            self._due_queues.clear()
-        part = self._raft.end_position // SMALL_BATCH_BYTES
-        load = self._due_loads.setdefault((half, user), _Load(now_ms, part))
-        load.total += 1 + nbytes // 1024 + (2 * len(pairs) + pairs.get(b"KEYS", b"").count(b" ")) // 16
-        if own and (half, user, queue) not in self._due_queues:
-            load.total += _FURTHER_QUEUE_LOAD
-        # Messages with one delay are read no faster than the log was written, however far other users spread them.
-        if part != load.last_part and delay_ms >= _CACHED_MS and now_ms > load.first_sent_ms + 2 * _HALF_SECOND_MS:
-            load.total += _DISK_READ_LOAD
-        load.last_part = part
-        self._due_queues.add((half, user, queue))
-        return None
+        cost = 1 + nbytes // 1024 + (2 * len(pairs) + pairs.get(b"KEYS", b"").count(b" ")) // 16
+        if self._loads.admit(user, limit, self._clock.wall_ms(), delay_ms, cost, queue, self._raft.end_position):
+            return None
+        return Failure(
+            ErrorCode.OVERLOADED,
+            f"[QUOTA]this user's messages that are due in that second have reached user_due_per_second ({limit}): "
+            "spread their due times, or raise it",
+        )
 
     def _check_capacity(self, user: str, nbytes: int, delay_ms: int) -> Failure | None:
         if not self.is_full:

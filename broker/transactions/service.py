@@ -71,8 +71,11 @@ class TransactionService:
         if not 0 <= transaction < state.queues.max_offset(HALF_TOPIC, 0):
             done(_NOT_FOUND)
             return
-        if not state.transactions.is_open(transaction):
-            state.proposer.after_in_flight(resolved)
+        is_open, is_secured = state.transactions.is_open(transaction), self._access.is_enforcing
+        # Only the half message tells who may learn an outcome.
+        has_outcome = is_secured and transaction in state.transactions.ends and not self.resolver.is_lost(transaction)
+        if not is_open and not has_outcome:
+            state.proposer.after_in_flight(done if is_secured else resolved)
             return
         physical = self.resolver.position_of(transaction)
         # These requests take no turns, so one that is invalid or repeated must not cost a read of a large body.
@@ -81,6 +84,8 @@ class TransactionService:
             done(_NOT_FOUND if self.resolver.is_lost(transaction) else LOG_UNAVAILABLE)
         elif (failure := self._validate_end(caller, decode_record(data), group, position, topic)) is not None:
             done(failure)
+        elif not is_open:
+            state.proposer.after_in_flight(resolved)
         elif outline and not self.resolver.is_ending(transaction) and not (data := state.reader.read_at_once(physical)):
             done(LOG_UNAVAILABLE)
         else:

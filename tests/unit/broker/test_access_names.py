@@ -562,3 +562,14 @@ async def test_a_v1_retry_topic_is_read_if_a_message_must_be_a_pop_retry(tmp_pat
         await wait_until(lambda: rig.broker().state.offsets.has_offsets(G, name) or STAYS_UNREAD in caplog.text)
         popped = await rig.ok("consumer", pop(maxMsgNums=32, queueId=-1))
         assert bytes(popped.body).count(b"old") == (0 if is_full else 2)
+
+
+@pytest.mark.parametrize("outcome", [8, 12])
+async def test_only_a_producer_of_the_topic_learns_how_a_transaction_has_ended(tmp_path: Path, outcome: int) -> None:
+    async with secured(tmp_path) as rig:
+        half = await rig.half(U, "other")
+        await rig.ok("other", end_transaction(half, commitOrRollback=outcome))
+        for guess in (8, 12):
+            await rig.rejected("producer", end_transaction(half, commitOrRollback=guess))
+        await rig.ok("other", end_transaction(half, commitOrRollback=outcome))
+        assert "before" in (await rig.ask("other", end_transaction(half, commitOrRollback=20 - outcome))).remark

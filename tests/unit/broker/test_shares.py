@@ -14,6 +14,7 @@ import trio
 from broker.access.catalog import OFFSET_BYTES
 from broker.consume.sessions import Report
 from broker.pop.revive import PopReviver
+from broker.produce.due_loads import DueLoads
 from broker.remoting.query import FORWARDED_VIEW_BYTES
 from broker.shares import KeyedShares, Reserve, Shares
 from broker.state.proposer import Proposer
@@ -698,13 +699,20 @@ async def test_a_send_that_waits_for_its_topic_has_a_share_of_an_overloaded_log(
         await rig.ok("root", send("new", c="TBW102"))
 
 
-async def test_a_full_second_is_remembered_among_many_others(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("broker.produce.due_times._DUE_LOADS_MAX", 4)
-    async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
-        at_once = send(T, f"TIMER_DELIVER_MS\x01{rig.cluster.env.clock.wall_ms() + 600_000}\x02")
-        assert await accepted(rig, lambda _n: at_once) == LIMIT
-        assert await accepted(rig, lambda n: send(T, f"TIMER_DELAY_SEC\x01{60 + n}\x02")) == 2 * LIMIT
-        assert not await accepted(rig, lambda _n: at_once)
+@pytest.mark.parametrize("pages", [0, 4, 1_000])
+def test_a_full_second_is_remembered_among_many_heavier_ones(monkeypatch, pages: int) -> None:
+    def admit(delay_s: int, cost: int, now_s: int = 0, user: str = "careless") -> bool:
+        return loads.admit(user, LIMIT, now_s * 1_000, delay_s * 1_000, cost, None, 0)
+
+    monkeypatch.setattr("broker.produce.due_loads.PAGES_MAX", pages)
+    loads = DueLoads()
+    assert admit(600, LIMIT - 1)
+    for number in range(500):
+        admit(10_000 + 40 * number, 1_000)
+    assert len(loads._pages) <= pages + 10
+    assert [admit(500, 1, now_s=100), admit(500, 1, now_s=100)] == [True, False]
+    assert admit(500, 1, now_s=100, user="other")
+    assert admit(1, 1, now_s=40_000) and len(loads._pages) == loads._shares.total == 1
 
 
 @pytest.mark.parametrize(("topics", "who", "own_topic"), [(1, "root", f"{T}-own"), (1, "other", U), (64, "other", U)])
