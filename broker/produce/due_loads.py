@@ -17,9 +17,13 @@ from dledger.driver.batch import SMALL_BATCH_BYTES
 _HALF_SECOND_MS: Final = 500
 _PAGE_LOADS: Final = 64
 """A page holds a user's loads of this many consecutive half seconds."""
-PAGES_MAX: Final = 65_536
+PAGES_MAX: Final = 131_072
+"""One user needs 108,000 for the longest delay."""
 _FOLDED_LOADS: Final = 8_192
-"""For a user without room for more pages, one page covers this many half seconds, whose loads add up in its cells."""
+"""For a user without room for more pages, one page covers this many half seconds, whose loads add up in its cells.
+
+Messages with a shorter delay always get an ordinary page.
+"""
 _FURTHER_QUEUE_LOAD: Final = 4
 _DISK_READ_LOAD: Final = 8
 _CACHED_MS: Final = 30_000
@@ -64,15 +68,16 @@ class DueLoads:
         is_apart = delay_ms >= _CACHED_MS and (half, user) not in self._begun_ms
         if self._is_new((half, user, position // SMALL_BATCH_BYTES)) and is_apart:
             cost += _DISK_READ_LOAD
-        self._page(half, user)[half % _PAGE_LOADS] += cost
+        self._page(half, user, may_fold=delay_ms > _FOLDED_LOADS * _HALF_SECOND_MS)[half % _PAGE_LOADS] += cost
         return True
 
     def _load(self, half: int, user: str) -> int:
         pages = (self._pages.get(_key(span, half, user)) for span in (_PAGE_LOADS, _FOLDED_LOADS))
         return sum(page[half % _PAGE_LOADS] for page in pages if page)
 
-    def _page(self, half: int, user: str) -> array[int]:
-        if (key := _key(_PAGE_LOADS, half, user)) not in self._pages and not self._shares.room(user, PAGES_MAX):
+    def _page(self, half: int, user: str, *, may_fold: bool) -> array[int]:
+        key = _key(_PAGE_LOADS, half, user)
+        if may_fold and key not in self._pages and not self._shares.room(user, PAGES_MAX):
             key = _key(_FOLDED_LOADS, half, user)
         if key not in self._pages:
             self._pages[key] = array("I", [0]) * _PAGE_LOADS

@@ -73,8 +73,7 @@ class TransactionService:
             return
         is_open, is_secured = state.transactions.is_open(transaction), self._access.is_enforcing
         # Only the half message tells who may learn an outcome.
-        has_outcome = is_secured and transaction in state.transactions.ends and not self.resolver.is_lost(transaction)
-        if not is_open and not has_outcome:
+        if not is_open and not (is_secured and transaction in state.transactions.ends):
             state.proposer.after_in_flight(done if is_secured else resolved)
             return
         physical = self.resolver.position_of(transaction)

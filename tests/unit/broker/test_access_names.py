@@ -53,7 +53,7 @@ from tests.support.broker.secured import (
     send,
     user,
 )
-from tests.support.broker.trims import log
+from tests.support.broker.trims import SMALL, delete_all, log
 from tests.support.env import wait_until
 from tests.support.grpc.rig import grpc_rig, receive_request
 
@@ -566,10 +566,13 @@ async def test_a_v1_retry_topic_is_read_if_a_message_must_be_a_pop_retry(tmp_pat
 
 @pytest.mark.parametrize("outcome", [8, 12])
 async def test_only_a_producer_of_the_topic_learns_how_a_transaction_has_ended(tmp_path: Path, outcome: int) -> None:
-    async with secured(tmp_path) as rig:
+    async with secured(tmp_path, group=SMALL) as rig:
         half = await rig.half(U, "other")
         await rig.ok("other", end_transaction(half, commitOrRollback=outcome))
         for guess in (8, 12):
             await rig.rejected("producer", end_transaction(half, commitOrRollback=guess))
         await rig.ok("other", end_transaction(half, commitOrRollback=outcome))
         assert "before" in (await rig.ask("other", end_transaction(half, commitOrRollback=20 - outcome))).remark
+        await delete_all(rig.cluster.nodes[rig.leader])
+        for guess in (8, 12):
+            assert "Find prepared" in (await rig.ask("other", end_transaction(half, commitOrRollback=guess))).remark

@@ -706,12 +706,13 @@ def test_a_full_second_is_remembered_among_many_heavier_ones(monkeypatch, pages:
 
     monkeypatch.setattr("broker.produce.due_loads.PAGES_MAX", pages)
     loads = DueLoads()
-    assert admit(600, LIMIT - 1)
+    assert admit(6_000, LIMIT - 1)
     for number in range(500):
         admit(10_000 + 40 * number, 1_000)
     assert len(loads._pages) <= pages + 10
-    assert [admit(500, 1, now_s=100), admit(500, 1, now_s=100)] == [True, False]
-    assert admit(500, 1, now_s=100, user="other")
+    assert all(admit(5, LIMIT, now_s=32 * number) for number in range(3))
+    assert [admit(5_900, 1, now_s=100), admit(5_900, 1, now_s=100)] == [True, False]
+    assert admit(5_900, 1, now_s=100, user="other")
     assert admit(1, 1, now_s=40_000) and len(loads._pages) == loads._shares.total == 1
 
 
