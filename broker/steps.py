@@ -115,9 +115,9 @@ class Stepper:
         """Serve a request that keeps `rows` in memory. It may be rejected at its first pause, and at no later one."""
         self._advance(_Work(steps, done, caller, caller.principal, rows + PART_ROWS))
 
-    def start_for[T](self, user: str, steps: Steps[T | Failure], done: Callback[T]) -> None:
-        """Like `start`, for work that a user's request has left to do."""
-        self._advance(_Work(steps, done, principal=Principal(user, ""), rows=PART_ROWS))
+    def start_for[T](self, user: str, steps: Steps[T | Failure], done: Callback[T], rows: int = 0) -> None:
+        """Like `start`, for work that needs no caller, such as what a user's request has left to do."""
+        self._advance(_Work(steps, done, principal=Principal(user, ""), rows=rows + PART_ROWS))
 
     def pacer(self, size: int) -> Pacer:
         return Pacer(size, self._monotonic)

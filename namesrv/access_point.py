@@ -251,9 +251,10 @@ class AccessPoint:
                 self._starting.add(turn, -1)
                 await self._contained(call, partial(serve, call, relayed))
             finally:
-                budget.release(user, relayed.nbytes)
+                budget.release(user, nbytes)
 
-        if has_room := budget.take(user, relayed.nbytes, is_authenticated=call.connection.is_authenticated):
+        nbytes = relayed.nbytes + call.header_bytes
+        if has_room := budget.take(user, nbytes, is_authenticated=call.connection.is_authenticated):
             self._starting.add(turn, 1)
             self._nursery.start_soon(run)
         else:

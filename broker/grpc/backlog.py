@@ -42,7 +42,7 @@ class Pending:
         self.order = order
         self.number = 0
         self.window: Windows[Pending] | None = None
-        self.nbytes = len(rpc.body) + rpc.sender.nbytes + _OVERHEAD_BYTES
+        self.nbytes = len(rpc.body) + rpc.header_bytes + _OVERHEAD_BYTES
         self.maybe_done = False
         """True if an earlier attempt may have been executed. An error must then report "outcome unknown"."""
 

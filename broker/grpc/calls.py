@@ -64,6 +64,10 @@ class ClientRpc(Rpc):
     def caller(self) -> Caller:
         return self.call.connection
 
+    @property
+    def header_bytes(self) -> int:
+        return super().header_bytes + self.call.header_bytes
+
     def _respond(self, messages: Sequence[bytes]) -> None:
         self.call.respond(*messages)
         self._flush_later(self.call.connection)

@@ -285,7 +285,7 @@ class Front:
             elif not rpc.is_closed:
                 self.run(rpc, then)
 
-        self._loop.turns.take(rpc.principal, serve, nbytes or len(rpc.body))
+        self._loop.turns.take(rpc.principal, serve, (nbytes or len(rpc.body)) + rpc.header_bytes)
 
     def _handle(self, rpc: Rpc, method: Method, request: Any) -> None:
         if method.node is not ANY and not self._raft.takes_requests:

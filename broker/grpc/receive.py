@@ -128,7 +128,7 @@ class ReceiveHandler:
             deadline=rpc.deadline,
             counts_remaining=False,
             through_follower=bool(rpc.forwarded_by),
-            kept_bytes=len(rpc.body) + rpc.sender.nbytes,
+            kept_bytes=len(rpc.body) + rpc.header_bytes,
         )
         encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder), traits)
@@ -161,7 +161,7 @@ class ReceiveHandler:
         deadline = self._clock.monotonic() + wait_ms / 1000
         waiting = Waiting(rpc, deadline, retry, partial(rpc.reply, NO_MESSAGE), user_of(rpc.principal))
         # The parsed request is kept, with every value that a repeated field has replaced.
-        waiting.slots += len(rpc.body) // WAITING_FILTER_CHARS + rpc.sender.nbytes // SLOT_BYTES
+        waiting.slots += len(rpc.body) // WAITING_FILTER_CHARS + rpc.header_bytes // SLOT_BYTES
         if wait_ms <= 0:
             rpc.reply(NO_MESSAGE)
         elif not self._waits.park((group, topic, ANY_QUEUE), (topic,), waiting):

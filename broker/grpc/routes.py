@@ -164,12 +164,12 @@ class RouteCache:
         if age_s > USABLE_S:
             return None
         if age_s > FRESH_S:
-            self._start(topic, self._user_of(rpc))
+            self._start(topic, self.turn_of(rpc))
         return found[1]
 
     def fetch(self, rpc: Rpc, topic: str, done: Callback[Route], *, may_be_cached: bool = True) -> None:
         """Ask the name servers for the topic's route. The callbacks for one topic are called in order of arrival."""
-        user, nbytes = self._user_of(rpc), len(rpc.body) if len(rpc.body) > _SMALL_BYTES else 0
+        user, nbytes = self.turn_of(rpc), len(rpc.body) if len(rpc.body) > _SMALL_BYTES else 0
         fits = nbytes <= self._waiting_bytes.room(user, WAITING_BYTES_MAX)
         if may_be_cached and (route := self._cached(rpc, topic)) is not None:
             self._deliver(rpc, done, route)
@@ -180,8 +180,8 @@ class RouteCache:
             self._waiting_count.add(user, 1)
             self._waiting_bytes.add(user, nbytes)
 
-    def _user_of(self, rpc: Rpc) -> str:
-        """With access control, unsigned calls count as one user, because jobs without a user may fill the limit."""
+    def turn_of(self, rpc: Rpc) -> str:
+        """With access control, unsigned calls count as one user, because work without a user is the node's own."""
         return user_of(rpc.principal) or ("(unsigned)" if self._broker.access.is_on else "")
 
     def _start(self, topic: str, user: str) -> bool:
@@ -211,8 +211,8 @@ class RouteCache:
     def _finish(self, topic: str, result: Route | Failure) -> None:
         waiting = self._waiting.pop(topic, [])
         for rpc, _done, nbytes in waiting:
-            self._waiting_count.add(self._user_of(rpc), -1)
-            self._waiting_bytes.add(self._user_of(rpc), -nbytes)
+            self._waiting_count.add(self.turn_of(rpc), -1)
+            self._waiting_bytes.add(self.turn_of(rpc), -nbytes)
         for rpc, done, _nbytes in waiting:
             self._deliver(rpc, done, result)
 
@@ -227,7 +227,7 @@ class RouteCache:
 
         if user := user_of(rpc.principal):
             self._in_turn.add(user, 1)
-            self._broker.loop.turns.take(rpc.principal, serve, len(rpc.body))
+            self._broker.loop.turns.take(rpc.principal, serve, len(rpc.body) + rpc.header_bytes)
         else:
             rpc.resume(done, result)
 
@@ -370,7 +370,7 @@ class RouteHandlers:
         # Responses that end together must fit into the connection to a name server, which all users share.
         count = sum(max(group.read_queues, group.write_queues) for group in route.groups)
         rows = count * sum(each.ByteSize() for each in first) // _ROW_BYTES
-        self._broker.loop.steps.start(rpc, steps(), done, rows)
+        self._broker.loop.steps.start_for(self._routes.turn_of(rpc), steps(), done, rows)
 
     def _viewer(self, rpc: Rpc, request: pb.QueryRouteRequest | pb.QueryAssignmentRequest) -> Viewer:
         """Describe the client. Only its request tells under which address it reaches the name server."""

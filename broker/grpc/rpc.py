@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker.service import Caller, ErrorCode, Failure
+from broker.shares import text_bytes
 from quorate.grpc import messages as pb
 from quorate.grpc.namespaces import qualified_name
 from quorate.grpc.relay import RelayedCall, Sender
@@ -121,6 +122,13 @@ class Rpc(ABC):
     def caller(self) -> Caller:
         """The client's connection if the client is connected to this node, and otherwise this `Rpc`."""
         return self
+
+    @property
+    def header_bytes(self) -> int:
+        """The most memory that the call's headers take while it waits."""
+        sender = self.sender
+        texts = sender.client_id, sender.language, sender.namespace
+        return sum(map(text_bytes, texts)) + len(sender.authorization) + len(sender.date)
 
     @property
     def client_id(self) -> str:

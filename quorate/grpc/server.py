@@ -136,6 +136,10 @@ class Call:
         """Received bytes that are not a whole request yet."""
         self._headers_to_send: Headers | None = _RESPONSE_HEADERS
 
+    @property
+    def header_bytes(self) -> int:
+        return sum(map(len, self.headers.values()))
+
     def respond(self, *messages: bytes) -> None:
         """Write the response messages, and end the call with the gRPC status OK."""
         if self.is_done:

@@ -28,7 +28,7 @@ brokers:
     className: ""
   # Enough memory for every table at its default limit. docs/guides/sizing.md has the formula.
   resources:
-    requests: {cpu: "1", memory: 5Gi}
+    requests: {cpu: "1", memory: 5376Mi}
   # A stopping broker waits for its clients and for the quorum. This must be longer than that wait.
   terminationGracePeriodSeconds: 90
 

@@ -494,3 +494,24 @@ async def test_the_rights_of_streams_are_rechecked_in_steps(tmp_path: Path, monk
         rig.set_users(user("wide", *(f"Pub Topic:t{n}" for n in range(49)), f"Pub Topic:{T}"))
         await wait_until(lambda: all(stream.status for stream in streams))
         assert max(steps.counts.values()) < 100
+
+
+@pytest.mark.parametrize(("who", "turn"), [(NO_KEY, "(unsigned)"), ("producer", "producer")])
+async def test_no_wide_route_is_built_in_the_turn_of_the_brokers_own_work(tmp_path: Path, who: str, turn: str) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        await rig.create_topic(T, 1_024)
+        paused = rig.broker().loop.steps._paused
+        with patch.object(paused, "add", wraps=paused.add) as add:
+            await rig.ok("QueryRoute", pb.QueryRouteRequest(topic={"name": T}), who=who)
+        assert {call.args[0] for call in add.call_args_list} == {turn}
+
+
+@pytest.mark.parametrize(
+    ("padding", "slots"), [({}, 1), ({"x-mq-client-id": "\U0001f600" + "a" * 900}, 5), ({DATE: "0" * 1_000}, 3)]
+)
+async def test_a_waiting_receive_counts_with_its_headers(tmp_path: Path, padding: dict, slots: int) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        waits, client = rig.broker().pop_waits, await rig.connect(rig.leader, padding)
+        client.start("ReceiveMessage", receive_request())
+        await wait_until(lambda: len(waits))
+        assert waits._slots.total == slots
