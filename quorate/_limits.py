@@ -245,7 +245,7 @@ CONNECTIONS: Final = 10_000
 UNAUTHENTICATED_BYTES: Final = 64 * 1024 * 1024
 """The unfinished requests of all connections without a valid signature, if access control is enforced."""
 UNFINISHED_BYTES: Final = 128 * 1024 * 1024
-"""The unfinished requests of all other connections: incomplete ones, and those that wait for their client to read."""
+"""The unfinished requests of all other connections: incomplete ones, and those that wait for a turn or a reader."""
 UNSENT_BYTES: Final = 128 * 1024 * 1024
 """The responses that clients have not yet read."""
 USER_POP_BYTES: Final = 24 * 1024 * 1024

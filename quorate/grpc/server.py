@@ -49,6 +49,8 @@ STREAMED_BYTES_AT_ONCE: Final = 128 * 1024
 """After this many bytes of such messages, the others wait for the connection's next turn."""
 ENDING_BYTES: Final = 2_048
 """The memory of a stream whose response waits for flow control, without its messages."""
+_READY_BYTES: Final = 512
+"""The memory of a call that waits for its turn, besides its body and the headers that it may share."""
 DEADLINE_STEP_S: Final = 0.05
 """The shortest time between two searches for expired calls, and so the most by which a call outlives its deadline."""
 _TEXT_CHARS_MAX: Final = 512
@@ -269,6 +271,11 @@ class GrpcConnection:
         """Whether the server must await `catch_up` before it reads again: calls are left, or much is unsent."""
         return bool(self._ready or self._streamed) or (self.connection.outbox_bytes > 0 and self.connection.is_behind)
 
+    @property
+    def read_bytes(self) -> int:
+        pool = self._server.unfinished if self.is_authenticated else self._server.unauthenticated
+        return pool.read_bytes(self.connection.user, self._incomplete_bytes)
+
     async def catch_up(self) -> None:
         slices, monotonic = self._server.slices, self._server.monotonic
         while self._ready or self._streamed:
@@ -327,7 +334,10 @@ class GrpcConnection:
         calls, is_known = len(self._receiving) + len(self._streaming), self.is_authenticated
         # A client's one Telemetry stream is silent for hours, and must not make it the first to be closed.
         held = self._incomplete_bytes + max(0, calls - is_known) * HEADER_BYTES_MAX
-        held += sum(len(call.body) for call in self._ready) + sum(len(each or b"") for _call, each in self._streamed)
+        held += sum(len(each or b"") for _call, each in self._streamed)
+        if ready := self._ready:
+            held += sum(len(call.body) + _READY_BYTES for call in ready)
+            held += sum(call.header_bytes for call in {id(call.headers): call for call in ready}.values())
         self._unauthenticated.update(0 if is_known else held, made_progress=False)
         self._unfinished.update(held if is_known else 0, made_progress=True)
 

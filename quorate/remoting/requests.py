@@ -77,6 +77,7 @@ class Requests:
         "_partial",
         "_reader",
         "_rest",
+        "_rest_bytes",
         "_slices",
         "_take_unparsed",
         "_unfinished",
@@ -111,6 +112,8 @@ class Requests:
         self._rest: list[Frame] = []
         """Frames still to be handled: those that the handler postponed, and those beyond the per-call limit
         `AT_ONCE`."""
+        self._rest_bytes = 0
+        """The memory of those frames when they were read. It counts until the last of them has been handled."""
         self._error: RemoteProtocolError | None = None
         """The protocol error for which the connection must be closed."""
 
@@ -135,8 +138,10 @@ class Requests:
             self._error = error
             frames = error.frames
         is_taken = bool(frames) and self._dispatch(frames, may_hold_responses=self.connection.has_sent_request)
-        if self._partial is not None or self._is_counted or self._reader.pending_bytes > UNCOUNTED_BYTES:
-            self._count_memory(0, has_new_frame=bool(frames))
+        if left := self._rest:
+            self._rest_bytes = sum([len(header) + len(body) + _FRAME_OVERHEAD_BYTES for _kind, header, body in left])
+        if left or self._partial is not None or self._is_counted or self._reader.pending_bytes > UNCOUNTED_BYTES:
+            self._count_memory(has_new_frame=bool(frames))
         return is_taken or is_offered
 
     def _take_leading(self, data: memoryview) -> int:
@@ -148,7 +153,7 @@ class Requests:
             self.connection.enable_fast_path()
         return size
 
-    def _count_memory(self, postponed_bytes: int, *, has_new_frame: bool) -> None:
+    def _count_memory(self, *, has_new_frame: bool) -> None:
         """Report the size of the incomplete frame and of the postponed ones to the server's memory budget.
 
         Before authentication, only a whole frame counts as progress, so that trickling bytes do not keep a place.
@@ -157,7 +162,8 @@ class Requests:
             self._partial.release(self)
             self._partial = None
             self._reader.header_limit = HEADER_BYTES
-        budget, nbytes = self._partial or self._unfinished, self._reader.pending_bytes + postponed_bytes
+        budget = self._partial or self._unfinished
+        nbytes = self._reader.pending_bytes + (self._rest_bytes if self._rest else 0)
         self._is_counted = nbytes > (UNCOUNTED_BYTES if self._partial is None else 0) and not self.connection.is_closed
         if self._is_counted:
             made_progress = has_new_frame or self._partial is None
@@ -169,6 +175,7 @@ class Requests:
         """Close the connection, and release its share of the server's memory budget."""
         (self._partial or self._unfinished).release(self)
         self._reader.discard()  # the connection's task may end only after many other reads
+        self._rest = []
         self.connection.close(reason)
 
     def _dispatch(self, frames: list[Frame], *, may_hold_responses: bool = False) -> bool:
@@ -192,6 +199,10 @@ class Requests:
         return self._reader.pending_bytes > 0
 
     @property
+    def read_bytes(self) -> int:
+        return (self._partial or self._unfinished).read_bytes(self.connection.user, self._reader.pending_bytes)
+
+    @property
     def must_wait(self) -> bool:
         """Whether the server must await `catch_up` before it reads from this connection again.
 
@@ -207,12 +218,7 @@ class Requests:
         """
         connection, slices = self.connection, self._slices
         while self._rest:
-            if connection.outbox_bytes:
-                nbytes = sum([len(header) + len(body) + _FRAME_OVERHEAD_BYTES for _kind, header, body in self._rest])
-                self._count_memory(nbytes, has_new_frame=True)
             await connection.wait_flushed()
-            if self._is_counted:
-                self._count_memory(0, has_new_frame=True)
             if (pause_s := connection.paused_until - self._clock.monotonic()) > 0:
                 await self._clock.sleep(pause_s)
             if not slices.has_budget:
@@ -227,6 +233,7 @@ class Requests:
                 connection.is_scheduled = False
                 self._handler.on_read_done()
             connection.flush()
+            self._count_memory(has_new_frame=True)
             slices.spent += (spent_s := self._clock.monotonic() - began)
             await give_way(spent_s, self._clock.monotonic)
         if self._error is not None:

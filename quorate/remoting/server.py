@@ -300,7 +300,7 @@ class _Server:
                 return
             # epoll cannot watch this stream, which may be a simulated one.
             while not connection.is_closed:
-                data = await connection.receive()
+                data = await connection.receive(min(self._limits.read_bytes, requests.read_bytes))
                 self.slices.begin(self._env.clock.monotonic())
                 await self._take(requests, data, on_read_done)
             nursery.cancel_scope.cancel()

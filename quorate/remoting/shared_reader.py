@@ -54,6 +54,10 @@ class Receiver(Protocol):
     def must_wait(self) -> bool:
         """Whether the server must await `catch_up` before it reads from this connection again."""
 
+    @property
+    def read_bytes(self) -> int:
+        """The most that the memory pool lets the server read next."""
+
     def take(self, data: Buffer) -> bool:
         """Process received bytes, or the end of the stream if `data` is empty. Return True if there were requests."""
 
@@ -234,8 +238,9 @@ class SharedReader:
         if data is None or connection.is_closed:
             data = b""
             with self._receive_boundary:
+                nbytes = NEW_BYTES if connection.is_new else min(self._read_bytes, requests.read_bytes)
                 try:
-                    data = stream.receive_nowait(NEW_BYTES if connection.is_new else self._read_bytes)
+                    data = stream.receive_nowait(nbytes)
                 except trio.BrokenResourceError:
                     pass
         if data is None:

@@ -252,3 +252,25 @@ async def test_incomplete_frames_share_a_budget_that_evicts_the_silent_connectio
     for stream in streams[2:]:
         await stream.send_parts([frame[-1:]])
         assert await stream.receive_some()
+
+
+async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env, nursery):
+    async def pipeline() -> None:
+        await (await env.net.dial(*address)).send_parts([frame * 400])
+
+    def on_frames(connection, frames):
+        if is_open.is_set():
+            return handled.extend(frames)
+        connection.paused_until, waiting[connection] = env.clock.monotonic() + 0.1, len(frames) * len(frame)
+        return frames
+
+    listener, handler, limits = await env.net.listen("127.0.0.1", 0), Handler(), Limits(unfinished_bytes=2_000_000)
+    frame, handled, waiting, is_open = encode_command(Command(ECHO, 1, body=bytes(1_000))), [], {}, trio.Event()
+    handler.on_frames = on_frames
+    address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
+    for count in range(1, 61):
+        nursery.start_soon(pipeline)
+        await wait_until(lambda count=count: len(waiting) == count)
+    assert sum(waiting.values()) < limits.unfinished_bytes
+    is_open.set()
+    await wait_until(lambda: len(handled) == 60 * 400)

@@ -183,6 +183,15 @@ def test_a_response_that_waits_for_flow_control_counts_with_its_stream() -> None
     assert connection.http2.blocked_bytes() == 0
 
 
+def test_calls_that_wait_for_their_turn_count_with_their_headers() -> None:
+    client, connection = serving(Mock(on_calls=lambda _connection, calls: calls))
+    for number in range(10):
+        headers = [*headers_for(b"Heartbeat"), (b"x-mq-client-id", b"%01000d" % number)]
+        client._engine.send_data(client._engine.send_request(headers), frame_message(b""), end_stream=True)
+    connection.take(client.output())
+    assert connection.must_wait and connection._unfinished.update.call_args.args[0] >= 10 * 1_500
+
+
 def test_streamed_messages_are_handled_in_parts_and_counted_meanwhile() -> None:
     handled: list[bytes] = []
 
