@@ -245,7 +245,9 @@ CONNECTIONS: Final = 10_000
 UNAUTHENTICATED_BYTES: Final = 64 * 1024 * 1024
 """The unfinished requests of all connections without a valid signature, if access control is enforced."""
 UNFINISHED_BYTES: Final = 128 * 1024 * 1024
-"""The unfinished requests of all other connections: incomplete ones, and those that wait for a turn or a reader."""
+"""The unfinished requests of all other connections: incomplete ones, and those that wait for their client to read."""
+POSTPONED_BYTES: Final = 64 * 1024 * 1024
+"""Remoting requests that wait for the node. Beyond it, users with over 1/64 are read less, but not evicted."""
 UNSENT_BYTES: Final = 128 * 1024 * 1024
 """The responses that clients have not yet read."""
 USER_POP_BYTES: Final = 24 * 1024 * 1024

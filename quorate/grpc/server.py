@@ -272,9 +272,8 @@ class GrpcConnection:
         return bool(self._ready or self._streamed) or (self.connection.outbox_bytes > 0 and self.connection.is_behind)
 
     @property
-    def read_bytes(self) -> int:
-        pool = self._server.unfinished if self.is_authenticated else self._server.unauthenticated
-        return pool.read_bytes(self.connection.user, self._incomplete_bytes)
+    def is_throttled(self) -> bool:
+        return False  # calls that wait count as unfinished, and a client sees their failure
 
     async def catch_up(self) -> None:
         slices, monotonic = self._server.slices, self._server.monotonic

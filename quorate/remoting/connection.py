@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 import trio
 from attrs import frozen
 
-from quorate._limits import CONNECTIONS, UNAUTHENTICATED_BYTES, UNFINISHED_BYTES, UNSENT_BYTES
+from quorate._limits import CONNECTIONS, POSTPONED_BYTES, UNAUTHENTICATED_BYTES, UNFINISHED_BYTES, UNSENT_BYTES
 from quorate.remoting.codes import FLAG_RESPONSE, FRAME_LIMIT_BYTES
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.errors import ConnectionLost, RequestTimeout
@@ -77,6 +77,8 @@ class Limits:
     """Maximum connections from one IP address. With None, only `connections` applies."""
     unfinished_bytes: int = UNFINISHED_BYTES
     """Like `unauthenticated_bytes`, for the other connections. The one that has been silent the longest is closed."""
+    postponed_bytes: int = POSTPONED_BYTES
+    """Above this many bytes of requests that wait for the server, it reads less from the users that have many."""
 
 
 class Asked:

@@ -69,6 +69,11 @@ class FrameReader:
         """Number of buffered bytes of an incomplete frame."""
         return len(self._pending)
 
+    @property
+    def frame_bytes(self) -> int:
+        """The size of the incomplete frame, once its prefix has arrived."""
+        return self._needed
+
     def discard(self) -> None:
         """Free the buffer of an incomplete frame. Do not use this FrameReader afterwards."""
         self._pending = bytearray()

@@ -18,7 +18,6 @@ STORED_STEP_BYTES: Final = 131_072
 """Number of bytes to read at a time when a response is streamed from the log."""
 SHARES: Final = 32
 """A client is throttled when its unsent responses exceed 1/SHARES of the server's free buffer space."""
-_READ_BYTES_MIN: Final = 4_096
 EAGER_BYTES: Final = 16 * 1024 * 1024
 """While a server has fewer unsent bytes than this in total, it loads large responses into memory in one piece.
 
@@ -172,15 +171,6 @@ class Backlog:
     def is_small(self) -> bool:
         """Whether the server has so little unsent data that it can afford to load large responses into memory."""
         return self.nbytes < EAGER_BYTES
-
-    def read_bytes(self, user: str, incomplete_bytes: int) -> int:
-        """Return how much a connection may read into a pool of unfinished requests.
-
-        The reads of a user that holds much shrink as the pool fills, so that backpressure comes before any eviction.
-        """
-        if self._by_user.get(user, 0) <= self._bytes_max // SMALL_SHARE:
-            return self._bytes_max
-        return max(self.share, incomplete_bytes, _READ_BYTES_MIN)
 
     def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool, user: str = "") -> None:
         """Record that a connection has `nbytes` of unsent data.

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
-from quorate._limits import HEADER_BYTES, UNAUTHENTICATED_HEADER_BYTES
-from quorate.remoting.connection import Connection, Log
+import trio
+
+from quorate._limits import HEADER_BYTES, POSTPONED_BYTES, UNAUTHENTICATED_HEADER_BYTES
+from quorate.remoting.connection import NEW_BYTES, Connection, Log
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, RefusedFrame
 from quorate.remoting.outbox import Backlog
@@ -23,6 +27,7 @@ UNPARSED_FROM_BYTES: Final = 8192
 UNCOUNTED_BYTES: Final = 8192
 """An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
 _FRAME_OVERHEAD_BYTES: Final = 160
+_SPARED_SHARE: Final = 64
 
 type Unparsed = tuple[Connection, memoryview, int]
 """A connection, bytes that it has received, and the position in them of the first frame that is not handled yet."""
@@ -62,6 +67,43 @@ class FrameHandler(Protocol):
         """Called exactly once when a connection closes. `connection.closed_reason` gives the cause."""
 
 
+class Postponed:
+    """Limits the memory of the requests that the server itself has postponed, by reading less from their users.
+
+    It closes no connection, because that would lose one-way sends.
+    """
+
+    def __init__(self, bytes_max: int = POSTPONED_BYTES) -> None:
+        self._bytes_max = bytes_max
+        self._nbytes = 0
+        self._by_user: Counter[str] = Counter()
+        self._freed = trio.Event()
+        self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+
+    @property
+    def is_full(self) -> bool:
+        return self._nbytes >= self._bytes_max
+
+    def throttles(self, user: str) -> bool:
+        return self.is_full and self._by_user[user] > self._bytes_max // _SPARED_SHARE
+
+    def add(self, user: str, nbytes: int) -> None:
+        """A negative amount gives back."""
+        self._nbytes += nbytes
+        if own := self._by_user.pop(user, 0) + nbytes:
+            self._by_user[user] = own
+        if nbytes < 0:
+            self._freed.set()
+
+    async def wait(self, user: str) -> None:
+        """Wait until the user is no longer throttled. Its connections continue one in each pass of the event loop."""
+        async with self._queues.setdefault(user, trio.Lock()):
+            while self.throttles(user):
+                if self._freed.is_set():
+                    self._freed = trio.Event()
+                await self._freed.wait()
+
+
 class Requests:
     """Parses one connection's incoming requests and passes them to the handler.
 
@@ -75,7 +117,10 @@ class Requests:
         "_is_counted",
         "_log",
         "_partial",
+        "_postponed",
+        "_postponed_as",
         "_reader",
+        "_reserved_bytes",
         "_rest",
         "_rest_bytes",
         "_slices",
@@ -95,12 +140,19 @@ class Requests:
         partial: Backlog,
         unfinished: Backlog,
         take_unparsed: TakeUnparsed | None = None,
+        postponed: Postponed | None = None,
     ) -> None:
         """`partial` limits the memory of unfinished requests on all unauthenticated connections, and `unfinished` on
         the others."""
         self.connection = connection
         self._partial = None if connection.is_authenticated else partial
         self._unfinished = unfinished
+        self._postponed = postponed or Postponed()
+        self._postponed_as = "", 0
+        """The user and the bytes with which this connection counts in `_postponed`."""
+        self._reserved_bytes = 0
+        """The size of an incomplete frame that has waited for room. It counts as postponed already, because the
+        frames of all connections that have waited would otherwise overfill the budget for unfinished ones."""
         self._is_counted = False
         self._reader = reader
         reader.header_limit = HEADER_BYTES if connection.is_authenticated else UNAUTHENTICATED_HEADER_BYTES
@@ -126,6 +178,9 @@ class Requests:
         if not data:
             self.connection.close("closed by peer")
             return False
+        if 0 < self._reserved_bytes <= self._reader.pending_bytes + len(data):
+            self._reserved_bytes = 0
+            self._count_postponed(0)
         is_offered = False
         if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
             rest, is_offered = self._reader.offer(data, self._take_leading), True
@@ -153,7 +208,7 @@ class Requests:
             self.connection.enable_fast_path()
         return size
 
-    def _count_memory(self, *, has_new_frame: bool) -> None:
+    def _count_memory(self, *, has_new_frame: bool, awaits_reader: bool = False) -> None:
         """Report the size of the incomplete frame and of the postponed ones to the server's memory budget.
 
         Before authentication, only a whole frame counts as progress, so that trickling bytes do not keep a place.
@@ -162,8 +217,10 @@ class Requests:
             self._partial.release(self)
             self._partial = None
             self._reader.header_limit = HEADER_BYTES
-        budget = self._partial or self._unfinished
-        nbytes = self._reader.pending_bytes + (self._rest_bytes if self._rest else 0)
+        rest_bytes = self._rest_bytes if self._rest and not self.connection.is_closed else 0
+        evictable_bytes = rest_bytes if awaits_reader or self._partial is not None else 0
+        self._count_postponed(rest_bytes - evictable_bytes + self._reserved_bytes)
+        budget, nbytes = self._partial or self._unfinished, self._reader.pending_bytes + evictable_bytes
         self._is_counted = nbytes > (UNCOUNTED_BYTES if self._partial is None else 0) and not self.connection.is_closed
         if self._is_counted:
             made_progress = has_new_frame or self._partial is None
@@ -171,11 +228,18 @@ class Requests:
         else:
             budget.release(self)
 
+    def _count_postponed(self, nbytes: int) -> None:
+        (user, before), self._postponed_as = self._postponed_as, (self.connection.user, nbytes)
+        if (user, before) != self._postponed_as:
+            self._postponed.add(user, -before)
+            self._postponed.add(*self._postponed_as)
+
     def close(self, reason: str) -> None:
         """Close the connection, and release its share of the server's memory budget."""
         (self._partial or self._unfinished).release(self)
         self._reader.discard()  # the connection's task may end only after many other reads
-        self._rest = []
+        self._rest, self._reserved_bytes = [], 0
+        self._count_postponed(0)
         self.connection.close(reason)
 
     def _dispatch(self, frames: list[Frame], *, may_hold_responses: bool = False) -> bool:
@@ -199,17 +263,24 @@ class Requests:
         return self._reader.pending_bytes > 0
 
     @property
-    def read_bytes(self) -> int:
-        return (self._partial or self._unfinished).read_bytes(self.connection.user, self._reader.pending_bytes)
+    def is_throttled(self) -> bool:
+        return self._partial is None and not self._reserved_bytes and self._postponed.throttles(self.connection.user)
+
+    @property
+    def _awaits_room(self) -> bool:
+        """Whether a large frame must stay incomplete for now. Small ones pass, so that a node stays reachable."""
+        return self._reader.pending_bytes > NEW_BYTES and self.is_throttled
 
     @property
     def must_wait(self) -> bool:
         """Whether the server must await `catch_up` before it reads from this connection again.
 
-        True if postponed requests await a retry, if the input is malformed, or if too many responses are unsent.
+        True if postponed requests await a retry or fill their pool, if the input is malformed, or if too many responses
+        are unsent.
         """
         connection = self.connection
-        return bool(self._rest or self._error or (connection.outbox_bytes and connection.is_behind))
+        is_behind = connection.outbox_bytes and connection.is_behind
+        return bool(self._rest or self._error or is_behind or self._awaits_room)
 
     async def catch_up(self) -> None:
         """Retry the requests that were postponed for backpressure, then wait until the send buffer has free space.
@@ -218,7 +289,10 @@ class Requests:
         """
         connection, slices = self.connection, self._slices
         while self._rest:
+            if connection.outbox_bytes:
+                self._count_memory(has_new_frame=True, awaits_reader=True)
             await connection.wait_flushed()
+            self._count_memory(has_new_frame=True)
             if (pause_s := connection.paused_until - self._clock.monotonic()) > 0:
                 await self._clock.sleep(pause_s)
             if not slices.has_budget:
@@ -233,10 +307,15 @@ class Requests:
                 connection.is_scheduled = False
                 self._handler.on_read_done()
             connection.flush()
-            self._count_memory(has_new_frame=True)
+            if not self._rest:
+                self._count_memory(has_new_frame=True)
             slices.spent += (spent_s := self._clock.monotonic() - began)
             await give_way(spent_s, self._clock.monotonic)
         if self._error is not None:
             self._log.warning("connection closed: bad bytes", peer=connection.peer_text, reason=str(self._error))
             connection.close(str(self._error))
         await connection.wait_writable()
+        if self._awaits_room and not connection.is_closed:
+            await self._postponed.wait(connection.user)
+            self._reserved_bytes = 0 if connection.is_closed else self._reader.frame_bytes
+            self._count_postponed(self._reserved_bytes)

@@ -15,8 +15,8 @@ from quorate.remoting.command import Command, encode_command
 from quorate.remoting.connection import NEW_BYTES, Connection, Limits, Log, peer_text
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
-from quorate.remoting.requests import FrameHandler, Requests, TakeUnparsed
-from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
+from quorate.remoting.requests import FrameHandler, Postponed, Requests, TakeUnparsed
+from quorate.remoting.shared_reader import Gathered, Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Clock, Env, Listener, Stream
@@ -153,6 +153,7 @@ class _Server:
         self.backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self._unfinished = Backlog(limits.unfinished_bytes, UNFINISHED_REASON)
+        self._postponed = Postponed(limits.postponed_bytes)
         self.closes_with_reset = False
         self._take_unparsed = take_unparsed
         self.slices = TimeSlices()
@@ -243,6 +244,7 @@ class _Server:
             self._partial,
             self._unfinished,
             self._take_unparsed,
+            self._postponed,
         )
         try:
             await self._exchange(stream, requests, first, self.reader, self._handler.on_read_done)
@@ -268,11 +270,14 @@ class _Server:
         return server, self._start_reader(server.on_read_done, None)
 
     def _start_reader(self, on_read_done: Callable[[], None], fast_path: ShortCut | None) -> SharedReader | None:
+        def unless_full(epoll: int, known: dict[int, Any]) -> Gathered | None:  # the C function throttles nobody
+            return None if fast_path is None or self._postponed.is_full else fast_path(epoll, known)
+
         if not CAN_WATCH:
             return None
         clock, read_done = self._env.clock, partial(self._end_read, on_read_done)
         reader = SharedReader(
-            self.slices, clock, self._limits.read_bytes, read_done, self._boundaries, fast_path, self._take_unparsed
+            self.slices, clock, self._limits.read_bytes, read_done, self._boundaries, unless_full, self._take_unparsed
         )
         self._nursery.start_soon(reader.run)
         return reader
@@ -300,7 +305,7 @@ class _Server:
                 return
             # epoll cannot watch this stream, which may be a simulated one.
             while not connection.is_closed:
-                data = await connection.receive(min(self._limits.read_bytes, requests.read_bytes))
+                data = await connection.receive(NEW_BYTES if requests.is_throttled else None)
                 self.slices.begin(self._env.clock.monotonic())
                 await self._take(requests, data, on_read_done)
             nursery.cancel_scope.cancel()

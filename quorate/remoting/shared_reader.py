@@ -55,8 +55,8 @@ class Receiver(Protocol):
         """Whether the server must await `catch_up` before it reads from this connection again."""
 
     @property
-    def read_bytes(self) -> int:
-        """The most that the memory pool lets the server read next."""
+    def is_throttled(self) -> bool:
+        """Whether the server may read only `NEW_BYTES` at once, because too many requests are postponed."""
 
     def take(self, data: Buffer) -> bool:
         """Process received bytes, or the end of the stream if `data` is empty. Return True if there were requests."""
@@ -238,7 +238,7 @@ class SharedReader:
         if data is None or connection.is_closed:
             data = b""
             with self._receive_boundary:
-                nbytes = NEW_BYTES if connection.is_new else min(self._read_bytes, requests.read_bytes)
+                nbytes = NEW_BYTES if connection.is_new or requests.is_throttled else self._read_bytes
                 try:
                     data = stream.receive_nowait(nbytes)
                 except trio.BrokenResourceError:

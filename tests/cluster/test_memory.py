@@ -37,7 +37,7 @@ def test_the_chart_requests_the_memory_for_all_limits() -> None:
 
 
 def test_the_formulas_cover_the_pools() -> None:
-    pools = _limits.UNAUTHENTICATED_BYTES + _limits.UNFINISHED_BYTES + _limits.UNSENT_BYTES
+    pools = _limits.UNAUTHENTICATED_BYTES + _limits.UNFINISHED_BYTES + _limits.POSTPONED_BYTES + _limits.UNSENT_BYTES
     calls = (2 * _limits.GRPC_RELAYED_CALLS + _limits.GRPC_RELAYED_WAITS) * RELAYED_CALL_BYTES
     assert pools == next(int(limit) for name, _each, limit, _shares in TERMS if name == "pool bytes")
     assert pools + calls + 3 * _limits.GRPC_RELAYED_BYTES + _limits.GRPC_SESSIONS_BYTES <= OVERLOAD_BYTES

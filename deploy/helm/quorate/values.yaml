@@ -38,7 +38,7 @@ nameServers:
     size: 1Gi
     className: ""
   resources:
-    requests: {cpu: 100m, memory: 896Mi}
+    requests: {cpu: 100m, memory: 960Mi}
 
 groupAddress:
   # haproxy: each group's Service leads to HAProxy pods, which prefer the leader and fall back to any member.

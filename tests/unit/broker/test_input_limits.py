@@ -254,23 +254,25 @@ async def test_incomplete_frames_share_a_budget_that_evicts_the_silent_connectio
         assert await stream.receive_some()
 
 
-async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env, nursery):
+@pytest.mark.parametrize(("nbytes", "frames"), [(1_000, 400), (300_000, 1)])
+async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env, nursery, nbytes, frames):
     async def pipeline() -> None:
-        await (await env.net.dial(*address)).send_parts([frame * 400])
+        await (await env.net.dial(*address)).send_parts([frame * frames])
 
-    def on_frames(connection, frames):
+    def on_frames(connection, some):
         if is_open.is_set():
-            return handled.extend(frames)
-        connection.paused_until, waiting[connection] = env.clock.monotonic() + 0.1, len(frames) * len(frame)
-        return frames
+            return handled.extend(some)
+        connection.paused_until = env.clock.monotonic() + 0.1
+        return some
 
-    listener, handler, limits = await env.net.listen("127.0.0.1", 0), Handler(), Limits(unfinished_bytes=2_000_000)
-    frame, handled, waiting, is_open = encode_command(Command(ECHO, 1, body=bytes(1_000))), [], {}, trio.Event()
+    listener, handler = await env.net.listen("127.0.0.1", 0), Handler()
+    limits = Limits(unfinished_bytes=2_000_000, postponed_bytes=1_000_000)
+    frame, handled, is_open = encode_command(Command(ECHO, 1, body=bytes(nbytes))), [], trio.Event()
     handler.on_frames = on_frames
     address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
     for count in range(1, 61):
         nursery.start_soon(pipeline)
-        await wait_until(lambda count=count: len(waiting) == count)
-    assert sum(waiting.values()) < limits.unfinished_bytes
+        await wait_until(lambda count=count: sum(each.received_bytes > 0 for each in handler.opened) == count)
+    assert sum(each.received_bytes for each in handler.opened) < 2 * limits.postponed_bytes
     is_open.set()
-    await wait_until(lambda: len(handled) == 60 * 400)
+    await wait_until(lambda: len(handled) == 60 * frames)
