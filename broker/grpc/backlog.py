@@ -22,6 +22,8 @@ CALLS_MAX: Final = 50_000
 DEADLINE_MARGIN_S: Final = 0.1
 """A queued call fails this long before its deadline, so that the client learns the reason."""
 _OVERHEAD_BYTES: Final = 128
+_SEND_BYTES_MIN: Final = 8_192
+"""What a small send takes of its user's window. It costs the receiver far more than its bytes."""
 _RETURNED: Final = 2**60
 _TOO_MANY: Final = "too many calls are being forwarded; nothing was stored, try again"
 _LOST: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the broker that had the request did not respond")
@@ -92,6 +94,7 @@ class Backlog:
         nbytes = pending.nbytes
         if rpc.method == "SendMessage" or (nbytes > LARGE_BYTES and rpc.method != RECEIVE):
             pending.window = None if is_returned and rpc.method == "SendMessage" else self._windows
+            nbytes = max(nbytes, _SEND_BYTES_MIN if user else 0)
         elif user and rpc.method != RECEIVE:
             pending.window, nbytes = self._small, LARGE_BYTES
         is_held = pending.window is not None and not pending.window.enter(user, pending, nbytes)

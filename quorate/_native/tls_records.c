@@ -204,12 +204,11 @@ static Py_ssize_t count_pending(PyObject *memory)
     return count;
 }
 
-/* Decrypt records until at most `left` bytes are pending, append them to the `size` bytes in `target`, and update
-   `size`. Returns -1 on error. */
-static int decrypt_pending(RecordLayer *layer, Py_ssize_t left, const Py_buffer *target, Py_ssize_t *size)
+/* Decrypt the pending records, append them to the `size` bytes in `target`, and update `size`. Returns -1 on error. */
+static int decrypt_pending(RecordLayer *layer, const Py_buffer *target, Py_ssize_t *size)
 {
     Py_ssize_t pending = PY_SSIZE_T_MAX;
-    while (pending > left && !layer->has_ended) {
+    while (pending > 0 && !layer->has_ended) {
         Py_ssize_t room = target->len - *size;
         PyObject *args[] = {record_bytes_max, PyMemoryView_FromMemory((char *)target->buf + *size, room, PyBUF_WRITE)};
         PyObject *result = args[1] ? PyObject_Vectorcall(layer->decrypt, args, 2, NULL) : NULL;
@@ -233,17 +232,18 @@ static PyObject *receive_into(RecordLayer *layer, int descriptor, const Py_buffe
 {
     if (!encrypted->len || encrypted->len > decrypted->len - TLS_RECORD_BYTES_MAX)
         return PyErr_Format(PyExc_ValueError, "the buffers are too small");
-    Py_ssize_t length = layer->has_ended ? 0 : read(descriptor, encrypted->buf, encrypted->len), size = 0;
-    if (length < 0)
-        return would_block(errno) ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
-    for (Py_ssize_t at = 0; at < length && !layer->has_ended; at += STEP_BYTES) {
-        /* Reading an incomplete record raises an exception, which is slow, so a step leaves its end to the next one. */
-        Py_ssize_t left = length - at > STEP_BYTES ? TLS_RECORD_BYTES_MAX : 0;
-        if (pass_bytes(layer->put_incoming, (const uint8_t *)encrypted->buf + at, Py_MIN(length - at, STEP_BYTES))
-            || decrypt_pending(layer, left, decrypted, &size))
+    Py_ssize_t total = 0, size = 0, length = STEP_BYTES;
+    while (length == STEP_BYTES && total < encrypted->len && total - total / 32 - size <= TLS_RECORD_BYTES_MAX) {
+        length = layer->has_ended ? 0 : read(descriptor, encrypted->buf, Py_MIN(encrypted->len - total, STEP_BYTES));
+        if (length < 0 && !total)
+            return would_block(errno) ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
+        if (length <= 0)
+            break;
+        if (pass_bytes(layer->put_incoming, encrypted->buf, length) || decrypt_pending(layer, decrypted, &size))
             return NULL;
+        total += length;
     }
-    if (!length || layer->has_ended)
+    if (!total || layer->has_ended)
         return PyLong_FromSsize_t(size);
     if (count_pending(layer->outgoing) > 0)
         Py_XDECREF(PyObject_CallNoArgs(layer->check_replies));

@@ -219,7 +219,7 @@ class _Server:
         )
         slot.user = lambda: connection.user
         try:
-            first = b"" if self._load_grpc is None else await _first_bytes(connection)
+            first = b"" if self._load_grpc is None else await self._first_bytes(stream, connection)
             first += stream.take_surplus() if isinstance(stream, SocketStream) else b""
             if first.startswith(HTTP2_START):
                 await self._serve_grpc(stream, connection, first)
@@ -359,17 +359,38 @@ class _Server:
                 stalled.close(f"peer has read nothing for {idle_s:g} s")
                 await trio.lowlevel.checkpoint()
 
+    async def _first_bytes(self, stream: Stream, connection: Connection) -> bytes:
+        """Receive enough bytes to tell HTTP/2 from remoting. Closes the connection if the stream ends first."""
+        first = b""
+        while len(first) < len(HTTP2_START) and HTTP2_START.startswith(first):
+            if isinstance(stream, SocketStream) and not isinstance(stream, TcpStream):
+                data = stream.take_surplus() or await self._decrypt_in_turn(stream, connection)
+            else:
+                data = await connection.receive(NEW_BYTES)
+            if not data:
+                connection.close("closed by peer")
+                break
+            first += data
+        return first
 
-async def _first_bytes(connection: Connection) -> bytes:
-    """Receive enough bytes to tell HTTP/2 from remoting. Closes the connection if the stream ends first."""
-    first = b""
-    while len(first) < len(HTTP2_START) and HTTP2_START.startswith(first):
-        data = await connection.receive(NEW_BYTES)
-        if not data:
-            connection.close("closed by peer")
-            break
-        first += data
-    return first
+    async def _decrypt_in_turn(self, stream: SocketStream, connection: Connection) -> bytes:
+        """Like `Connection.receive`, within the time slices, because TLS records without data are costly too."""
+        slices, monotonic = self.slices, self._env.clock.monotonic
+        while not connection.is_closed:
+            await stream.wait_readable()
+            slices.begin(monotonic())
+            if slices.spent > HARD_LIMIT_S:
+                await slices.wait(connection.turn)
+            began = monotonic()
+            try:
+                if (data := stream.receive_nowait(NEW_BYTES)) is not None:
+                    return bytes(data)
+            except trio.BrokenResourceError as error:
+                connection.close(str(error))
+            finally:
+                slices.spent += monotonic() - began
+            connection.received_bytes += NEW_BYTES  # it no longer takes the turn of new connections
+        return b""
 
 
 class _RejectionLog:

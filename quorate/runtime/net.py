@@ -257,6 +257,11 @@ class SocketStream:
             if not await self._wait_for(min(len(buffer), _AWAITED_BYTES_MAX)):
                 return 0
 
+    async def wait_readable(self) -> None:
+        """Wait until `receive_nowait` is worth calling, which includes the end of the stream."""
+        with suppress(trio.ClosedResourceError):
+            await _wait_readable(self._socket)
+
     async def _wait_for(self, nbytes: int) -> bool:
         """Wait until the socket has received about `nbytes`. Return False if the stream was closed meanwhile."""
         with suppress(OSError):  # a closed connection is reported by the next read

@@ -86,22 +86,28 @@ class PythonRecordLayer:
         return done
 
     def receive(self, descriptor: int, encrypted: memoryview, decrypted: memoryview, /) -> int | None:
-        """Read once from the socket into `encrypted`, and decrypt every complete record into `decrypted`.
+        """Read from the socket into `encrypted`, and decrypt every complete record into `decrypted`.
 
         Returns the number of decrypted bytes, None if there are none, or 0 at end of stream. A read may complete a
         record that an earlier read began, so `decrypted` must be RECORD_BYTES_MAX longer than `encrypted`.
         """
         if not 0 < len(encrypted) <= len(decrypted) - RECORD_BYTES_MAX:
             raise ValueError("the buffers are too small")
-        try:
-            data = encrypted[: 0 if self.has_ended else _read(descriptor, encrypted)]
-        except BlockingIOError:
-            return None
-        if not data:
-            return 0
-        size = 0
-        for start in range(0, len(data), _STEP_BYTES):
-            self._incoming.write(data[start : start + _STEP_BYTES])
+        total, size, length = 0, 0, _STEP_BYTES
+        # A record without data, such as a key update, can cost as much as 30 KiB of data. So many of them end the call.
+        while length == _STEP_BYTES and total < len(encrypted) and total - total // 32 - size <= RECORD_BYTES_MAX:
+            try:
+                length = 0 if self.has_ended else _read(descriptor, encrypted[total : total + _STEP_BYTES])
+            except OSError as error:
+                if total:
+                    break
+                if isinstance(error, BlockingIOError):
+                    return None
+                raise
+            if not length and not total:
+                return 0
+            self._incoming.write(encrypted[total : total + length])
+            total += length
             try:
                 while self._incoming.pending:
                     count: int = self._tls.read(RECORD_BYTES_MAX, decrypted[size:])  # type: ignore[assignment]

@@ -24,6 +24,7 @@ HANDSHAKE_BYTES_MAX: Final = 65_536
 _CHANGE_CIPHER_RECORD: Final = 0x14
 _RECORD_TYPES: Final = range(0x14, 0x18)
 _READ_BYTES: Final = 524_288
+_READ_BYTES_MIN: Final = 4_096
 
 _send_bare = SocketStream.send_nowait
 
@@ -165,7 +166,7 @@ class TlsStream(SocketStream):
         result may therefore exceed `max_bytes`. It is a view of a shared buffer: use or copy it before the next receive
         on any stream. Raises trio.BrokenResourceError.
         """
-        size = self._decrypt_into(self._decrypted, max(max_bytes, RECORD_BYTES_MAX))
+        size = self._decrypt_into(self._decrypted, max(max_bytes, _READ_BYTES_MIN))
         return None if size is None else self._decrypted[:size]
 
     def _decrypt_into(self, target: memoryview, encrypted_max: int) -> int | None:

@@ -42,6 +42,16 @@ def ends(request, contexts, monkeypatch) -> Iterator[tuple[End, End]]:
         yield client, server
 
 
+def test_a_read_ends_after_one_step_of_records_with_little_data(ends) -> None:
+    client, server = ends
+    client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+    for _ in range(6_000):
+        client.tls.write(b"x")
+    client.socket.sendall(client.outgoing.read())
+    sizes = [len(data) for data in iter(lambda: server.receive(200_000), None)]
+    assert sum(sizes) == 6_000 and max(sizes) < 3_000
+
+
 @pytest.mark.parametrize("send_buffer", [4096, 1 << 20])
 def test_any_parts_arrive_whole_through_a_socket_that_fills_up(ends, send_buffer) -> None:
     client, server = ends
