@@ -28,6 +28,9 @@ UNCOUNTED_BYTES: Final = 8192
 """An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
 _FRAME_OVERHEAD_BYTES: Final = 160
 _SPARED_SHARE: Final = 64
+_ADMITTED_S: Final = 2.0
+_ADMITTED_WEIGHT: Final = 4
+"""Admitted frames fill only a quarter of the room, because those that still wait are unfinished too."""
 
 type Unparsed = tuple[Connection, memoryview, int]
 """A connection, bytes that it has received, and the position in them of the first frame that is not handled yet."""
@@ -73,10 +76,13 @@ class Postponed:
     It closes no connection, because that would lose one-way sends.
     """
 
-    def __init__(self, bytes_max: int = POSTPONED_BYTES) -> None:
+    def __init__(self, clock: Clock, bytes_max: int = POSTPONED_BYTES) -> None:
+        self._clock = clock
         self._bytes_max = bytes_max
         self._nbytes = 0
         self._by_user: Counter[str] = Counter()
+        self._admitted: dict[Connection, tuple[int, float]] = {}
+        """The connections that may finish a large frame after waiting, with its weight and the time until they may."""
         self._freed = trio.Event()
         self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
@@ -84,8 +90,13 @@ class Postponed:
     def is_full(self) -> bool:
         return self._nbytes >= self._bytes_max
 
-    def throttles(self, user: str) -> bool:
-        return self.is_full and self._by_user[user] > self._bytes_max // _SPARED_SHARE
+    def throttles(self, connection: Connection) -> bool:
+        if not self._is_over(connection.user, 0):
+            return False
+        return connection not in self._admitted or self._admitted[connection][1] <= self._clock.monotonic()
+
+    def _is_over(self, user: str, more: int) -> bool:
+        return self._nbytes + more >= self._bytes_max and self._by_user[user] + more > self._bytes_max // _SPARED_SHARE
 
     def add(self, user: str, nbytes: int) -> None:
         """A negative amount gives back."""
@@ -95,13 +106,28 @@ class Postponed:
         if nbytes < 0:
             self._freed.set()
 
-    async def wait(self, user: str) -> None:
-        """Wait until the user is no longer throttled. Its connections continue one in each pass of the event loop."""
+    async def admit(self, connection: Connection, frame_bytes: int) -> None:
+        """Wait until there is room for the frames of this connection and of its user's connections before it.
+
+        Admitting all at once would overfill the budget for unfinished frames. A stalled one soon stops counting.
+        """
+        user, clock = connection.user, self._clock
         async with self._queues.setdefault(user, trio.Lock()):
-            while self.throttles(user):
+            while not connection.is_closed:
+                now = clock.monotonic()
+                self._admitted = {each: row for each, row in self._admitted.items() if row[1] > now}
+                if not self._is_over(user, sum(row[0] for each, row in self._admitted.items() if each.user == user)):
+                    self._admitted[connection] = _ADMITTED_WEIGHT * frame_bytes, now + _ADMITTED_S
+                    return
                 if self._freed.is_set():
                     self._freed = trio.Event()
-                await self._freed.wait()
+                with clock.move_on_after(_ADMITTED_S):
+                    await self._freed.wait()
+
+    def finish(self, connection: Connection) -> None:
+        """Note that a connection's frame has ended."""
+        if self._admitted.pop(connection, None):
+            self._freed.set()
 
 
 class Requests:
@@ -120,7 +146,6 @@ class Requests:
         "_postponed",
         "_postponed_as",
         "_reader",
-        "_reserved_bytes",
         "_rest",
         "_rest_bytes",
         "_slices",
@@ -147,12 +172,9 @@ class Requests:
         self.connection = connection
         self._partial = None if connection.is_authenticated else partial
         self._unfinished = unfinished
-        self._postponed = postponed or Postponed()
+        self._postponed = postponed or Postponed(clock)
         self._postponed_as = "", 0
         """The user and the bytes with which this connection counts in `_postponed`."""
-        self._reserved_bytes = 0
-        """The size of an incomplete frame that has waited for room. It counts as postponed already, because the
-        frames of all connections that have waited would otherwise overfill the budget for unfinished ones."""
         self._is_counted = False
         self._reader = reader
         reader.header_limit = HEADER_BYTES if connection.is_authenticated else UNAUTHENTICATED_HEADER_BYTES
@@ -178,9 +200,8 @@ class Requests:
         if not data:
             self.connection.close("closed by peer")
             return False
-        if 0 < self._reserved_bytes <= self._reader.pending_bytes + len(data):
-            self._reserved_bytes = 0
-            self._count_postponed(0)
+        if (pending := self._reader.pending_bytes) and pending + len(data) >= self._reader.frame_bytes:
+            self._postponed.finish(self.connection)
         is_offered = False
         if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
             rest, is_offered = self._reader.offer(data, self._take_leading), True
@@ -219,7 +240,7 @@ class Requests:
             self._reader.header_limit = HEADER_BYTES
         rest_bytes = self._rest_bytes if self._rest and not self.connection.is_closed else 0
         evictable_bytes = rest_bytes if awaits_reader or self._partial is not None else 0
-        self._count_postponed(rest_bytes - evictable_bytes + self._reserved_bytes)
+        self._count_postponed(rest_bytes - evictable_bytes)
         budget, nbytes = self._partial or self._unfinished, self._reader.pending_bytes + evictable_bytes
         self._is_counted = nbytes > (UNCOUNTED_BYTES if self._partial is None else 0) and not self.connection.is_closed
         if self._is_counted:
@@ -238,7 +259,8 @@ class Requests:
         """Close the connection, and release its share of the server's memory budget."""
         (self._partial or self._unfinished).release(self)
         self._reader.discard()  # the connection's task may end only after many other reads
-        self._rest, self._reserved_bytes = [], 0
+        self._rest = []
+        self._postponed.finish(self.connection)
         self._count_postponed(0)
         self.connection.close(reason)
 
@@ -264,7 +286,7 @@ class Requests:
 
     @property
     def is_throttled(self) -> bool:
-        return self._partial is None and not self._reserved_bytes and self._postponed.throttles(self.connection.user)
+        return self._partial is None and self._postponed.throttles(self.connection)
 
     @property
     def _awaits_room(self) -> bool:
@@ -316,6 +338,4 @@ class Requests:
             connection.close(str(self._error))
         await connection.wait_writable()
         if self._awaits_room and not connection.is_closed:
-            await self._postponed.wait(connection.user)
-            self._reserved_bytes = 0 if connection.is_closed else self._reader.frame_bytes
-            self._count_postponed(self._reserved_bytes)
+            await self._postponed.admit(connection, self._reader.frame_bytes)

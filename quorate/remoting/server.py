@@ -153,7 +153,7 @@ class _Server:
         self.backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self._unfinished = Backlog(limits.unfinished_bytes, UNFINISHED_REASON)
-        self._postponed = Postponed(limits.postponed_bytes)
+        self._postponed = Postponed(env.clock, limits.postponed_bytes)
         self.closes_with_reset = False
         self._take_unparsed = take_unparsed
         self.slices = TimeSlices()

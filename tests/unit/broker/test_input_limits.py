@@ -274,5 +274,11 @@ async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env,
         nursery.start_soon(pipeline)
         await wait_until(lambda count=count: sum(each.received_bytes > 0 for each in handler.opened) == count)
     assert sum(each.received_bytes for each in handler.opened) < 2 * limits.postponed_bytes
+    stalled = [await env.net.dial(*address) for _ in range(4)]
+    for stream in stalled:
+        await stream.send_parts([encode_command(Command(ECHO, 1, body=bytes(900_000)))[:9_000]])
+    await wait_until(lambda: sum(each.received_bytes > 4_096 for each in handler.opened[60:]) == len(stalled))
+    nursery.start_soon(pipeline)
     is_open.set()
-    await wait_until(lambda: len(handled) == 60 * frames)
+    await wait_until(lambda: len(handled) == 61 * frames, limit=10)
+    assert not any(each.is_closed for each in handler.opened)
