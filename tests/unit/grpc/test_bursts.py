@@ -14,6 +14,7 @@ import trio
 
 from broker.grpc import relayed as relayed_calls
 from broker.grpc.ack import AckHandlers
+from broker.grpc.backlog import Backlog
 from broker.grpc.calls import RelayedPoll
 from broker.grpc.front import Front
 from broker.grpc.other_groups import CONNECT_S, PING_AFTER_S, SILENT_S, STALLED_S, WATCH_INTERVAL_S, _SendHealth
@@ -21,7 +22,7 @@ from namesrv.access_point import AccessPoint
 from namesrv.relay import Relay
 from quorate._limits import GRPC_METADATA_BYTES
 from quorate.access.config import AccessMode
-from quorate.access.control import AccessControl
+from quorate.access.control import AccessControl, Principal
 from quorate.access.nodes import NodeProofs
 from quorate.access.windows import LARGE_BYTES
 from quorate.grpc import arrivals
@@ -515,3 +516,11 @@ async def test_a_waiting_receive_counts_with_its_headers(tmp_path: Path, padding
         client.start("ReceiveMessage", receive_request())
         await wait_until(lambda: len(waits))
         assert waits._slots.total == slots
+
+
+@pytest.mark.parametrize(("who", "passed_on"), [("producer", 128), ("", 200)])
+def test_few_small_sends_of_one_user_are_passed_on_at_once(who: str, passed_on: int) -> None:
+    backlog = Backlog({}, lambda _rpc: None)
+    for _ in range(200):
+        backlog.add(Mock(method="SendMessage", body=b"x", header_bytes=50, principal=Principal(who, "")), 0.0)
+    assert len(backlog.queued) == passed_on
