@@ -28,7 +28,8 @@ UNCOUNTED_BYTES: Final = 8192
 """An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
 _FRAME_OVERHEAD_BYTES: Final = 160
 _SPARED_SHARE: Final = 64
-_ADMITTED_S: Final = 2.0
+_ADMITTED_S: Final = 1.0
+_PROGRESS_BYTES: Final = 1_024
 _ADMITTED_WEIGHT: Final = 4
 """Admitted frames fill only a quarter of the room, because those that still wait are unfinished too."""
 
@@ -124,6 +125,11 @@ class Postponed:
                 with clock.move_on_after(_ADMITTED_S):
                     await self._freed.wait()
 
+    def renew(self, connection: Connection) -> None:
+        """Note that more of a connection's frame has arrived."""
+        if row := self._admitted.get(connection):
+            self._admitted[connection] = row[0], self._clock.monotonic() + _ADMITTED_S
+
     def finish(self, connection: Connection) -> None:
         """Note that a connection's frame has ended."""
         if self._admitted.pop(connection, None):
@@ -202,6 +208,8 @@ class Requests:
             return False
         if (pending := self._reader.pending_bytes) and pending + len(data) >= self._reader.frame_bytes:
             self._postponed.finish(self.connection)
+        elif pending and len(data) >= _PROGRESS_BYTES:
+            self._postponed.renew(self.connection)
         is_offered = False
         if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
             rest, is_offered = self._reader.offer(data, self._take_leading), True

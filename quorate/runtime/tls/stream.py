@@ -187,6 +187,12 @@ class TlsStream(SocketStream):
         self._surplus = data[max_bytes:]
         return data[:max_bytes]
 
+    async def wait_readable(self) -> None:
+        if self.records.has_ended:
+            await trio.lowlevel.checkpoint()
+        else:
+            await super().wait_readable()
+
     def take_surplus(self) -> bytes:
         surplus, self._surplus = self._surplus, b""
         return surplus

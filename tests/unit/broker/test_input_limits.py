@@ -7,6 +7,7 @@ import random
 import struct
 from contextlib import suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -24,6 +25,7 @@ from quorate.remoting.connection import Limits
 from quorate.remoting.errors import BodyError
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.pool import open_client
+from quorate.remoting.requests import Postponed
 from quorate.remoting.server import serve
 from quorate.runtime.http import serve_metrics
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
@@ -282,3 +284,19 @@ async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env,
     is_open.set()
     await wait_until(lambda: len(handled) == 61 * frames, limit=10)
     assert not any(each.is_closed for each in handler.opened)
+
+
+async def test_a_large_frame_keeps_its_room_while_it_makes_progress(env, nursery):
+    async def admit(connection) -> None:
+        await pool.admit(connection, 900_000)
+        admitted.append(connection)
+
+    pool, admitted = Postponed(env.clock, 1_000_000), []
+    slow, following = (Mock(user="", is_closed=False) for _ in range(2))
+    await admit(slow)
+    nursery.start_soon(admit, following)
+    for _ in range(10):
+        await trio.sleep(0.5)
+        pool.renew(slow)
+    assert admitted == [slow]
+    await wait_until(lambda: following in admitted, limit=3)
