@@ -391,7 +391,7 @@ async def test_grpc_sends_beyond_a_users_window_wait_at_the_follower(tmp_path: P
             assert status_in(await other.call("SendMessage", send_request(U), timeout=0.5)).code == pb.Code.OK
             with suppress(GrpcError):
                 await late.responses()
-            assert len(held) == 3
+            assert len(held) == 2  # each counts as 8 KiB
         for call in held:
             call()
         rig.broker().loop.flush_responses()
